@@ -13,15 +13,15 @@ import torch
 from torch.distributed.checkpoint import state_dict_saver
 
 from ftruntime.observe import say
-from ftruntime.train import trainer
+from ftruntime.train.trainer import Trainer
 
 from ..gpu import install
 from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
+from .execution import RehearsedExecution
 from .program import run_program
 from .report import Failure, Finding, Usage, own_rank, report
 from .settings import Rehearsal
-from .trainer import RehearsedTrainer
 
 
 def prepare(rehearsal: Rehearsal) -> Machine:
@@ -37,8 +37,8 @@ def prepare(rehearsal: Rehearsal) -> Machine:
         report(rehearsal.folder, Finding(own_rank(), text))
 
     machine.on_finding = found
-    RehearsedTrainer.rehearsal, RehearsedTrainer.machine = rehearsal, machine
-    replace(trainer, Trainer=RehearsedTrainer)
+    RehearsedExecution.rehearsal, RehearsedExecution.machine = rehearsal, machine
+    Trainer.execution = RehearsedExecution
     if rehearsal.folded:
         save = refused("torch.distributed.checkpoint with --fold, which lacks the shards of folded ranks,")
         replace(state_dict_saver, _save_state_dict=save)

@@ -22,6 +22,7 @@ class Settings(msgspec.Struct, frozen=True):
     audit:        write digests, gradients and sums into the journal, for the checker; for small models
     checkpoints:  folder of checkpoints; None: none are written
     observe:      what people may see of it while it runs
+    positions:    of a folded replica, those that run; empty: all
     """
 
     config: JobConfig
@@ -36,3 +37,4 @@ class Settings(msgspec.Struct, frozen=True):
     audit: bool = False
     checkpoints: Path | None = None
     observe: Observe = Observe()
+    positions: tuple[Position, ...] = ()

@@ -59,8 +59,9 @@ class StoreSide:
         """Say where this rank listens, and begin when all of its replica are there."""
         rig, settings = self._rig, self._rig.settings
         address = (settings.replica, settings.position)
+        running = settings.positions or range(settings.config.ranks_per_replica)
         # Who does not lead hears of its parent alone for sure.
-        awaited = range(1, settings.config.ranks_per_replica) if self._above is None else (self._above,)
+        awaited = running[1:] if self._above is None else (self._above,)
         self._assembly = ReplicaAssembly(
             rig.loop, self._replica, settings.life, awaited,
             lambda: rig.handle(e.Started(until)), self._absent,

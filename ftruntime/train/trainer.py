@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import torch.distributed as dist
@@ -34,6 +34,7 @@ from .body import Body
 from .buffers import Buffers
 from .configure import job_config, state_digest
 from .environment import Environment, environment, job_name
+from .execution import Execution
 from .failures import FailureReport
 from .feeds import Share, feed_of
 from .feeds.source import SourceFeed
@@ -83,6 +84,7 @@ class Trainer:
     Raises ConfigError, in one line, for anything that cannot work.
     """
 
+    execution: ClassVar[type[Execution]] = Execution
     _work: Work | None = None  # while the body runs
 
     def __init__(
@@ -139,6 +141,8 @@ class Trainer:
         )  # fmt: skip
         self._body = Body(self.trainee, self.layout, self._feed, self._buffers, self._weighted)
         self.config = self._configured(self._samples(samples_per_step, accumulation), settings)
+        self._execution = self.execution(self.me, self.trainee, self.config)
+        self._audit |= self._execution.audit
         self.driver = self._make_driver(self._name_initial_state(settings))
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
@@ -186,6 +190,9 @@ class Trainer:
     def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
         """Complete ``config`` with the digest of the state. Returns the checkpoints that belong to it."""
         me, of_data = self.me, self.config.initial_digest
+        if substitute := self._execution.state_digest:
+            self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
+            return None
 
         def named() -> TorchShelf | None:
             of_state = "" if "initial_digest" in settings else state_digest(self.trainee)
@@ -210,15 +217,12 @@ class Trainer:
             self.config, me.replica, me.position, me.life, me.store, me.token, me.interface,
             journal=journal, audit=self._audit, observe=me.observe,
         )  # fmt: skip
-        driver = self._new_driver(settings, shelf)
+        driver = self._execution.driver(settings, shelf)
         if me.journals is not None and me.position == 0:
             fresh = me.journals / f"job.{me.replica}"  # all replicas write the same; nobody sees half of it
             fresh.write_bytes(msgspec.json.encode(driver.config))
             fresh.replace(me.journals / "job.json")
         return driver
-
-    def _new_driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
-        return Driver(settings, self.trainee, shelf, self.trainee.place)
 
     @property
     def step(self) -> int:
@@ -252,7 +256,7 @@ class Trainer:
         self._started, self._feed.until = True, until or 0
         self.driver.watchdog.paused = self._standalone is not None
         with closing(Guards(self.trainee)) as guards:
-            for work in self._works(until or 0):
+            for work in self._execution.works(self._works(until or 0)):
                 yield from self._attempt(work, guards)
         self.driver.stop()
         self._failures.finished(self._name, self.step)
