@@ -2,7 +2,7 @@
 others at most the stated stall.
 
 - Every life that ends has a reason of its own: one of its ranks crashed, a fault touched its replica
-  (or the whole job) while it lived, or it was succeeded. If the whole job stops, that is no one's
+  (or the whole job) while it lived, it was succeeded, or it grows. If the whole job stops, that is no one's
   blast radius; else a life that left without a reason was taken down by another's fault.
 - A crash has a fault as its reason, too: a rank that dies of the runtime itself is a fault of the runtime. It
   ends its replica's life: a replica does not run on with a rank missing.
@@ -28,9 +28,8 @@ from .hangs import Hangs
 from .invariant import Invariant
 from .lives import Life
 from .rounds import Book
-from .world import HeadView, World
+from .world import UNNAMED_S, HeadView, World
 
-UNNAMED_S = 1.0  # seconds that processes may be there, and be hit, before they are registered
 TRIES = 8  # of a step that one disturbance may cost
 USUAL = 64  # undisturbed intervals between commits that the usual time is taken from
 
@@ -49,7 +48,7 @@ class BlastRadius(Invariant):
         self._unexplained: list[Entry] = []
         self._hangs = Hangs(world)
         self._tries = 0  # of the open step that failed
-        self._stretch = 1.0  # its largest share of a constant batch, as a multiple of the usual one
+        self._stretch = 1.0  # the time of its longest share, as a multiple of the usual one
         self._given_up: tuple[Book, float] | None = None  # an open round that a rank has dropped, and when
 
     # -- who leaves, and why ---------------------------------------------------------------------
@@ -61,9 +60,7 @@ class BlastRadius(Invariant):
         if life is None:
             return
         self.checked += 1
-        own = life.crashed is not None or self.world.faults.touched_since(e[2], life.since - UNNAMED_S)
-        succeeded = life.fenced is not None or self.world.registered[e[2]] > e[3]
-        if not own and not succeeded:
+        if not self.world.explains_exit(life) and not (e[5] and life.key in self.world.growing):
             if e[5]:
                 self.fail(f"{life} restarts, but no fault was its own", e, members=(life.key,))
             else:
@@ -120,8 +117,8 @@ class BlastRadius(Invariant):
         self._look()
         if head.recovering or head.rollback or (head.opens and head.opens.kind != "train"):
             self._excused = True
-        if self.world.config.batch == "constant" and head.done is not None:
-            most = max((sum(count for _, _, count in owned) for owned in head.done.ranges), default=0)
+        if (self.world.config.batch == "constant" or self.world.shrunk) and head.done is not None:
+            most = max((n / self.world.speed(member) for member, n in head.done.shares().items()), default=0)
             self._stretch = max(self._stretch, most / self.world.config.samples_per_step)
         if not head.committed:
             self._tried(e, head)

@@ -7,7 +7,7 @@ is ``[kind, t, ...fields]`` with ``t`` in seconds. Source: the event log's schem
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -111,6 +111,29 @@ class Start(_Entry, frozen=True, array_like=True, tag="start", forbid_unknown_fi
     replica: int
     incarnation: int
     reason: str
+
+
+class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_fields=True):
+    """A life that has just registered has no GPU for the positions ``missing``.
+
+    speed:       samples a second, relative to a whole replica
+    microbatch:  its share of a step is a multiple of so many samples
+    eased:       shares of a constant batch also follow measured slowdowns
+    """
+
+    replica: int
+    incarnation: int
+    missing: list[int]
+    speed: Annotated[float, msgspec.Meta(gt=0, le=1)]
+    microbatch: Annotated[int, msgspec.Meta(ge=1)]
+    eased: bool
+
+
+class Grows(_Entry, frozen=True, array_like=True, tag="grows", forbid_unknown_fields=True):
+    """A shrunk life was told to restart with more GPUs."""
+
+    replica: int
+    incarnation: int
 
 
 class Crash(_Entry, frozen=True, array_like=True, tag="crash", forbid_unknown_fields=True):
@@ -312,7 +335,7 @@ class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_u
 AnyEntry = (
     Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
-    | Over | End | LastFault
+    | Over | End | LastFault | Shrunk | Grows
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

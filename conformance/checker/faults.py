@@ -21,10 +21,10 @@ CONTENT_LOST = ("store_empty", "store_restored_old")
 ONCE = (
     "store_lost_answer", "corrupt_gradient", "nan_gradient", "inf_gradient", "corrupt_parameter",
     "corrupt_optimizer", "corrupt_chunk", "corrupt_range", "donor_lost", "loader_killed", "clock_jump",
-    "scale_up",
+    "scale_up", "gpu_broken", "gpu_repaired",
 )  # fmt: skip
-# Make a restart late or double, or spoil what lies in storage: felt by nothing that runs.
-NOBODY = ("launcher_delay", "launcher_twice", "checkpoint_damaged")
+# Make a restart late, double or larger, or spoil what lies in storage: felt by nothing that runs.
+NOBODY = ("launcher_delay", "launcher_twice", "checkpoint_damaged", "gpu_repaired")
 EVERYONE = -1  # stands for the whole job in a set of replicas
 STORE = -2  # stands for the consensus store
 NEVER = float("-inf")

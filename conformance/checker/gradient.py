@@ -67,6 +67,8 @@ class Gradient(Invariant):
         if book.divisor != divisor:
             self.fail(f"round {book.round} divides by {book.divisor}, not {divisor}", e, round=book.round)
         share = 1.0 if self._constant else len(book.contributors) / config.replicas
+        if any(member in self.world.shrunk for member in book.contributors):
+            share = book.samples() / (config.replicas * config.samples_per_step)
         factor = {"none": 1.0, "linear": share, "sqrt": math.sqrt(share)}[config.lr_scaling]
         if not math.isclose(book.lr_factor, factor, rel_tol=1e-12):
             message = f"round {book.round} scales the learning rate by {book.lr_factor}, not {factor}"

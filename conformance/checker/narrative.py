@@ -11,7 +11,7 @@ from .readable import describe
 ROUNDS_BEFORE = 2
 SECONDS_BEFORE = 60.0
 LINES = 40
-LIFE = ("start", "register", "crash", "hangs", "exit", "fenced")
+LIFE = ("start", "register", "crash", "hangs", "exit", "fenced", "shrunk", "grows")
 JOB = ("fault", "heal", "checkpoint")
 WORK = ("computed", "reused", "applied", "dropped")
 

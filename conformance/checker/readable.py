@@ -83,6 +83,8 @@ def _other(e: Entry) -> str:
 _TEXTS: dict[str, Callable[[Entry], str]] = {
     "meta": lambda e: f"meta: {str(e[2])[:160]}",
     "start": lambda e: f"{_who(e)} starts ({e[4]})",
+    "shrunk": lambda e: f"{_who(e)} has no GPU for positions {str(e[4])[:80]}, speed {e[5]:.3g}",
+    "grows": lambda e: f"{_who(e)} is told to grow",
     "crash": lambda e: f"{_rank(e)} crashes ({e[5]})",
     "hangs": lambda e: f"{_rank(e)} hangs",
     "exit": lambda e: f"{_who(e)} exits ({e[4]}), {'to restart' if e[5] else 'for good'}",

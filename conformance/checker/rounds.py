@@ -69,6 +69,11 @@ class Book:
         self.sums = self.after = None
         self.counts = []
 
+    def shares(self) -> dict[Member, int]:
+        """The number of samples of each contributor."""
+        counts = (sum(count for _, _, count in owned) for owned in self.ranges)
+        return dict(zip(self.contributors, counts, strict=False))
+
     def in_order(self) -> list[list[int]]:
         """The ranges of all contributors, by stream and start."""
         return sorted(part for owned in self.ranges for part in owned)

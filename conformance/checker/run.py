@@ -28,6 +28,7 @@ from .lives import Life
 from .progress import Progress
 from .reader import LogReader
 from .resources import Resources
+from .shrinking import Shrinking
 from .single_lineage import SingleLineage
 from .world import HeadView, World
 
@@ -97,6 +98,7 @@ class Checker:
         self.invariants = [kind(self.world) for kind in ALL]
         if meta.config.batch == "constant":
             self.invariants.append(ConstantBatch(self.world))
+        self.invariants.append(Shrinking(self.world))
         self.entries = 1
         self._fencing = next(v for v in self.invariants if isinstance(v, Fencing))
         self._table = {kind: (ARITY[kind], self._route(kind)) for kind in TYPES}
@@ -206,6 +208,8 @@ class Checker:
         for invariant in self.invariants:
             invariant.finish()
         found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in self.invariants}
+        if not self.world.shrunk:
+            del found[Shrinking.name]
         durability = next(v for v in self.invariants if isinstance(v, Durability))
         result = Result(found, self.expected(), [], self.entries, self.world.commits, durability.lost_steps)
         gradient = next(v for v in self.invariants if isinstance(v, Gradient))

@@ -11,12 +11,13 @@ from typing import Any
 
 from .chain import Chain, Link
 from .corrupt import Corrupt
-from .entries import Config, Entry, Member
+from .entries import Config, Entry, Member, Shrunk, typed
 from .faults import Faults
 from .lives import Life
 from .rounds import Book, Books
 
 INTERRUPTED = "interrupted"  # why a run ended that a person broke off
+UNNAMED_S = 1.0  # seconds that processes may be there, and be hit, before they are registered
 
 
 class HeadView:
@@ -68,6 +69,8 @@ class World:
         self.corrupt = Corrupt()
         self.lives: dict[Member, Life] = {}
         self.gone: dict[Member, Life] = {}
+        self.shrunk: dict[Member, Shrunk] = {}
+        self.growing: set[Member] = set()
         self.registered = [0] * config.replicas
         self.epoch = config.store_epoch
         self.now = 0.0
@@ -123,6 +126,24 @@ class World:
             life.forget()
         self.faults.life_over(entry[1], entry[2])
         self.corrupt.forget((entry[2], entry[3]))
+
+    def explains_exit(self, life: Life) -> bool:
+        """Whether ``life`` crashed, was touched by a fault, or has a successor."""
+        replica, incarnation = life.key
+        own = life.crashed is not None or self.faults.touched_since(replica, life.since - UNNAMED_S)
+        return own or life.fenced is not None or self.registered[replica] > incarnation
+
+    def on_shrunk(self, entry: Entry) -> None:
+        self.life(entry[2], entry[3])
+        self.shrunk[entry[2], entry[3]] = typed(entry)
+
+    def on_grows(self, entry: Entry) -> None:
+        if (entry[2], entry[3]) in self.shrunk:
+            self.growing.add((entry[2], entry[3]))
+
+    def speed(self, member: Member) -> float:
+        """Samples a second, relative to a whole replica."""
+        return self.shrunk[member].speed if member in self.shrunk else 1.0
 
     # -- faults and the end ---------------------------------------------------------------------
 

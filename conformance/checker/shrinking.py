@@ -1,0 +1,88 @@
+"""Invariant 14, shrinking: a replica that lacks GPUs gets the samples that fit its speed, and grows
+without failing a round.
+
+Only for logs with a shrunk life. Its layout is taken from what its driver logged, not from its record.
+
+- Elastic batch: a shrunk contributor has the whole microbatches that fit into a usual step, and at least one.
+  The others have ``samples_per_step``. ``gradient`` checks that divisor and rate follow the samples.
+- Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
+  shrunk one sooner. Not checked where measured slowdowns count too, since the log does not have them.
+- A life exits to grow only after a round was planned without it, for ``min_replicas`` others that hold the
+  state.
+"""
+
+from __future__ import annotations
+
+import math
+
+from .entries import Entry, Member
+from .invariant import Invariant
+from .rounds import Book
+from .world import HeadView, World
+
+ROUNDING = 1e-9
+
+
+class Shrinking(Invariant):
+    name = "shrinking"
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._released: set[Member] = set()  # growing lives that a plan did without, since they last trained
+
+    def on_head(self, e: Entry, head: HeadView) -> None:
+        if not self.world.shrunk:
+            return
+        if head.committed and head.done is not None:
+            self._released.difference_update(head.done.contributors)
+        book = head.opens
+        if book is None or book.kind != "train":
+            return
+        self._release(book)
+        if self.world.config.batch == "elastic":
+            self._elastic_shares(e, book)
+        elif head.committed:
+            self._constant_shares(e, book)
+
+    def _elastic_shares(self, e: Entry, book: Book) -> None:
+        self.checked += 1
+        usual = self.world.config.samples_per_step
+        for member, samples in book.shares().items():
+            wanted, layout = usual, self.world.shrunk.get(member)
+            if layout is not None:
+                passes = math.floor(usual * layout.speed / layout.microbatch + ROUNDING)
+                wanted = min(usual, max(1, passes) * layout.microbatch)
+            if samples != wanted:
+                self._wrong_share(e, book, member, f"{samples} samples, not {wanted}")
+
+    def _constant_shares(self, e: Entry, book: Book) -> None:
+        shares, world = book.shares(), self.world
+        for member, samples in shares.items():
+            layout = world.shrunk.get(member)
+            if layout is None or layout.eased:
+                continue
+            self.checked += 1
+            soonest = min((count + layout.microbatch) / world.speed(other) for other, count in shares.items())
+            if samples > layout.microbatch and samples / layout.speed > soonest * (1 + ROUNDING):
+                self._wrong_share(e, book, member, f"{samples} samples, which delays the step")
+
+    def _wrong_share(self, e: Entry, book: Book, member: Member, share: str) -> None:
+        who = f"{member[0]}.{member[1]} (speed {self.world.speed(member):.3g})"
+        self.fail(f"round {book.round} gives {who} {share}", e, round=book.round, members=(member,))
+
+    def _release(self, book: Book | None) -> None:
+        if book is not None and len(book.contributors) >= self.world.config.min_replicas:
+            self._released |= (self.world.lives.keys() & self.world.growing) - book.index.keys()
+
+    def on_grows(self, e: Entry) -> None:
+        self._release(self.world.open)
+
+    def on_exit(self, e: Entry) -> None:
+        member, world = (e[2], e[3]), self.world
+        if member not in world.growing or not e[5] or world.explains_exit(world.gone[member]):
+            return
+        self.checked += 1
+        if member not in self._released:
+            message = f"{e[2]}.{e[3]} exits to grow before a round was planned without it"
+            self.fail(message, e, members=(member,))
+        self._released.discard(member)
