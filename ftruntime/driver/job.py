@@ -9,6 +9,7 @@ import msgspec
 from ftruntime.observe import Observe
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.protocol.shrink import ShrunkLayout
 from ftruntime.stores import Where
 
 
@@ -23,6 +24,7 @@ class Settings(msgspec.Struct, frozen=True):
     checkpoints:  folder of checkpoints; None: none are written
     observe:      what people may see of it while it runs
     positions:    of a folded replica, those that run; empty: all
+    layout:       of its replica, if that lacks GPUs
     """
 
     config: JobConfig
@@ -38,3 +40,4 @@ class Settings(msgspec.Struct, frozen=True):
     checkpoints: Path | None = None
     observe: Observe = Observe()
     positions: tuple[Position, ...] = ()
+    layout: ShrunkLayout | None = None

@@ -78,7 +78,7 @@ class Driver:
         self.settings, self.config = settings, settings.config
         self.address: Address = (settings.replica, settings.position)
         nonce = f"{settings.replica}/{settings.life}/{secrets.token_hex(4)}"
-        self.rank = Rank(self.config, *self.address, nonce, settings.life)
+        self.rank = Rank(self.config, *self.address, nonce, settings.life, settings.layout)
         self.loop, self.worker = Loop(), Worker()
         begins = beginning(self.config)
         place = place or OnHost()

@@ -6,6 +6,7 @@
     constant   those of a step with all replicas     the others share its microbatches
 
 A retry of a constant batch only appends to the ranges of a survivor, so its gradients stay valid.
+Either way a shrunk replica gets fewer samples, so that it takes no longer than the others.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from typing import TypeAlias
 
 from .config import JobConfig
 from .ids import Replica
-from .ledger import Ledger, SampleRange, assign
+from .ledger import Ledger, SampleRange, assign, shorten
+from .shrink import ShrunkLayout
 
 Ranges: TypeAlias = tuple[SampleRange, ...]
 
@@ -31,23 +33,27 @@ def deal(
     contributors: Sequence[Replica],
     kept: Mapping[Replica, Ranges] | None = None,
     slowdowns: Mapping[Replica, float] | None = None,
+    layouts: Mapping[Replica, ShrunkLayout] | None = None,
 ) -> dict[Replica, Ranges]:
     """The ranges of each contributor in the step that starts at ``ledger``.
 
     kept:       what contributors were dealt in the last attempt at this step. A contributor that is new in
                 this attempt is missing from the result if no microbatch is left for it
     slowdowns:  how many times longer than usual a replica takes for a sample
+    layouts:    of the contributors that are shrunk
     """
+    layouts = layouts or {}
     owners = range(config.replicas) if config.batch == "constant" else contributors
     own = assign(ledger, owners, config.replicas, config.samples_per_step, config.max_stream_lag)
     if config.stream_ends:
         own = _unfinished_first(config, ledger, own)
     if config.batch == "elastic":
-        return own
+        shares = {replica: layout.samples(config) for replica, layout in layouts.items()}
+        return shorten(ledger, own, shares, config.max_stream_lag) if shares else own
     present, size = sorted(contributors), config.microbatch
     dealt = {r: kept[r] for r in present if r in kept} if kept else {}
     done = {r: sample_count(ranges) // size for r, ranges in dealt.items()}
-    counts = microbatch_counts(config, present, done, slowdowns or {})
+    counts = microbatch_counts(config, present, done, sample_costs(slowdowns or {}, layouts))
     if not dealt:  # its own stream first, which its loader has read ahead
         dealt = {r: _take(list(own[r]), min(counts[r] * size, config.samples_per_step)) for r in present}
     free = _undealt(own.values(), dealt.values())
@@ -87,9 +93,20 @@ def microbatch_counts(
     return counts
 
 
-def stretch(config: JobConfig, ranges: Iterable[Ranges]) -> float:
-    """The largest share of a step, as a multiple of ``samples_per_step``. Timeouts grow by this factor."""
-    return max(map(sample_count, ranges), default=config.samples_per_step) / config.samples_per_step
+def sample_costs(
+    slowdowns: Mapping[Replica, float], layouts: Mapping[Replica, ShrunkLayout]
+) -> dict[Replica, float]:
+    """Time for a sample relative to a whole, healthy replica, of those where it differs."""
+    return {**slowdowns, **{r: slowdowns.get(r, 1.0) / layout.speed for r, layout in layouts.items()}}
+
+
+def stretch(
+    config: JobConfig, dealt: Mapping[Replica, Ranges], layouts: Mapping[Replica, ShrunkLayout]
+) -> float:
+    """The time of the longest share, as a multiple of a usual step. Timeouts grow by this factor."""
+    costs = sample_costs({}, layouts)
+    longest = max((sample_count(ranges) * costs.get(r, 1.0) for r, ranges in dealt.items()), default=0.0)
+    return max(1.0, longest / config.samples_per_step)
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:

@@ -168,6 +168,10 @@ class Leave(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The operator's order to a leader: the replica is to leave, as soon as a round is planned without it."""
 
 
+class Grow(Event, frozen=True, array_like=True, tag=True, gc=False):
+    """To the leader of a shrunk replica: a GPU is back. It restarts once a round is planned without it."""
+
+
 class Pause(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The script begins other work than training, or ends it. A replica follows its leader's rank.
 

@@ -36,8 +36,10 @@ from .plan import Kind, Target
 from .record import Record, Stance
 from .run import Run, RunState
 from .session import Phase
+from .shrink import ShrunkLayout
 
 TAKEN_OUT = "the operator takes this replica out"
+GROWS = "this replica restarts with more GPUs"
 ENDED = "all replicas were given notice, and the newest state is saved as far as it can be"
 
 
@@ -48,6 +50,7 @@ class Leader(Orders):
         "_due",
         "_enlisted",
         "_grace_over",
+        "_growing",
         "_leaving",
         "_noticed",
         "_pacing",
@@ -57,10 +60,20 @@ class Leader(Orders):
         "_roll",
         "_timed",
         "ending",
+        "layout",
     )
 
-    def __init__(self, config: JobConfig, replica: Replica, nonce: str, attempt: int) -> None:
+    def __init__(
+        self,
+        config: JobConfig,
+        replica: Replica,
+        nonce: str,
+        attempt: int,
+        layout: ShrunkLayout | None = None,
+    ) -> None:
         super().__init__(config, replica, nonce, attempt)
+        self.layout = layout
+        self._growing = False
         self._timed: Round = 0  # the newest round whose timers were set
         self._due: Round = 0  # the newest round whose time to close has passed
         self._grace_over: Round = 0
@@ -119,6 +132,14 @@ class Leader(Orders):
         if self.session.phase is Phase.REGISTERING:
             out.append(Exit(TAKEN_OUT, restart=True))
         self._reconcile(out)
+
+    def grow(self, out: list[Effect]) -> None:
+        """A GPU is back. An order that reaches a whole life was meant for an earlier one."""
+        if self.layout is not None and not self._growing:
+            self._growing = True
+            needs = f"min_replicas ({self._config.min_replicas}) train without it"
+            out.append(Note("growing", self._begun, f"a GPU is back: the replica grows when {needs}"))
+            self._reconcile(out)
 
     def notice(self, out: list[Effect]) -> None:
         """The processes of this replica will soon be ended."""
@@ -361,6 +382,8 @@ class Leader(Orders):
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
             out.append(Exit(TAKEN_OUT, restart=True))
+        elif self._growing and not needed and head.status is Status.RUNNING and head.plan.contributors:
+            out.append(Exit(GROWS, restart=True))
         elif self._nobody_stays(head):
             tried = self._parting == head.end.lineage and self._saving is None and self._saved is None
             if head.stored(head.end.lineage) or tried:
@@ -411,6 +434,9 @@ class Leader(Orders):
             self._enlisted = True
             self.down.append(m.Enlist(self.session.me))
             out.append(Note("registered", 0, str(self.session.me)))
+            if self.layout is not None:
+                ranks = self._config.ranks_per_replica
+                out.append(Note("shrunk", 0, f"shrunk to {ranks - len(self.layout.missing)} of {ranks} GPUs"))
 
     def _set_timers(self, head: Head, out: list[Effect]) -> None:
         """Durations count from when this observer first sees the round (!)."""
@@ -471,6 +497,8 @@ class Leader(Orders):
             outrun=self._outrun,
             paused=self._paused,
             pace=self._pacing.meter.pace,
+            layout=self.layout,
+            growing=self._growing,
         )
         self.session.draft = record
         said = self.session.said
@@ -479,6 +507,8 @@ class Leader(Orders):
         late = self.run is not None and self.run.round < head.round and self.run.state in lacking
         took_back = said is not None and said.round == head.round and said.stance is Stance.NO
         if said is not None and (said.pace != record.pace or said.paused or self._paused):
+            self.session.publish(record, out)
+        if said is not None and said.growing != self._growing:
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:
             self.session.publish(record, out)

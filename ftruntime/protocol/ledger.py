@@ -6,7 +6,7 @@ of the ledger and the contributors, so every planner and every replay agrees on 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -51,6 +51,28 @@ def assign(
         replica: (SampleRange(stream, ledger[stream], samples_per_step),)
         for replica, stream in sorted((own | given).items())
     }
+
+
+def shorten(
+    ledger: Ledger,
+    assigned: dict[Replica, tuple[SampleRange, ...]],
+    shares: Mapping[Replica, int],
+    max_lag: int,
+) -> dict[Replica, tuple[SampleRange, ...]]:
+    """The result of ``assign``, with fewer samples for the replicas in ``shares``.
+
+    A lagging stream would fall further behind with a small share (!). It is exchanged for the leading stream
+    among the larger shares, so the bound on the lag still holds.
+    """
+    streams = {replica: ranges[0].stream for replica, ranges in assigned.items()}
+    counts = {replica: shares.get(replica, ranges[0].count) for replica, ranges in assigned.items()}
+    lagging = _lagging(ledger, max_lag)
+    for small in sorted(shares, key=lambda r: (counts[r], r)):
+        if streams[small] in lagging:
+            larger = [r for r in counts if counts[r] > counts[small]]
+            other = max([small, *larger], key=lambda r: ledger[streams[r]])
+            streams[small], streams[other] = streams[other], streams[small]
+    return {r: (SampleRange(stream, ledger[stream], counts[r]),) for r, stream in streams.items()}
 
 
 def _lagging(ledger: Ledger, max_lag: int) -> list[int]:

@@ -344,7 +344,8 @@ class Orders:
     def _patience_s(self, head: Head, plan: Plan) -> float:
         """For contributors that have more than their usual share, or are known to be slow."""
         config = self._config
-        seconds = 2 * config.timeouts.chunk * (stretch(config, plan.ranges) - 1)
+        layouts = self.session.client.members.layouts(plan.contributors)
+        seconds = 2 * config.timeouts.chunk * (stretch(config, plan.ranges_by_replica(), layouts) - 1)
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))

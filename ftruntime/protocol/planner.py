@@ -11,12 +11,13 @@ from functools import cached_property
 
 import msgspec
 
-from .batch import Ranges, deal, stretch
+from .batch import Ranges, deal, sample_count, stretch
 from .config import JobConfig
 from .head import Head, Penalty
 from .ids import MemberId, Replica, Round
 from .plan import Base, Catcher, Durations, Kind, Plan, Target, lineage_after
 from .record import Record, Stance
+from .shrink import ShrunkLayout
 from .stragglers import Stragglers
 
 MAX_DOUBLINGS = 6
@@ -56,6 +57,16 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         record = self.record(member)
         return record is not None and record.paused
 
+    def growing(self, member: MemberId) -> bool:
+        record = self.record(member)
+        return record is not None and record.growing
+
+    def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
+        """Of those lives that are shrunk; the record of an earlier life says nothing about a later one."""
+        return {
+            r.member.replica: r.layout for r in self.records if r.layout is not None and r.member in among
+        }
+
     def said_no(self, member: MemberId, round: Round) -> bool:
         record = self.record(member)
         return record is not None and record.round == round and record.stance is Stance.NO
@@ -90,13 +101,14 @@ def make_plan(
     measured = [] if config.stragglers == "ignore" else members.live_records(head)
     stragglers = Stragglers(config, base.step, measured)
     contributors = _without_stragglers(head, contributors, stragglers)
-    kept = _kept(config, head.plan, base, contributors)
-    owned = deal(config, base.ledger, [m.replica for m in contributors], kept, stragglers.eased)
+    contributors = _without_growing(config, contributors, members)
+    kept, layouts = _kept(config, head.plan, base, contributors), members.layouts(contributors)
+    owned = deal(config, base.ledger, [m.replica for m in contributors], kept, stragglers.eased, layouts)
     contributors = tuple(m for m in contributors if m.replica in owned)
     ranges = tuple(owned[m.replica] for m in contributors)
-    shares = config.replicas if config.batch == "constant" else len(contributors)
-    divisor, lr_factor = _divisor(config, shares), _lr_factor(config, shares)
-    longer = stretch(config, ranges) + stragglers.lateness_s(owned) / config.timeouts.round
+    samples = sum(map(sample_count, ranges))
+    divisor, lr_factor = _divisor(config, samples), _lr_factor(config, samples)
+    longer = stretch(config, owned, layouts) + stragglers.lateness_s(owned) / config.timeouts.round
     others, penalised = _others(head, members, contributors), _penalised(head, members)
     catchers = tuple(_joining(config, head, base, r, contributors, tapping, penalised) for r in others)
     zeros = tuple(c.member for c in catchers if c.zeros)
@@ -174,9 +186,15 @@ def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Straggler
     )
 
 
+def _without_growing(config: JobConfig, able: tuple[MemberId, ...], members: Members) -> tuple[MemberId, ...]:
+    """Leave out as many growing replicas as ``min_replicas`` allows (!). If all want to, they take turns."""
+    going = [m for m in able if members.growing(m)][: len(able) - config.min_replicas]
+    return tuple(m for m in able if m not in going)
+
+
 def _others(head: Head, members: Members, contributors: Collection[MemberId]) -> list[Record]:
     others = (r for r in members.live_records(head) if r.member not in contributors)
-    return [r for r in others if not (r.leaving or r.paused)]
+    return [r for r in others if not (r.leaving or r.paused or r.growing)]
 
 
 def _catch_up_plan(
@@ -282,14 +300,13 @@ def _going_on(
     return Catcher(record.member, fetching, donors)
 
 
-def _divisor(config: JobConfig, contributors: int) -> int:
+def _divisor(config: JobConfig, samples: int) -> int:
     """Samples that the sum of gradients is divided by."""
-    count = contributors if config.divisor == "contributors" else config.replicas
-    return count * config.samples_per_step
+    return samples if config.divisor == "contributors" else config.replicas * config.samples_per_step
 
 
-def _lr_factor(config: JobConfig, contributors: int) -> float:
-    share = contributors / config.replicas
+def _lr_factor(config: JobConfig, samples: int) -> float:
+    share = samples / (config.replicas * config.samples_per_step)
     factors: dict[str, float] = {"none": 1.0, "linear": share, "sqrt": math.sqrt(share)}
     return factors[config.lr_scaling]
 

@@ -17,6 +17,7 @@ from .effects import Effect
 from .ids import Position, Replica
 from .leader import Leader
 from .member import HEARD, Member
+from .shrink import ShrunkLayout
 
 LEADER_TIMERS = frozenset(
     {"store", "renew", "poll", "close", "grace", "rest", "round", "late", "silent", "order", "roll", "linger"}
@@ -27,15 +28,22 @@ class Rank:
     """The protocol at one rank.
 
     nonce, attempt:  see ``session.Session``; they matter at position 0 alone
+    layout:          of a replica that lacks GPUs; likewise
     """
 
     __slots__ = ("leader", "member")
 
     def __init__(
-        self, config: JobConfig, replica: Replica, position: Position, nonce: str = "", attempt: int = 0
+        self,
+        config: JobConfig,
+        replica: Replica,
+        position: Position,
+        nonce: str = "",
+        attempt: int = 0,
+        layout: ShrunkLayout | None = None,
     ) -> None:
         self.member = Member(config, replica, position)
-        self.leader = Leader(config, replica, nonce, attempt) if position == 0 else None
+        self.leader = Leader(config, replica, nonce, attempt, layout) if position == 0 else None
 
     def clone(self) -> Rank:
         other = copy.copy(self)
@@ -160,6 +168,10 @@ class Rank:
         assert self.leader is not None, "the operator speaks to leaders"
         self.leader.leave(out)
 
+    def _grow(self, event: e.Grow, now: float, out: list[Effect]) -> None:
+        assert self.leader is not None, "the launcher speaks to leaders"
+        self.leader.grow(out)
+
     def _pause(self, event: e.Pause, now: float, out: list[Effect]) -> None:
         self.member.over |= event.final
         if self.leader is not None:
@@ -195,6 +207,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.StoreAnswer: Rank._store_answer,
     e.Watched: Rank._watched,
     e.Leave: Rank._leave,
+    e.Grow: Rank._grow,
     e.Pause: Rank._pause,
     e.Notice: Rank._noticed,
     e.Confirmed: Rank._confirmed,

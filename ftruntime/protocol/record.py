@@ -10,6 +10,7 @@ from .head import Head
 from .ids import Lineage, MemberId, Replica, Round, Step
 from .ledger import Ledger
 from .plan import Base, Target
+from .shrink import ShrunkLayout
 from .timing import Pace
 
 
@@ -51,6 +52,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     outrun:    how often the others were too fast for its way to their state, since it last trained
     pace:      how fast it computes and sends, once that is measured
     paused:    its script does other work: it neither trains nor catches up, but still serves its state
+    layout:    of a replica that lacks GPUs
+    growing:   it restarts with more GPUs as soon as a round is planned without it
     """
 
     member: MemberId
@@ -67,6 +70,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     outrun: int = 0
     pace: Pace | None = None
     paused: bool = False
+    layout: ShrunkLayout | None = None
+    growing: bool = False
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

@@ -11,11 +11,11 @@ replace     as ``ease``, but it exits instead of sitting out, so that a spare ta
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 from typing import Final
 
-from .batch import Ranges, microbatch_counts, sample_count
+from .batch import Ranges, microbatch_counts, sample_costs, sample_count
 from .config import JobConfig
 from .ids import Replica, Step
 from .record import Record
@@ -30,17 +30,21 @@ MARGIN: Final = 1.5  # on the time that a slow replica is expected to be late
 class Stragglers:
     """What the ``records`` of the live members say in ``step``.
 
-    slowdowns:  of the slow replicas: their seconds for a sample over those of the median replica
+    slowdowns:  of the slow replicas: their seconds for a sample over those of the median replica. That
+                a shrunk replica is as much slower as its layout says does not count
     eased:      the same, if plans are to act on it
     """
 
-    def __init__(self, config: JobConfig, step: Step, records: Iterable[Record]) -> None:
+    def __init__(self, config: JobConfig, step: Step, records: Collection[Record]) -> None:
         self._config, self._step = config, step
         self._paces = {r.member.replica: r.pace for r in records if r.pace is not None}
         self._timings = {r: t for r, pace in self._paces.items() if (t := pace.at(step)) is not None}
-        usual_s = max(1e-9, median_low([t.sample_s for t in self._timings.values()] or [0.0]))
+        self._layouts = {r.member.replica: r.layout for r in records if r.layout is not None}
+        expected = sample_costs({}, self._layouts)
+        sample_s = {r: t.sample_s / expected.get(r, 1.0) for r, t in self._timings.items()}
+        usual_s = max(1e-9, median_low(list(sample_s.values()) or [0.0]))
         limit_s = max(usual_s * config.slow_factor, usual_s + config.slow_seconds / config.samples_per_step)
-        self.slowdowns = {r: t.sample_s / usual_s for r, t in self._timings.items() if t.sample_s > limit_s}
+        self.slowdowns = {r: seconds / usual_s for r, seconds in sample_s.items() if seconds > limit_s}
         self.eased = self.slowdowns if config.stragglers in ("ease", "replace") else {}
 
     def sitting_out(self, able: Sequence[Replica]) -> list[Replica]:
@@ -55,9 +59,11 @@ class Stragglers:
     def _cost(self, present: list[Replica]) -> float:
         """Proportional to the job's seconds for a sample."""
         if self._config.batch == "elastic":
-            return max(self.eased.get(r, 1.0) for r in present) / len(present)
-        counts = microbatch_counts(self._config, present, {}, self.eased)
-        return max(count * self.eased.get(r, 1.0) for r, count in counts.items())
+            shares = sum(self._layouts[r].speed if r in self._layouts else 1.0 for r in present)
+            return max(self.eased.get(r, 1.0) for r in present) / shares
+        costs = sample_costs(self.eased, self._layouts)
+        counts = microbatch_counts(self._config, present, {}, costs)
+        return max(count * costs.get(r, 1.0) for r, count in counts.items())
 
     def trial_is_due(self, replica: Replica) -> bool:
         return self._step >= self._paces[replica].step + TRIAL_STEPS * max(1.0, self.eased[replica] - 1)

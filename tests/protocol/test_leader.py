@@ -342,7 +342,7 @@ def test_a_wrong_presumption_is_refused_and_costs_one_round():
     c.see(after(HEAD))
     assert c.down == []
     catcher = Catcher(life(0), target(CONFIG, 2), lives(1), life(1))
-    c.see(closed(HEAD, contributors=lives(1, 2), catchers=(catcher,)))
+    c.see(closed(HEAD, contributors=lives(1, 2), ranges=HEAD.plan.ranges[1:], catchers=(catcher,)))
     assert [type(x) for x in c.down] == [m.Begin, m.StartFetch]
 
 

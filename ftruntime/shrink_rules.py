@@ -1,0 +1,62 @@
+"""How a replica may shrink: its ``Trainer`` writes that down, and its launcher reads it (docs/shrink.md)."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from .formats import refusal_of_json
+
+FORMAT: Final = 1
+FILE: Final = "rules.json"
+
+
+class ShrinkRules(msgspec.Struct, frozen=True):
+    """The same for all replicas of a job.
+
+    groups:   positions that leave together: single ones, or tensor-parallel groups
+    counts:   numbers of groups with which the replica can train
+    refusal:  why it cannot shrink at all
+    """
+
+    groups: tuple[tuple[int, ...], ...] = ()
+    counts: tuple[int, ...] = ()
+    refusal: str = ""
+    format: int = FORMAT
+
+    def left_out(self, lost: Collection[int]) -> tuple[int, ...]:
+        """The fewest positions that include ``lost`` and leave a layout that trains. Raises ValueError."""
+        if self.refusal:
+            raise ValueError(self.refusal)
+        intact = [group for group in self.groups if not any(position in lost for position in group)]
+        count = max((count for count in self.counts if count <= len(intact)), default=0)
+        if not count:
+            raise ValueError(f"no layout of the model fits the {sum(map(len, intact))} GPUs that are usable")
+        kept = set(intact[:count])
+        return tuple(sorted(position for group in self.groups if group not in kept for position in group))
+
+
+def write_rules(folder: Path, rules: ShrinkRules) -> None:
+    """Atomically, also when several replicas do it at once. Raises OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    fresh = folder / f"{FILE}.{secrets.token_hex(4)}"
+    fresh.write_bytes(msgspec.json.encode(rules))
+    fresh.replace(folder / FILE)
+
+
+def read_rules(folder: Path) -> ShrinkRules:
+    """Rules that cannot be read are a refusal."""
+    path = folder / FILE
+    try:
+        content = path.read_bytes()
+        if too_new := refusal_of_json(content, FORMAT):
+            return ShrinkRules(refusal=f"{path}: {too_new}")
+        return msgspec.json.decode(content, type=ShrinkRules)
+    except FileNotFoundError:
+        return ShrinkRules(refusal="no whole replica has made its Trainer yet")
+    except (OSError, msgspec.DecodeError) as error:
+        return ShrinkRules(refusal=f"{path} cannot be read: {error}")
