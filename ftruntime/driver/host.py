@@ -284,7 +284,6 @@ class Host:
                 in_turn.apply_in_turn(sums, plan, scalars, free)
             else:
                 self._trainee.apply(sums, plan, scalars)
-            self._state_changed()
 
         def changed() -> None:
             self.step, self.lineage = plan.base.step + 1, plan.lineage_after
@@ -292,8 +291,17 @@ class Host:
 
         self._forget_work()
         after: tuple[Awaited, ...] = (*self._unsummed(), *(copies if in_turn is None else ()))
-        self._worker.put(Order(act, lambda: self._loop.call(changed), after))
+        self._change(act, changed, after)
         return sums
+
+    def _change(self, act: Callable[[], None], changed: Callable[[], None], after: Sequence[Awaited]) -> None:
+        """Have the training thread change the state; ``changed`` is then called on the loop."""
+
+        def done() -> None:
+            self._state_changed()
+            self._loop.call(changed)
+
+        self._worker.put(Order(act, done, tuple(after), changes_state=True))
 
     def _forget_work(self) -> None:
         """Gradients of a base that this rank no longer has."""
@@ -399,7 +407,6 @@ class Host:
         def act() -> None:
             self._put(staged)
             self._trainee.installed()
-            self._state_changed()
 
         def changed() -> None:
             self.step, self.lineage = step, lineage
@@ -407,7 +414,7 @@ class Host:
 
         self._forget_work()
         after: tuple[Awaited, ...] = (*self._unsummed(), *self._unfinished())
-        self._worker.put(Order(act, lambda: self._loop.call(changed), after))
+        self._change(act, changed, after)
 
     def _put(self, staged: Staged) -> None:
         """Into the place of the state."""

@@ -73,13 +73,18 @@ class Driver:
     """
 
     def __init__(
-        self, settings: Settings, trainee: Trainee, shelf: Shelf | None = None, place: Place | None = None
+        self,
+        settings: Settings,
+        trainee: Trainee,
+        shelf: Shelf | None = None,
+        place: Place | None = None,
+        worker: Worker | None = None,
     ) -> None:
         self.settings, self.config = settings, settings.config
         self.address: Address = (settings.replica, settings.position)
         nonce = f"{settings.replica}/{settings.life}/{secrets.token_hex(4)}"
         self.rank = Rank(self.config, *self.address, nonce, settings.life, settings.layout)
-        self.loop, self.worker = Loop(), Worker()
+        self.loop, self.worker = Loop(), worker or Worker()
         begins = beginning(self.config)
         place = place or OnHost()
         self.host = Host(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
@@ -115,6 +115,21 @@ class Order(NamedTuple):
     act: Callable[[], None]
     done: Callable[[], object]
     after: tuple[Awaited, ...] = ()
+    changes_state: bool = False
+
+
+Item: TypeAlias = Work | Order | None
+
+
+def carry_out(orders: Sequence[Order]) -> None:
+    """As one order: positions in one process share parts of their state."""
+    for order in orders:
+        for copy in order.after:
+            copy.result()
+    for order in orders:
+        order.act()
+    for order in orders:
+        order.done()
 
 
 class Stopped(Exception):
@@ -125,9 +140,9 @@ class Worker:
     """The training thread's side: an inbox, bounded by what the protocol may have asked for."""
 
     def __init__(self) -> None:
-        self._inbox: queue.SimpleQueue[Work | Order | None] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[Item] = queue.SimpleQueue()
 
-    def put(self, item: Work | Order | None) -> None:
+    def put(self, item: Item) -> None:
         """From the control thread. None: stop."""
         self._inbox.put(item)
 
@@ -153,7 +168,4 @@ class Worker:
             if isinstance(item, Work):
                 item.began_s = time.monotonic()
                 return item
-            for copy in item.after:
-                copy.result()
-            item.act()
-            item.done()
+            carry_out([item])

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import zlib
 
+from torch import nn
+
 from ftruntime.driver import Work
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.plan import Plan
+from ftruntime.seams import Ranges
 
 from .buffers import Buffers
-from .feeds import Feed
+from .feeds import Batch, Feed
 from .gather_waits import GatherWaits
 from .gradients import Gradients
+from .groups import Group
 from .layout import ReplicaLayout
 from .seeds import seed_all, seed_torch
 from .step import Step, WeightedStep
@@ -27,9 +32,14 @@ class Body:
     ) -> None:
         self._trainee, self._layout, self._feed, self._buffers = trainee, layout, feed, buffers
         self._weighted = weighted
-        self._gradients = Gradients(trainee.model, trainee.groups, trainee.place, layout)
+        self.model, self.groups = self._computed()
+        self._gradients = Gradients(self.model, self.groups, trainee.place, layout)
         self._waits: GatherWaits | None = None
         self._attempted = -1  # the step that the body last ran for
+
+    def _computed(self) -> tuple[nn.Module, list[Group]]:
+        """The module that the script runs, and its buckets."""
+        return self._trainee.model, self._trainee.groups
 
     def begin(self, work: Work, config: JobConfig) -> Step:
         """Read the samples of ``work`` and seed the random generators. Raises SampleError, ConfigError."""
@@ -49,7 +59,7 @@ class Body:
             config.stragglers != "ignore" and self._trainee.place.near
         )
         if wanted and 1 < self._layout.ranks == self._layout.batch_ranks:
-            self._waits = self._waits or GatherWaits(self._trainee.model, self._trainee.device)
+            self._waits = self._waits or GatherWaits(self.model, self._trainee.device)
             work.waited_s = self._waits.begin()
 
     def _step(self, work: Work, config: JobConfig, warm_up: bool) -> Step:
@@ -64,18 +74,22 @@ class Body:
         seed_torch(self._trainee.device, int(work.base[:15], 16) ^ part ^ self._layout.seed_offset)
         return Step(work.step, batch.content, self._gradients.set_last, warm_up)
 
+    def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
+        return self._feed.batches(ranges, plan)
+
+    def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
+        """Of each of this rank's microbatches."""
+        size, offset = self._feed.batch * self._layout.batch_ranks, self._layout.seed_offset
+        return [(offset, r.stream, r.start + at) for r in ranges for at in range(0, r.count, size)]
+
     def _weighted_step(self, work: Work, config: JobConfig, warm_up: bool) -> Step:
         """A microbatch is seeded by its first sample: it gets the same numbers whoever trains it."""
-        batches, device = (
-            self._feed.batches(work.ranges, None if warm_up else work.plan),
-            self._trainee.device,
-        )
-        size = self._feed.batch * self._layout.batch_ranks
-        firsts = [(r.stream, r.start + at) for r in work.ranges for at in range(0, r.count, size)]
+        batches, device = self._batches(work.ranges, None if warm_up else work.plan), self._trainee.device
+        size, keys = self._feed.batch * self._layout.batch_ranks, self._seed_keys(work.ranges)
 
         def seed(index: int) -> None:
-            first = firsts[index] if index < len(firsts) else (-work.step, index)
-            seed_all(device, config.initial_digest, self._layout.seed_offset, *first)
+            key = keys[index] if index < len(keys) else (self._layout.seed_offset, -work.step, index)
+            seed_all(device, config.initial_digest, *key)
 
         seed(0)
         # Only in the first body: later the number of microbatches varies with the replicas that are there.
@@ -104,7 +118,7 @@ class Body:
             )
         self._gradients.complete(work)
         if tally is not None:
-            buckets = range(len(self._trainee.groups), len(work.grads))
+            buckets = range(len(self.groups), len(work.grads))
             write_totals([place.tensor(work.grads[b]) for b in buckets], tally, self._buffers, self._layout)
             for bucket in buckets:
                 work.ready(bucket, place.mark())

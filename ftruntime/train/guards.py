@@ -8,7 +8,7 @@ the comparison of replicas (design 3.10).
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.protocol.errors import ConfigError
 
+from .groups import WRAPPERS, Group
 from .step import Step, WeightedStep, is_mean
 from .trainee import TorchTrainee
 
@@ -36,17 +37,21 @@ def refuse_ddp(model: nn.Module) -> None:
 
 
 class Guards:
-    """Watches the script that trains ``trainee``, until ``close``. Everything raises ConfigError."""
+    """Watches the script that trains ``trainee``, until ``close``. Everything raises ConfigError.
 
-    def __init__(self, trainee: TorchTrainee) -> None:
-        self._trainee = trainee
+    model, groups:  what the body computes with
+    """
+
+    def __init__(self, trainee: TorchTrainee, model: nn.Module, groups: Sequence[Group]) -> None:
+        self._trainee, self._model = trainee, model
+        self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
         self._first = True
         self._grads: dict[Any, tuple[Tensor, int]] = {}  # by parameter, as the backward pass left them
-        self._collected = {p.param for g in trainee.groups if g.module is not None for p in g.pieces}
+        self._collected = {p.param for g in groups if g.module is not None for p in g.pieces}
         self._find_helpers()
         self._check_state()
-        trained: list[Any] = trainee.params
+        trained: list[Any] = [piece.param for group in groups for piece in group.pieces]
         self._handles = [param.register_post_accumulate_grad_hook(self._arrived) for param in trained]
 
     def _find_helpers(self) -> None:
@@ -56,11 +61,11 @@ class Guards:
         state = self._trainee.content
         for one in found:
             wrapped = getattr(one, "module", None) if isinstance(one, DistributedDataParallel) else None
-            if wrapped is not None and any(param in state.param_names for param in wrapped.parameters()):
+            if wrapped is not None and any(param in self._names for param in wrapped.parameters()):
                 raise ConfigError(NO_DDP)
         self._scalers = [s for s in found if isinstance(s, GradScaler) and getattr(s, "_scale", 1) is None]
         known = {p.tensor.data_ptr() for p in state.parts if p.name.endswith("n_averaged")}
-        known |= {b.data_ptr() for n, b in self._trainee.model.named_buffers() if n.endswith("n_averaged")}
+        known |= {b.data_ptr() for n, b in self._model.named_buffers() if n.endswith("n_averaged")}
         counters = [one.n_averaged for one in found if isinstance(one, AveragedModel)]
         self._averages = [(count, count._version) for count in counters if count.data_ptr() not in known]
 
@@ -77,7 +82,7 @@ class Guards:
         grad, version = self._grads[param]
         if not grad.is_sparse and (grad is not param.grad or grad._version > version + 1):
             raise ConfigError(
-                f"the gradient of {self._trainee.content.param_names[param]} was dropped or changed after a "
+                f"the gradient of {self._names[param]} was dropped or changed after a "
                 "backward pass: remove zero_grad() from the loop, the Trainer does it"
             )
 
@@ -117,7 +122,7 @@ class Guards:
             self._check_accumulated(param)
             if grad._version != version:
                 raise ConfigError(
-                    f"the gradient of {self._trainee.content.param_names[param]} was changed before replicas "
+                    f"the gradient of {self._names[param]} was changed before replicas "
                     "summed it: replace clipping by max_norm=, and do the rest in before_update="
                 )
         self._grads.clear()

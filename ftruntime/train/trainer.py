@@ -17,43 +17,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, ClassVar
 
-import msgspec
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.profiler import record_function
 
-from ftruntime.checkpoints import folder_of
-from ftruntime.driver import Driver, Settings, Work
-from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ledger import assign
-from ftruntime.protocol.plan import beginning
 
-from .body import Body
 from .buffers import Buffers
-from .configure import job_config, state_digest
 from .environment import Environment, environment, job_name
 from .execution import Execution
 from .failures import FailureReport
-from .feeds import Share, feed_of
-from .feeds.source import SourceFeed
+from .feeds import feed_of
 from .groups import device_of, one_module
 from .guards import Guards, refuse_ddp
-from .initial import adopt_initial_state
 from .layout import ReplicaLayout
 from .lives import counted
-from .norms import SquareNorm
 from .objects import Stateful
 from .optimizers import Optimizers
+from .process import RankProcess, Script
 from .replica import replica_mesh
-from .restore import begin_with
 from .seeds import random_state_kept
-from .shelf import TorchShelf
 from .stand_in import trained
 from .standalone import TIMEOUTS, Standalone, launched
 from .step import Step
-from .totals import bucket_bytes
 from .trainee import TorchTrainee
 from .update import Schedule, Update, UpdateHook, UpdateHooks
 
@@ -124,8 +112,8 @@ class Trainer:
             raise ConfigError("the Trainer needs its data once: give data=, for example a DataLoader")
         self._feed = feed_of(source if data is None else data, epochs=epochs, max_damaged=max_damaged)
         # A source keeps the buckets and the state of the first release, so that its jobs can go on.
-        self._weighted = not callable(getattr(source, "tokens", None))
-        self._warm_up, self._audit, self._ends, self._started = warm_up, audit, epochs is not None, False
+        weighted = not callable(getattr(source, "tokens", None))
+        self._ends, self._started = epochs is not None, False
         settings = {"job": job_name(job), "batch": batch, "checkpoint_every": save_every, **(config or {})}
         self.me = self._find_job(settings)
         model, optimizers = one_module(model), Optimizers(optimizer)
@@ -133,17 +121,19 @@ class Trainer:
         model = trained(model, optimizers.single or optimizers)
         self.layout = ReplicaLayout(model, mesh, self.me.position, self.me.ranks)
         self.layout.check_short_batches(epochs is not None or max_damaged > 0)
-        self._buffers = Buffers(model, buffers or {}, device_of(model))
+        script = Script(
+            model, optimizers, mesh, self.layout, self._feed, Buffers(model, buffers or {}, device_of(model)),
+            hooks, settings, samples_per_step, accumulation, max_norm, weighted, warm_up, offload, audit,
+            standalone=self._standalone is not None,
+        )  # fmt: skip
+        self._process = process = RankProcess(self.me, script)
         self.trainee = TorchTrainee(
-            model, optimizer, scheduler, [*others, *filter(None, [self._feed.state])], max_norm, offload,
-            state=state, buffers=self._buffers if self._weighted else None, hooks=hooks,
+            process.updated, optimizer, scheduler, [*others, *filter(None, [self._feed.state])], max_norm,
+            offload, state=state, buffers=script.buffers if weighted else None, hooks=process.hooks,
             values_bytes=values_bytes,
         )  # fmt: skip
-        self._body = Body(self.trainee, self.layout, self._feed, self._buffers, self._weighted)
-        self.config = self._configured(self._samples(samples_per_step, accumulation), settings)
-        self._execution = self.execution(self.me, self.trainee, self.config)
-        self._audit |= self._execution.audit
-        self.driver = self._make_driver(self._name_initial_state(settings))
+        process.prepare(self.trainee, self.execution)
+        self._body, self.config, self.driver = process.body, process.config, process.drivers[0]
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
         saves = bool(settings["checkpoint_every"])
@@ -152,77 +142,6 @@ class Trainer:
             return counted(environment(), settings["job"])
         settings.update(timeouts=TIMEOUTS, min_replicas=1)
         return environment(self._standalone.variables)
-
-    def _samples(self, samples: int | None, accumulation: int | None) -> int:
-        """Of a replica in a step."""
-        ranks = self.layout.batch_ranks
-        if accumulation is not None and accumulation < 1:
-            raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
-        if accumulation is not None and accumulation > 1 and isinstance(self._feed, SourceFeed):
-            raise ConfigError("a source gives one batch for a step: use step.batches(of=), not accumulation=")
-        if samples is None and not self._feed.batch:
-            raise ConfigError("the data has no batch size: give a DataLoader, or samples_per_step=")
-        if samples is None:
-            samples = self._feed.batch * ranks * (accumulation or 1)
-        elif accumulation is not None:
-            self._feed.batch = self._feed.batch or max(1, samples // (ranks * accumulation))
-            if samples != self._feed.batch * ranks * accumulation:
-                raise ConfigError(
-                    f"samples_per_step is {samples}, which is not {accumulation} microbatches of "
-                    f"{self._feed.batch} on {ranks} ranks: change it, or leave accumulation out"
-                )
-        self.layout.check_batch(samples)
-        return samples
-
-    def _configured(self, samples: int, settings: dict[str, Any]) -> JobConfig:
-        me, trainee, origin = self.me, self.trainee, Origin()
-        if me.begin_with is not None:
-            origin = begin_with(trainee, me.begin_with, me.position, me.ranks)
-        settings = {"samples_per_step": samples, "origin": origin, "streams": len(origin.ledger), **settings}
-        config = job_config(me, trainee, bucket_bytes(self._buffers) if self._weighted else [], settings)
-        config = check(self._feed.configure(config, self.layout.batch_ranks))
-        trainee.content.commit()
-        trainee.address, trainee.samples_per_step = (me.replica, me.position), config.samples_per_step
-        trainee.fixed_replicas = me.replicas * (config.divisor == "replicas" and config.batch == "elastic")
-        trainee.square_norm = SquareNorm(trainee.groups, trainee.place, self.layout)
-        return config
-
-    def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
-        """Complete ``config`` with the digest of the state. Returns the checkpoints that belong to it."""
-        me, of_data = self.me, self.config.initial_digest
-        if substitute := self._execution.state_digest:
-            self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
-            return None
-
-        def named() -> TorchShelf | None:
-            of_state = "" if "initial_digest" in settings else state_digest(self.trainee)
-            self.config = msgspec.structs.replace(self.config, initial_digest=of_state + of_data)
-            if me.checkpoints is None:
-                return None
-            folder = folder_of(me.checkpoints, beginning(self.config).lineage)
-            return TorchShelf(folder, self.trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
-
-        shelf = named()
-        if shelf is None or not self._weighted or self._standalone is not None:
-            return shelf
-        return named() if adopt_initial_state(self.trainee, me, self.config.job, shelf) else shelf
-
-    def _make_driver(self, shelf: TorchShelf | None) -> Driver:
-        me, journal = self.me, None
-        share = Share(me.replica, self.layout.batch_index, self.layout.batch_ranks)
-        self._feed.open(self.config, share, me.checkpoints)
-        if me.journals is not None:
-            journal = me.journals / f"{me.replica}-{me.position}-{me.life}.log"
-        settings = Settings(
-            self.config, me.replica, me.position, me.life, me.store, me.token, me.interface,
-            journal=journal, audit=self._audit, observe=me.observe,
-        )  # fmt: skip
-        driver = self._execution.driver(settings, shelf)
-        if me.journals is not None and me.position == 0:
-            fresh = me.journals / f"job.{me.replica}"  # all replicas write the same; nobody sees half of it
-            fresh.write_bytes(msgspec.json.encode(driver.config))
-            fresh.replace(me.journals / "job.json")
-        return driver
 
     @property
     def step(self) -> int:
@@ -237,10 +156,7 @@ class Trainer:
     @property
     def is_main(self) -> bool:
         """After the loop: true at one rank of the job, for example to export the model."""
-        leader = self.driver.rank.leader
-        head = None if leader is None else leader.session.client.head
-        trained_last = () if head is None else head.end.contributors
-        return leader is not None and self.me.replica == (trained_last[0].replica if trained_last else 0)
+        return self._process.is_main()
 
     def steps(self, until: int | None = None) -> Iterator[Step]:
         """Attempts at steps, until the state has ``until`` updates or all ``epochs`` are trained.
@@ -254,11 +170,11 @@ class Trainer:
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
         self._started, self._feed.until = True, until or 0
-        self.driver.watchdog.paused = self._standalone is not None
-        with closing(Guards(self.trainee)) as guards:
-            for work in self._execution.works(self._works(until or 0)):
+        self._process.pause_watchdogs(self._standalone is not None)
+        with closing(Guards(self.trainee, self._body.model, self._body.groups)) as guards:
+            for work in self._process.works(until or 0):
                 yield from self._attempt(work, guards)
-        self.driver.stop()
+        self._process.stop()
         self._failures.finished(self._name, self.step)
         self._close()
 
@@ -269,7 +185,7 @@ class Trainer:
     def _attempt(self, work: Work, guards: Guards) -> Iterator[Step]:
         self._failures.working(self._name, work)
         with record_function("fthsdp.warm-up" if work.plan is None else "fthsdp.compute"):
-            work.corpus_digest = self._feed.digest(work.ranges) if self._audit else 0
+            work.corpus_digest = self._feed.digest(work.ranges) if self._process.audit else 0
             step = self._body.begin(work, self.config)
             with guards.watching(step):
                 self._work = work
@@ -277,7 +193,7 @@ class Trainer:
                     yield step
                 except GeneratorExit:  # a break, or an exception in the body
                     if work.plan is not None:
-                        self.driver.pause(True, final=True)
+                        self._process.pause(True, final=True)
                     raise
                 finally:
                     self._work = None
@@ -297,38 +213,19 @@ class Trainer:
         """
         if self.trainee.updating:
             raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
-        work, watchdog, began_s = self._work, self.driver.watchdog, time.monotonic()
-        already, watchdog.paused = watchdog.paused, True
+        work, already, began_s = self._work, self.driver.watchdog.paused, time.monotonic()
+        self._process.pause_watchdogs(True)
         in_round = work is not None and work.plan is not None and not already
         if in_round:
-            self.driver.pause(True)
+            self._process.pause(True)
         try:
             with random_state_kept(self.trainee.device):
                 yield
         finally:
-            watchdog.paused = already
+            self._process.pause_watchdogs(already)
             if work is not None and in_round:
                 work.began_s += time.monotonic() - began_s  # it has not computed slowly
-                self.driver.pause(False)
-
-    def _works(self, until: int) -> Iterator[Work]:
-        if self._warm_up:
-            yield self._warm_up_work()
-        self.driver.start(until)
-        works = self.driver.worker.works()
-        while True:
-            with record_function("fthsdp.wait"):
-                work = next(works, None)
-            if work is None:
-                return
-            yield work
-
-    def _warm_up_work(self) -> Work:
-        """What this replica would train if it were alone, into gradients that nobody asks for."""
-        c, begins, replica = self.config, beginning(self.config), self.me.replica
-        ranges = assign(begins.ledger, [replica], c.replicas, c.samples_per_step, c.max_stream_lag)[replica]
-        grads = [self.trainee.place.take(size) for size in c.ftar.buckets]
-        return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
+                self._process.pause(False)
 
 
 def _checked(hooks: UpdateHooks, max_norm: float) -> UpdateHooks:

@@ -1,0 +1,215 @@
+"""A Trainer's process as a member of the job: its configuration, initial state and driver.
+
+This one runs one position. ``shrink`` has the subclasses for replicas that may shrink, or have shrunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.profiler import record_function
+
+from ftruntime.checkpoints import folder_of
+from ftruntime.driver import Driver, Settings, Work
+from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ledger import assign
+from ftruntime.protocol.plan import beginning
+from ftruntime.seams import Ranges
+
+from .body import Body
+from .buffers import Buffers
+from .configure import job_config, state_digest
+from .environment import Environment
+from .execution import Execution
+from .feeds import Feed, Share
+from .feeds.source import SourceFeed
+from .initial import adopt_initial_state
+from .layout import ReplicaLayout
+from .norms import SquareNorm
+from .optimizers import Optimizers
+from .restore import begin_with
+from .shelf import TorchShelf
+from .totals import bucket_bytes
+from .trainee import TorchTrainee
+from .update import UpdateHooks
+
+
+class Script(NamedTuple):
+    """What a script gave its Trainer. ``weighted``: see ``Body``. ``settings``: of the ``JobConfig``."""
+
+    model: nn.Module
+    optimizers: Optimizers
+    mesh: DeviceMesh | None
+    layout: ReplicaLayout
+    feed: Feed
+    buffers: Buffers
+    hooks: UpdateHooks
+    settings: dict[str, Any]
+    samples_per_step: int | None
+    accumulation: int | None
+    max_norm: float
+    weighted: bool
+    warm_up: bool
+    offload: bool
+    audit: bool
+    standalone: bool
+
+
+class RankProcess:
+    """All ranks of a replica make it, and call its methods, together. Everything raises ConfigError.
+
+    updated, hooks:  the module and the hooks for the trainee, which ``prepare`` then gets
+    drivers:         one for each position that this process runs, the lowest first
+    """
+
+    body: Body
+    config: JobConfig
+    drivers: list[Driver]
+
+    def __init__(self, me: Environment, script: Script) -> None:
+        self._me, self._script, self._layout, self._feed = me, script, script.layout, script.feed
+        self.updated, self.hooks, self.audit = script.model, script.hooks, script.audit
+
+    def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
+        """Make ``body``, ``config`` and ``drivers``."""
+        me, script, self.trainee = self._me, self._script, trainee
+        self.body = Body(trainee, self._layout, self._feed, script.buffers, script.weighted)
+        self.config = self._configured(self._samples(script.samples_per_step, script.accumulation))
+        self._data_digest = self.config.initial_digest
+        self._tell_trainee()
+        trainee.square_norm = SquareNorm(trainee.groups, trainee.place, self._layout)
+        self._execution = execution(me, trainee, self.config)
+        self.audit |= self._execution.audit
+        shelf = self._name_initial_state(script.settings)
+        self._open_feed(self.config)
+        self.drivers = [self._execution.driver(self._settings(self.config, me.position), shelf)]
+        if me.journals is not None and me.position == 0:
+            fresh = me.journals / f"job.{me.replica}"  # all replicas write the same; nobody sees half of it
+            fresh.write_bytes(msgspec.json.encode(self.drivers[0].config))
+            fresh.replace(me.journals / "job.json")
+
+    def _samples(self, samples: int | None, accumulation: int | None) -> int:
+        """Of a replica in a step."""
+        ranks = self._layout.batch_ranks
+        if accumulation is not None and accumulation < 1:
+            raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
+        if accumulation is not None and accumulation > 1 and isinstance(self._feed, SourceFeed):
+            raise ConfigError("a source gives one batch for a step: use step.batches(of=), not accumulation=")
+        if samples is None and not self._feed.batch:
+            raise ConfigError("the data has no batch size: give a DataLoader, or samples_per_step=")
+        if samples is None:
+            samples = self._feed.batch * ranks * (accumulation or 1)
+        elif accumulation is not None:
+            self._feed.batch = self._feed.batch or max(1, samples // (ranks * accumulation))
+            if samples != self._feed.batch * ranks * accumulation:
+                raise ConfigError(
+                    f"samples_per_step is {samples}, which is not {accumulation} microbatches of "
+                    f"{self._feed.batch} on {ranks} ranks: change it, or leave accumulation out"
+                )
+        self._layout.check_batch(samples)
+        return samples
+
+    def _configured(self, samples: int) -> JobConfig:
+        me, trainee, script, origin = self._me, self.trainee, self._script, Origin()
+        if me.begin_with is not None:
+            origin = begin_with(trainee, me.begin_with, me.position, me.ranks)
+        settings = {"samples_per_step": samples, "origin": origin, "streams": len(origin.ledger)}
+        totals = bucket_bytes(script.buffers) if script.weighted else []
+        config = job_config(me, trainee, totals, settings | script.settings)
+        config = check(self._feed.configure(config, self._layout.batch_ranks))
+        trainee.content.commit()
+        return config
+
+    def _tell_trainee(self) -> None:
+        me, trainee, config = self._me, self.trainee, self.config
+        trainee.address, trainee.samples_per_step = (me.replica, me.position), config.samples_per_step
+        trainee.fixed_replicas = me.replicas * (config.divisor == "replicas" and config.batch == "elastic")
+
+    def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
+        """Complete ``config`` with the digest of the state. Returns the checkpoints that belong to it."""
+        me, of_data = self._me, self.config.initial_digest
+        if substitute := self._execution.state_digest:
+            self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
+            return None
+
+        def named() -> TorchShelf | None:
+            of_state = "" if "initial_digest" in settings else state_digest(self.trainee)
+            self.config = msgspec.structs.replace(self.config, initial_digest=of_state + of_data)
+            if me.checkpoints is None:
+                return None
+            folder = folder_of(me.checkpoints, beginning(self.config).lineage)
+            return TorchShelf(folder, self.trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
+
+        shelf = named()
+        if shelf is None or not self._script.weighted or self._script.standalone:
+            return shelf
+        return named() if adopt_initial_state(self.trainee, me, self.config.job, shelf) else shelf
+
+    def _open_feed(self, config: JobConfig) -> None:
+        share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
+        self._feed.open(config, share, self._me.checkpoints)
+
+    def _settings(self, config: JobConfig, position: int) -> Settings:
+        me = self._me
+        journal = None if me.journals is None else me.journals / f"{me.replica}-{position}-{me.life}.log"
+        return Settings(
+            config, me.replica, position, me.life, me.store, me.token, me.interface,
+            journal=journal, audit=self.audit, observe=me.observe,
+        )  # fmt: skip
+
+    def works(self, until: int) -> Iterator[Work]:
+        """The warm-up; then this process joins, and gets its work from the job."""
+        return self._execution.works(self._works(until))
+
+    def _works(self, until: int) -> Iterator[Work]:
+        yield from self._before_joining(until)
+        for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
+            driver.start(until)
+        works = self._ordered()
+        while True:
+            with record_function("fthsdp.wait"):
+                work = next(works, None)
+            if work is None:
+                return
+            yield work
+
+    def _ordered(self) -> Iterator[Work]:
+        return self.drivers[0].worker.works()
+
+    def _before_joining(self, until: int) -> Iterator[Work]:
+        if self._script.warm_up:
+            yield self._warm_up_work(self.config, self._first_ranges(self.config.samples_per_step))
+
+    def _first_ranges(self, samples: int) -> Ranges:
+        """What this replica would train if it were alone."""
+        c, replica = self.config, self._me.replica
+        return assign(beginning(c).ledger, [replica], c.replicas, samples, c.max_stream_lag)[replica]
+
+    def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
+        begins, grads = beginning(config), [self.trainee.place.take(size) for size in config.ftar.buckets]
+        return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
+
+    def pause(self, paused: bool, final: bool = False) -> None:
+        for driver in self.drivers:
+            driver.pause(paused, final)
+
+    def pause_watchdogs(self, paused: bool) -> None:
+        for driver in self.drivers:
+            driver.watchdog.paused = paused
+
+    def stop(self) -> None:
+        """After the last step."""
+        for driver in self.drivers:
+            driver.stop()
+
+    def is_main(self) -> bool:
+        """See ``Trainer.is_main``."""
+        leader = self.drivers[0].rank.leader
+        head = None if leader is None else leader.session.client.head
+        trained_last = () if head is None else head.end.contributors
+        return leader is not None and self._me.replica == (trained_last[0].replica if trained_last else 0)
