@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -54,6 +54,10 @@ class ThreadRing:
         rounds = [Summing(self._round, self._ids, (size,), [g], s) for g, s in zip(grads, sums, strict=True)]
         list(self._threads.map(Communicator.all_reduce, self._members, rounds))
         return [total[:size] for (total,) in sums]
+
+    def costs_s(self) -> np.ndarray:
+        """The ``Costs`` of each native loop."""
+        return np.array([one.loop.costs() for one in self._members if one.loop is not None]) / 1e9
 
     def close(self) -> None:
         self._threads.shutdown()
@@ -108,20 +112,32 @@ def _block_counts(device: str) -> tuple[int, ...]:
 
 def control(options: Options) -> Iterator[Row]:
     """What a chunk of 16 bytes costs a member, alone and beside a thread that runs Python all the time."""
-    for loop, wire, scale in (("python", "memory", 1), ("native", "memory", 1000), ("native", "nixl", 40)):
+    for loop, wire, scale in (("python", "memory", 1), ("native", "memory", 500), ("native", "nixl", 100)):
         chunks = options["control_chunks"] * scale
-        grads = [torch.zeros(16 * chunks, dtype=torch.uint8)] * 2
         with closing(ThreadRing(2, partial(_host_member, loop == "native", wire, Net()))) as ring:
-            ring.sum(grads)
-            began = time.process_time()
-            alone_s = min(timed("cpu", partial(ring.sum, grads)) for _ in range(3))
-            processor_s = (time.process_time() - began) / 3 / 2
-            with _busy_interpreter():
-                busy_s = timed("cpu", partial(ring.sum, grads))
-        yield {
-            "loop": loop, "wire": wire, "s_a_chunk": processor_s / chunks, "alone_s": alone_s / chunks,
-            "busy_s": busy_s / chunks,
-        }  # fmt: skip
+            _chunk_costs(ring, chunks)
+            for interpreter, beside in (("idle", nullcontext), ("busy", _busy_interpreter)):
+                with beside():
+                    turns = [_chunk_costs(ring, chunks) for _ in range(5 if loop == "native" else 1)]
+                median = sorted(turns, key=lambda row: row["elapsed_s"])[len(turns) // 2]
+                yield {"loop": loop, "wire": wire, "interpreter": interpreter, **median}
+
+
+def _chunk_costs(ring: ThreadRing, chunks: int) -> Row:
+    """Of one round. CPU time is that of the whole process; the parts add up to it unless threads were
+    preempted, which inflates the loop's and the transport's."""
+    grads = [torch.zeros(16 * chunks, dtype=torch.uint8)] * 2
+    began, before = time.process_time(), ring.costs_s()
+    elapsed_s = timed("cpu", partial(ring.sum, grads))
+    costs_s, total_s = (ring.costs_s() - before) / chunks, (time.process_time() - began) / 2 / chunks
+    row = {"elapsed_s": elapsed_s / chunks, "s_a_chunk": total_s}
+    if not len(costs_s):
+        return row
+    loop_s, transport_s, thread_s = costs_s.mean(axis=0)
+    return row | {
+        "loop_s": loop_s, "transport_s": transport_s, "polls_s": max(0.0, thread_s - loop_s - transport_s),
+        "other_threads_s": total_s - thread_s,
+    }  # fmt: skip
 
 
 def _host_member(native: bool, wire: str, net: Net, me: MemberId) -> Communicator:

@@ -2,9 +2,11 @@
 // A write reads its source as late as it can, messages arrive in reverse order, and writes can be held up.
 #pragma once
 
+#include <atomic>
 #include <cstring>
 #include <map>
 #include <mutex>
+#include <shared_mutex>
 
 #include "transport.h"
 
@@ -21,6 +23,8 @@ class MemoryTransport final : public Transport {
   ~MemoryTransport() override {
     std::lock_guard guard(mutex_);
     everyone_.erase(name_);
+    std::vector<std::string> unread;
+    receive(unread);
   }
 
   bool add_memory(int64_t address, int64_t bytes) override {
@@ -39,21 +43,25 @@ class MemoryTransport final : public Transport {
   void disconnect(Member peer) override { names_.erase(peer); }
 
   bool send(Member peer, std::string_view message) override {
-    std::lock_guard guard(mutex_);
+    std::shared_lock guard(mutex_);
     MemoryTransport* other = find(peer);
-    if (other) other->inbox_.emplace_back(message);
-    return other;
+    if (!other) return false;
+    auto* entry = new Message{std::string(message), other->inbox_};
+    while (!other->inbox_.compare_exchange_weak(entry->earlier, entry)) {}
+    return true;
   }
 
   void receive(std::vector<std::string>& messages) override {
-    std::lock_guard guard(mutex_);
-    for (; !inbox_.empty(); inbox_.pop_back()) messages.push_back(std::move(inbox_.back()));
+    for (Message* entry = inbox_ ? inbox_.exchange(nullptr) : nullptr; entry;) {
+      messages.push_back(std::move(entry->bytes));
+      delete std::exchange(entry, entry->earlier);
+    }
   }
 
   void* write(Member peer, const Copy& copy) override { return new Write{peer, copy}; }
 
   Outcome test(void* write) override {
-    std::lock_guard guard(mutex_);
+    std::shared_lock guard(mutex_);
     auto& [peer, copy] = *static_cast<Write*>(write);
     MemoryTransport* other = find(peer);
     int64_t budget = __atomic_load_n(budget_, __ATOMIC_RELAXED);
@@ -69,6 +77,10 @@ class MemoryTransport final : public Transport {
 
  private:
   using Write = std::pair<Member, Copy>;
+  struct Message {
+    std::string bytes;
+    Message* earlier;
+  };
 
   MemoryTransport* find(Member peer) {
     auto entry = everyone_.find(names_.at(peer));
@@ -81,13 +93,13 @@ class MemoryTransport final : public Transport {
     return false;
   }
 
-  static inline std::mutex mutex_;
+  static inline std::shared_mutex mutex_;  // of `everyone_` and their regions
   static inline std::map<std::string, MemoryTransport*> everyone_;
   std::string name_;
   int64_t* budget_;
   std::map<Member, std::string> names_;
   std::vector<std::pair<int64_t, int64_t>> regions_;
-  std::vector<std::string> inbox_;
+  std::atomic<Message*> inbox_{nullptr};  // a stack without a lock: polling must not delay senders
 };
 
 }  // namespace ftar

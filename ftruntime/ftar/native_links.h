@@ -6,6 +6,7 @@
 #include <memory>
 #include <set>
 
+#include "stopwatch.h"
 #include "transport.h"
 
 namespace ftar {
@@ -18,12 +19,14 @@ class Links {
     while (!links_.empty()) cut(links_.begin()->first);
   }
 
-  Transport& transport() { return *transport_; }
+  Stopwatch stopwatch;  // of calls to the transport
+
+  Timed<Transport> transport() { return {*transport_, stopwatch}; }
   bool is_up(Member peer) const { return links_.count(peer); }
 
   void connect(Member peer, const std::string& card) {
     if (is_up(peer) && links_[peer].card == card) return;
-    if (transport_->connect(peer, card))
+    if (transport()->connect(peer, card))
       links_[peer].card = card;
     else
       cut(peer);
@@ -34,18 +37,18 @@ class Links {
     auto link = links_.extract(peer);
     if (!link) return;
     for (const Write& write : link.mapped().writes) {
-      if (write.handle) transport_->release(write.handle);
+      if (write.handle) transport()->release(write.handle);
       cut_rounds_.insert(write.round);
     }
-    transport_->disconnect(peer);
+    transport()->disconnect(peer);
   }
 
   void send(Member peer, std::string_view message) {
-    if (is_up(peer) && !transport_->send(peer, message)) cut(peer);
+    if (is_up(peer) && !transport()->send(peer, message)) cut(peer);
   }
 
   void write(Member peer, int64_t round, const Copy& copy) {
-    void* handle = copy.bytes ? transport_->write(peer, copy) : nullptr;
+    void* handle = copy.bytes ? transport()->write(peer, copy) : nullptr;
     links_.at(peer).writes.push_back({round, handle});
     if (copy.bytes && !handle) cut(peer);
   }
@@ -56,13 +59,13 @@ class Links {
     for (auto& [peer, link] : links_) {
       for (; !link.writes.empty(); link.writes.pop_front()) {
         const Write& write = link.writes.front();
-        Outcome outcome = write.handle ? transport_->test(write.handle) : DONE;
+        Outcome outcome = write.handle ? transport()->test(write.handle) : DONE;
         if (outcome == PENDING) break;
         if (outcome == FAILED) {
           cut(peer);
           return count;
         }
-        if (write.handle) transport_->release(write.handle);
+        if (write.handle) transport()->release(write.handle);
         count += write.round == round;
       }
     }

@@ -16,7 +16,6 @@
 namespace ftar {
 
 using namespace std::chrono_literals;
-using Clock = std::chrono::steady_clock;
 
 // After a move the thread spins briefly, then sleeps for a quarter of the time that it has been idle. That
 // adds little to any wait, and leaves the core to a neighbour or a data loader that needs it.
@@ -42,6 +41,10 @@ class CudaContext {
   void* context_ = nullptr;
 };
 
+struct Costs {  // as in native_loop.py
+  int64_t loop_ns, transport_ns, thread_ns;
+};
+
 class Loop {
  public:
   explicit Loop(std::unique_ptr<Transport> transport)
@@ -64,8 +67,8 @@ class Loop {
 
   bool add_memory(int64_t address, int64_t bytes) {
     auto lock = interrupt();
-    if (!links_ || !links_->transport().add_memory(address, bytes)) return false;
-    card_ = links_->transport().card();
+    if (!links_ || !links_->transport()->add_memory(address, bytes)) return false;
+    card_ = links_->transport()->card();
     return !card_.empty();
   }
 
@@ -111,6 +114,17 @@ class Loop {
     return links_ ? links_->outcome(round) : FAILED;
   }
 
+  Costs costs() {
+    auto lock = interrupt();
+    if (!links_) return costs_;
+    links_->stopwatch.enabled = true;
+    clockid_t clock;
+    timespec used{};
+    if (pthread_getcpuclockid(thread_.native_handle(), &clock) == 0) clock_gettime(clock, &used);
+    costs_.thread_ns = used.tv_sec * 1'000'000'000 + used.tv_nsec;
+    return costs_;
+  }
+
   Progress wait(std::chrono::nanoseconds timeout) {
     std::unique_lock lock(report_mutex_);
     if (timeout > 0ns) finished_.wait_for(lock, timeout, [this] { return report_.finished; });
@@ -130,12 +144,24 @@ class Loop {
   void run() {
     std::unique_lock lock(mutex_);
     while (links_) {
-      auto idle = turn();
+      auto idle = timed_turn();
       if (waiting_ || !round_ || round_->finished() || round_->waits_for_gradient())
         wake_.wait_for(lock, LONG_SLEEP);
       else if (idle > SPIN)
         wake_.wait_for(lock, std::min<Clock::duration>(idle / 4, LONG_SLEEP));
     }
+  }
+
+  Clock::duration timed_turn() {
+    Stopwatch& transport = links_->stopwatch;
+    transport.total_ns = 0;
+    int64_t began_ns = transport.now_ns(), moves = moves_;
+    auto idle = turn();
+    if (moves_ != moves) {
+      costs_.loop_ns += transport.now_ns() - began_ns - transport.total_ns;
+      costs_.transport_ns += transport.total_ns;
+    }
+    return idle;
   }
 
   // Returns how long ago the round last moved.
@@ -158,7 +184,7 @@ class Loop {
   }
 
   void receive() {
-    links_->transport().receive(inbox_);
+    links_->transport()->receive(inbox_);
     for (const std::string& message : inbox_) {
       Signal signal;
       if (message.size() < sizeof signal) continue;
@@ -193,6 +219,7 @@ class Loop {
   std::vector<std::string> inbox_;
   std::string card_;
   Progress report_{};
+  Costs costs_{};
   int64_t moves_ = 0;
   Clock::time_point moved_at_, repeated_at_;
   std::thread thread_;
@@ -234,6 +261,7 @@ void ftar_refresh(Loop* loop) { loop->refresh(); }
 void ftar_wait(Loop* loop, int64_t timeout_ns, Progress* progress) {
   *progress = loop->wait(std::chrono::nanoseconds(timeout_ns));
 }
+void ftar_costs(Loop* loop, Costs* costs) { *costs = loop->costs(); }
 void ftar_end(Loop* loop) { loop->end(); }
 int64_t ftar_outcome(Loop* loop, int64_t round) { return loop->outcome(round); }
 

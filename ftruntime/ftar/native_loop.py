@@ -74,6 +74,14 @@ class Progress(NamedTuple):
     idle_ns: int = 0
 
 
+class Costs(NamedTuple):
+    """Running totals. The first two are elapsed time, of the turns in which a round advanced."""
+
+    loop_ns: int  # in the loop's own code, which on a CPU includes the additions
+    transport_ns: int
+    thread_ns: int  # CPU time of the polling thread: those two, and polls that found nothing
+
+
 class Outcome(enum.IntEnum):
     FAILED = -1
     DONE = 0
@@ -157,6 +165,12 @@ class NativeLoop:
         """Including all that has arrived by now."""
         _call("refresh", self._handle)
         return self.wait(0.0)
+
+    def costs(self) -> Costs:
+        """Turns are timed from the first call on."""
+        words = (ctypes.c_int64 * len(Costs._fields))()
+        _call("costs", self._handle, words)
+        return Costs(*words)
 
     def end(self) -> None:
         """Nothing more of the round is published, posted or acknowledged."""

@@ -17,7 +17,8 @@ class NixlTransport final : public Transport {
   NixlTransport(const char* library, const char* name, int64_t device)
       : library_(open(library)), memory_type_(device >= 0), device_(device >= 0 ? device : 0) {
     Handle parameters = nullptr;
-    require(create_agent(name, &agent_), "create an agent");
+    AgentConfig config;
+    require(create_configured_agent(name, &config, &agent_), "create an agent");
     require(create_params(&parameters), "create parameters");
     int status = create_backend(agent_, "UCX", parameters, &backend_);
     destroy_params(parameters);
@@ -119,6 +120,17 @@ class NixlTransport final : public Transport {
   using Handle = void*;
   static constexpr int WRITE = 1;
 
+  // The layout of nixl_capi_agent_config_t. A default agent has a progress thread, which spins on a core for
+  // the life of the process, and holds the lock that the polling loop needs.
+  struct AgentConfig {
+    bool progress_thread = false, listener_thread = false;
+    int listener_port = 0;
+    int locking = 2;  // reader-writer locks: several threads call, one at a time
+    unsigned workers = 1;
+    uint64_t progress_delay_us = 0, listener_delay_us = 0;
+    bool telemetry = false;
+  };
+
   static void* open(const char* path) {
     if (void* library = dlopen(path, RTLD_NOW)) return library;
     throw std::runtime_error(dlerror());
@@ -143,7 +155,7 @@ class NixlTransport final : public Transport {
 // Each returns 0 for success, 1 for "in progress", and a negative number for an error.
 #define FUNCTION(name, ...) \
   int (*name)(__VA_ARGS__) = reinterpret_cast<int (*)(__VA_ARGS__)>(symbol("nixl_capi_" #name))
-  FUNCTION(create_agent, const char*, Handle*);
+  FUNCTION(create_configured_agent, const char*, const AgentConfig*, Handle*);
   FUNCTION(destroy_agent, Handle);
   FUNCTION(create_params, Handle*);
   FUNCTION(destroy_params, Handle);

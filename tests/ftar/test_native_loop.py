@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import gc
+import os
 import random
 import sys
 import threading
@@ -183,3 +184,21 @@ def test_without_a_compiler_a_cpu_falls_back_unless_the_loop_is_asked_for(monkey
         monkeypatch.setenv("FTHSDP_FTAR_LOOP", value)
         with pytest.raises(ConfigError, match=message):
             backends._check_system("cpu")
+
+
+@pytest.mark.slow
+def test_the_loops_agent_starts_no_thread_that_polls_by_itself():
+    pytest.importorskip("nixl")
+    cpu = torch.device("cpu")
+    with contextlib.closing(NativeLoop.on_nixl(A, cpu)):  # the first agent starts UCX's shared threads
+        before = set(os.listdir("/proc/self/task"))
+        with contextlib.closing(NativeLoop.on_nixl(B, cpu)):
+            assert len(set(os.listdir("/proc/self/task")) - before) == 1
+
+
+def test_turns_are_timed_only_on_request():
+    with ring(2) as members:
+        members.reduce(1, SIZES)
+        assert members.all[A].loop.costs()[:2] == (0, 0)
+        members.reduce(2, SIZES)
+        assert min(members.all[A].loop.costs()) > 0
