@@ -1,8 +1,8 @@
 """The data plane of FTAR on the host: chunks are bytes of real gradients (design 3.4, docs/driver.md).
 
-No chunk is copied that need not be. A first share is sent from the gradient itself; what arrives to be summed
-lands in a block of the pool, is summed in place and sent on from there; what arrives last, or finished, lands
-where it belongs among the sums, and is summed and sent on there.
+No chunk is copied. A first share is sent from the gradient itself; every other chunk lands in its place among
+the sums, and is summed and sent on from there. A finished chunk overwrites the partial sum that it was made
+from. The right neighbour has consumed that one by then, and discards it if it is sent again.
 """
 
 from __future__ import annotations
@@ -66,12 +66,11 @@ class RingBytes:
     def __init__(
         self, pool: Pool, geometry: Geometry, index: int, grads: Sequence[Bytes] | None, add: Add
     ) -> None:
-        self._pool, self._add = pool, add
+        self._add = add
         self._sums_at = geometry.members - 2  # the ring step at which a chunk becomes a sum
         self._table = layout(geometry, index)
         self.grads = [_zeros(pool, size) for size in geometry.buckets] if grads is None else list(grads)
         self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
-        self._landed: dict[int, Bytes] = {}
 
     def produce(self, number: int) -> Bytes:
         """The own share of chunk ``number``, a first share."""
@@ -80,23 +79,14 @@ class RingBytes:
 
     def landing(self, number: int) -> Bytes:
         """Where chunk ``number`` is to be received."""
-        spot = self._table.received[number]
-        if spot.step >= self._sums_at:
-            return self._sum(spot)
-        landed = self._landed.get(number)
-        if landed is None:
-            landed = self._landed[number] = self._pool.take(spot.end - spot.start)
-        return landed
+        return self._sum(self._table.received[number])
 
     def take(self, number: int) -> Bytes:
         """Consume chunk ``number``, which has landed; returns what is passed on, if anything is."""
         spot = self._table.received[number]
-        if spot.step > self._sums_at:
-            return self._sum(spot)
-        here = self._sum(spot) if spot.step == self._sums_at else self._landed.pop(number, None)
-        if here is None:
-            here = self._pool.take(0)  # an empty chunk has no payload that could land
-        self._add(here, self.grads[spot.bucket][spot.start : spot.end], here)
+        here = self._sum(spot)
+        if spot.step <= self._sums_at:
+            self._add(here, self.grads[spot.bucket][spot.start : spot.end], here)
         return here
 
     def _sum(self, spot: Spot) -> Bytes:

@@ -10,6 +10,7 @@ CLOSED  -
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import socket
 from collections import deque
@@ -48,6 +49,10 @@ def tune(sock: socket.socket) -> None:
     for option, limit in ((socket.SO_SNDBUF, "wmem_max"), (socket.SO_RCVBUF, "rmem_max")):
         if allowed(limit) >= SOCKET_BUFFER:
             sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
+    with contextlib.suppress(OSError):  # not connected, or the system does not allow the choice
+        if sock.getsockname()[0] == sock.getpeername()[0]:
+            # Within a host nothing is congested, and BBR's pacing costs a timer for each segment.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
 
 
 @functools.cache

@@ -52,7 +52,7 @@ def reduce_all(grads, shape, add=None, dtype="float32"):
                 return
             slots[i][p.give % shape.slots] = data
         if p.send:
-            queue.append((i, (i + 1) % n, m.Chunk(1, 1, p.give, p.push), bytes(data)))
+            queue.append((i, (i + 1) % n, m.Chunk(1, 1, p.give, p.push), data.data))  # read when it arrives
             if shape.needs_completions:
                 queue.append((i, i, f.Note("sent", p.give + 1), None))
 

@@ -148,6 +148,19 @@ def test_buffers_are_left_to_the_kernel_where_little_may_be_asked_for(monkeypatc
         assert (sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) != usual) == asked
 
 
+@pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2"])
+def test_congestion_control_is_changed_only_for_a_peer_at_the_same_address(source):
+    def algorithm(sock):
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname(), source_address=(source, 0)) as sock,
+    ):
+        tune(sock)
+        assert algorithm(sock) == (b"reno" if source == "127.0.0.1" else algorithm(server))
+
+
 def test_a_machine_that_does_not_tell_its_limits_is_left_alone(tmp_path):
     (tmp_path / "rmem_max").write_text("212992\n")
     assert allowed("rmem_max", tmp_path) == 212_992 and allowed("wmem_max", tmp_path) == 0
