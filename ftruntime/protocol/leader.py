@@ -50,7 +50,7 @@ class Leader(Orders):
         "_due",
         "_enlisted",
         "_grace_over",
-        "_growing",
+        "_grow_after",
         "_leaving",
         "_noticed",
         "_pacing",
@@ -73,7 +73,7 @@ class Leader(Orders):
     ) -> None:
         super().__init__(config, replica, nonce, attempt)
         self.layout = layout
-        self._growing = False
+        self._grow_after: Round | None = None  # the round that was open when a GPU came back
         self._timed: Round = 0  # the newest round whose timers were set
         self._due: Round = 0  # the newest round whose time to close has passed
         self._grace_over: Round = 0
@@ -135,8 +135,8 @@ class Leader(Orders):
 
     def grow(self, out: list[Effect]) -> None:
         """A GPU is back. An order that reaches a whole life was meant for an earlier one."""
-        if self.layout is not None and not self._growing:
-            self._growing = True
+        if self.layout is not None and self._grow_after is None:
+            self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
             out.append(Note("growing", self._begun, f"a GPU is back: the replica grows when {needs}"))
             self._reconcile(out)
@@ -382,12 +382,19 @@ class Leader(Orders):
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
             out.append(Exit(TAKEN_OUT, restart=True))
-        elif self._growing and not needed and head.status is Status.RUNNING and head.plan.contributors:
+        elif not needed and self._may_grow(head):
             out.append(Exit(GROWS, restart=True))
         elif self._nobody_stays(head):
             tried = self._parting == head.end.lineage and self._saving is None and self._saved is None
             if head.stored(head.end.lineage) or tried:
                 out.append(Exit(ENDED, restart=True))
+
+    def _may_grow(self, head: Head) -> bool:
+        """Whether the open round was planned by a leader who knew that this replica grows. One who does not
+        know it yet may be making this catcher a contributor at this moment (!)."""
+        if self._grow_after is None or head.round <= self._grow_after or head.status is not Status.RUNNING:
+            return False
+        return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None
 
     def _review_pace(self, head: Head, out: list[Effect]) -> None:
         """Only once the open round has begun here: a replica that exits owes nothing to the round before."""
@@ -498,7 +505,7 @@ class Leader(Orders):
             paused=self._paused,
             pace=self._pacing.meter.pace,
             layout=self.layout,
-            growing=self._growing,
+            growing=self._grow_after is not None,
         )
         self.session.draft = record
         said = self.session.said
@@ -508,7 +515,7 @@ class Leader(Orders):
         took_back = said is not None and said.round == head.round and said.stance is Stance.NO
         if said is not None and (said.pace != record.pace or said.paused or self._paused):
             self.session.publish(record, out)
-        if said is not None and said.growing != self._growing:
+        if said is not None and said.growing != record.growing:
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:
             self.session.publish(record, out)

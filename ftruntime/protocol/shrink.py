@@ -9,7 +9,7 @@ give it fewer samples. The layout is fixed for one life:
     whole    a GPU is lost                         a shrunk life, whose record has its layout
     shrunk   ``Grow``                              growing, which its record says
     growing  fewer than ``min_replicas`` are left  growing: it trains on (!)
-    growing  a round trains without it             it exits (!); the next life has the GPUs that work
+    growing  a later round does not name it        it exits (!); the next life has the GPUs that work
 """
 
 from __future__ import annotations
