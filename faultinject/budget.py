@@ -18,6 +18,7 @@ from .vocabulary import (
     CorruptOptimizer,
     CorruptParameter,
     DonorLost,
+    GpuBroken,
     Group,
     InfGradient,
     LauncherDelay,
@@ -94,6 +95,8 @@ def _cut_off(groups: tuple[Group, ...]) -> frozenset[int]:
 def _length(fault: AnyFault) -> float:
     if isinstance(fault, ReplicaLostForEver | ScaleDown):
         return math.inf
+    if isinstance(fault, GpuBroken):  # a restart to shrink, and one to grow
+        return fault.duration + 2 * RECOVERY_SECONDS
     if isinstance(fault, Zombie):
         return fault.delay + RECOVERY_SECONDS
     return float(getattr(fault, "duration", 0.0)) + RECOVERY_SECONDS

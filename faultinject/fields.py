@@ -52,6 +52,10 @@ def _ends_from_zero(value: Any) -> bool:
     return all(_pair_from_zero(end) for end in value)
 
 
+def _all_from_zero(value: Any) -> bool:
+    return all(number >= 0 for number in value)
+
+
 def _pair_from_zero(value: Any) -> bool:
     return bool(min(value) >= 0)
 
@@ -72,6 +76,7 @@ FIELDS: dict[str, Field] = {
     "link": Field("two ranks of one position, as [[3, 17], [4, 17]]", _ends_from_zero),
     "position": Field("a position in a replica, an integer, 0 or more", _from_zero),
     "replica": Field("a replica number, an integer, 0 or more", _from_zero),
+    "gpus": Field("numbers of GPUs in the replica, 0 or more, as [16, 17]", _all_from_zero),
     "variant": Field("never_joins or joins_and_stalls", _any),
     "part": Field("compute or link", _any),
     "factor": Field("how many times slower, a number more than 1, as 2.5", _above_one),

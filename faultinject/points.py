@@ -128,9 +128,26 @@ _DRIVER = {
     "launcher.end": "a launcher ends what is left of its replica",
     "launcher.no_lease": "a launcher finds that its leader lives without a lease",
 }
+_SHRUNK_LEADER = {
+    "shrunk.registered": "has registered a life that lacks GPUs",
+    "shrunk.begin": "begins a round while shrunk",
+    "shrunk.apply": "orders an update while shrunk",
+    "grow.asked": "is told to grow",
+    "grow.put": "writes a record that says it wants to grow",
+    "grow.exit": "ends itself, to be started with more GPUs",
+}
+_SHRUNK_DRIVER = {
+    "launcher.shrink": "a launcher starts a life that lacks GPUs",
+    "launcher.grow": "a launcher asks its replica to grow",
+}
+SHRINK_POINTS = (*_SHRUNK_LEADER, *_SHRUNK_DRIVER)  # reached only where a replica shrinks
 
 POINTS: dict[str, Point] = {
     name: Point(name, where, what)
-    for where, table in (("leader", _LEADER), ("rank", _RANK), ("driver", _DRIVER))
+    for where, table in (
+        ("leader", _LEADER | _SHRUNK_LEADER),
+        ("rank", _RANK),
+        ("driver", _DRIVER | _SHRUNK_DRIVER),
+    )
     for name, what in table.items()
 }

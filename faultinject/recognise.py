@@ -14,6 +14,7 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head, Status
+from ftruntime.protocol.leader import GROWS
 from ftruntime.protocol.rank import Rank
 
 SPOILT: Final = "a chunk does not fit its checksum"  # why a transfer failed, in a driver's words
@@ -49,6 +50,17 @@ def _sent(rank: Rank, effect: f.Send) -> str:
     return name if isinstance(name, str) else name(effect.message)
 
 
+def _noted(rank: Rank, note: f.Note) -> str:
+    shrunk = rank.leader is not None and rank.leader.layout is not None
+    return (_NOTES_WHILE_SHRUNK if shrunk else _NOTES).get(note.what, "")
+
+
+def _exited(exit: f.Exit) -> str:
+    if exit.reason == GROWS:
+        return "grow.exit"
+    return "exit.restart" if exit.restart else "exit.for_good"
+
+
 def _asked(rank: Rank, effect: f.StoreCall) -> str:
     leader = rank.leader
     assert leader is not None and isinstance(effect.request, s.Request), "only leaders talk to the store"
@@ -59,6 +71,8 @@ def point_of_request(head: Head | None, request: s.Request) -> str:
     """The point at which who has seen ``head`` asks the store for ``request``, or the store takes it in."""
     if isinstance(request, s.Cas):
         return _change(head, request.head)
+    if isinstance(request, s.Put) and request.record.growing:
+        return "grow.put"
     return _REQUESTS.get(type(request), "")
 
 
@@ -95,6 +109,11 @@ _NOTES = {
     "refused": "leader.refused",
     "store-lost": "leader.bereft",
     "not-yet": "leader.not_yet",
+}
+_NOTES_WHILE_SHRUNK = _NOTES | {
+    "shrunk": "shrunk.registered",
+    "begin": "shrunk.begin",
+    "apply": "shrunk.apply",
 }
 _LOST = {
     "connection reset": "link.lost",
@@ -138,12 +157,13 @@ _HEARD: dict[type[Any], Name] = {
     e.Saved: lambda event: "checkpoint.saved" if event.ok else "checkpoint.failed",
     e.StoreAnswer: _answered,
     e.Watched: "store.news",
+    e.Grow: "grow.asked",
     e.Leave: "operator.leave",
 }
 _EFFECTS: dict[type[Any], Callable[[Rank, Any], str]] = {
     f.Send: _sent,
     f.StoreCall: _asked,
-    f.Note: _named(lambda note: _NOTES.get(note.what, "")),
+    f.Note: _noted,
     f.PostTap: _named("tap.post"),
     f.StoreTap: _named("tap.store"),
     f.Reconnect: _named("ring.reconnect"),
@@ -163,5 +183,5 @@ _EFFECTS: dict[type[Any], Callable[[Rank, Any], str]] = {
     f.InstallStaged: _named("install.begin"),
     f.WarmUp: _named("start.warm_up"),
     f.SaveShard: _named("checkpoint.save"),
-    f.Exit: _named(lambda exit: "exit.restart" if exit.restart else "exit.for_good"),
+    f.Exit: _named(_exited),
 }

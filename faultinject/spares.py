@@ -5,12 +5,30 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator
 
-from .vocabulary import AnyFault, Crash, LauncherDelay
+from .shape import JobShape
+from .vocabulary import AnyFault, Crash, GpuBroken, LauncherDelay
 
 # Causes after which a host is taken out. After the others its processes start again where they were.
 BREAK_HOSTS = ("HBM3 memory", "PCIe device", "faulty GPU compute", "host maintenance")
 
 Interruption = tuple[AnyFault, ...]
+
+
+def with_repairs(interruptions: Iterable[Interruption], repair_seconds: float) -> Iterator[Interruption]:
+    """The same interruptions, in which a cause that breaks hardware takes its GPUs out until their repair."""
+
+    def lasting(f: AnyFault) -> AnyFault:
+        if isinstance(f, Crash) and f.cause in BREAK_HOSTS and (f.rank or f.host):
+            return GpuBroken(rank=f.rank, host=f.host, at=f.at, cause=f.cause, duration=repair_seconds)
+        return f
+
+    return (tuple(map(lasting, faults)) for faults in interruptions)
+
+
+def broken_gpus(fault: GpuBroken, shape: JobShape) -> tuple[int, tuple[int, ...]]:
+    """The replica that ``fault`` hits, and the numbers of the GPUs that break."""
+    ranks = fault.target().ranks(shape)
+    return ranks[0][0], fault.gpus or tuple(position for _, position in ranks)
 
 
 def with_spares(

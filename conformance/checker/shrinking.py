@@ -8,7 +8,7 @@ Only for logs with a shrunk life. Its layout is taken from what its driver logge
 - Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
   shrunk one sooner. Not checked where measured slowdowns count too, since the log does not have them.
 - A life exits to grow only after a round was planned without it, for ``min_replicas`` others that hold the
-  state.
+  state. Where enough others train and nothing disturbs it, that plan comes within ``calm_bound_s``.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ class Shrinking(Invariant):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._released: set[Member] = set()  # growing lives that a plan did without, since they last trained
+        self._told_at: dict[Member, float] = {}
 
     def on_head(self, e: Entry, head: HeadView) -> None:
         if not self.world.shrunk:
@@ -39,6 +40,7 @@ class Shrinking(Invariant):
         if book is None or book.kind != "train":
             return
         self._release(book)
+        self._kept_waiting(e, book)
         if self.world.config.batch == "elastic":
             self._elastic_shares(e, book)
         elif head.committed:
@@ -74,7 +76,18 @@ class Shrinking(Invariant):
         if book is not None and len(book.contributors) >= self.world.config.min_replicas:
             self._released |= (self.world.lives.keys() & self.world.growing) - book.index.keys()
 
+    def _kept_waiting(self, e: Entry, book: Book) -> None:
+        world, bound = self.world, self.world.config.calm_bound_s
+        if bound is None or len(book.contributors) <= world.config.min_replicas:
+            return
+        for member in sorted(world.growing.intersection(book.contributors)):
+            waited = e[1] - self._told_at[member]
+            if waited > bound and world.faults.clean_since(member[0], self._told_at[member]):
+                message = f"{member[0]}.{member[1]} was told to grow {waited:.0f} s ago, and is still planned"
+                self.fail(message, e, round=book.round, members=(member,))
+
     def on_grows(self, e: Entry) -> None:
+        self._told_at[e[2], e[3]] = e[1]
         self._release(self.world.open)
 
     def on_exit(self, e: Entry) -> None:

@@ -65,6 +65,8 @@ class Network:
 
     faulty:  whether any fault may matter now; all else is the fast path
     doubled: while ``faulty``: whether the last message whose ``arrival`` was asked for arrives twice
+    rings_per_nic: by replica, the most positions that one GPU owns. All its ranks send that much slower: a
+             step waits for its slowest ring anyway, and positions stay alike, so they can be folded
     """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
@@ -72,6 +74,7 @@ class Network:
         self.topology = Topology(replicas, ranks_per_replica, config)
         self.faulty = self.doubled = False
         self._faults = LinkFaults(self.topology.building, config.reset_after_s)
+        self.rings_per_nic = [1] * replicas
         self._ranks = ranks_per_replica
         self._free = [0.0] * (replicas * ranks_per_replica)
         self._latency = [config.latency_s * factor for factor in config.latency_factors]
@@ -96,7 +99,7 @@ class Network:
     def link(self, source: Address, target: Address) -> tuple[float, float]:
         """(latency in seconds, seconds a byte) of a link without faults."""
         tier = Tier.REGION if self._far[source[0]][target[0]] else self.topology.tier(source, target)
-        return self._latency[tier], self._byte[tier]
+        return self._latency[tier], self._byte[tier] * self.rings_per_nic[source[0]]
 
     def arrival(self, source: Address, target: Address, size: int, now: float) -> float:
         """When ``size`` bytes sent at ``now`` reach ``target``. Times of one sender must not go back.
@@ -112,7 +115,7 @@ class Network:
         if replica == target[0] or size == HOST:
             return now + self.link(source, target)[0]
         if self._far[replica][target[0]]:
-            latency, byte = self._latency[3], self._byte[3]
+            latency, byte = self._latency[3], self._byte[3] * self.rings_per_nic[replica]
         else:
             latency, byte = self.link(source, target)
         free = self._free

@@ -16,6 +16,8 @@ import psutil
 
 import faultinject
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError
+from faultinject.spares import with_repairs
+from faultinject.vocabulary import GpuBroken
 from ftruntime.protocol.config import JobConfig, Timeouts, load
 from ftruntime.protocol.errors import ConfigError
 
@@ -24,6 +26,7 @@ from ..devices.hardware import MemoryConfig, slots_bytes
 MEMORY_PER_RANK = 6_000  # bytes of this process for one emulated rank in fingerprint fidelity
 MEMORY_FACTOR = {"fingerprint": 1, "tensor": 8}
 PATIENCE = 0.75  # of a step, for the chunk time-out
+REPAIR_HOURS = 24.0
 MOST_BUCKETS = 4_096
 HURRY_S = 0.5  # wall time that a busy machine may take to pass a word from process to process
 MOST_SPEED = 50.0  # virtual seconds a second: beyond, the time-outs of the protocol would be too short
@@ -54,7 +57,16 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     corpus:             text files; none: documents made by faker in ``locales`` (none: several)
     max_virtual_hours:  safety stop; None: far beyond what ``steps`` need
     restart_seconds:    a replica's restart until it is warm; None: drawn from the published parts
-    restart_ranks:      size of the replica for which they are drawn; 0: ranks_per_replica
+    restart_ranks:      GPUs of the replica that the ranks stand for; 0: ranks_per_replica
+    on_gpu_loss:        what a replica does that has a broken GPU and no spare host (``job/gpu_pool.py``)
+    shrink_by:          it leaves out the GPU's whole domain, or the GPU alone
+    domain_gpus:        GPUs of a tensor-parallel group
+    extra_power:        share of their rated power that the other GPUs of that domain may draw on top
+    spare_hosts:        that replace hosts with broken GPUs
+    repair_hours:       for "table": until a broken GPU works again; None: 24. Without this, ``spare_hosts``
+                        and shrinking, the table breaks no GPU for longer than a restart
+    reshard_seconds:    a restart into another layout; None: as any restart
+    grow_gain:          share of a whole replica that growing must gain; None: what pays for the restart
     state_gib:          of a rank: parameters and optimizer, which a replica on its way back fetches
     host_gbps:          of the link over which a rank fetches them
     hbm_gib:            memory of a mock GPU
@@ -99,6 +111,14 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     fan_out: int = 32
     restart_seconds: float | None = None
     restart_ranks: int = 0
+    on_gpu_loss: Literal["restart", "shrink"] = "restart"
+    shrink_by: Literal["domain", "gpu"] = "domain"
+    domain_gpus: int = 1
+    extra_power: float = 0.0
+    spare_hosts: int | None = None
+    repair_hours: float | None = None
+    reshard_seconds: float | None = None
+    grow_gain: float | None = None
     state_gib: float = 14.0
     host_gbps: float = 100.0
     hbm_gib: float = 80.0
@@ -119,6 +139,14 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     @property
     def ranks(self) -> int:
         return self.replicas * self.ranks_per_replica
+
+    @property
+    def gpus_per_replica(self) -> int:
+        return self.restart_ranks or self.ranks_per_replica
+
+    @property
+    def models_repairs(self) -> bool:
+        return self.on_gpu_loss == "shrink" or self.spare_hosts is not None or self.repair_hours is not None
 
     @property
     def stop_seconds(self) -> float:
@@ -203,7 +231,9 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             return Schedule(job=self.shape())
         if self.faults == "table":
             mtbf = self.mtbf_seconds()
-            return faultinject.interruptions(self.shape(), seed=self.seed, mtbf_seconds=mtbf)
+            drawn = faultinject.interruptions(self.shape(), seed=self.seed, mtbf_seconds=mtbf)
+            repair_s = 3600 * (self.repair_hours or REPAIR_HOURS)
+            return with_repairs(drawn, repair_s) if self.models_repairs else drawn
         if not Path(self.faults).exists():
             raise ScheduleError(
                 f"faults {self.faults!r}: no such file; write none, table, or a schedule's path"
@@ -211,12 +241,18 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         schedule = faultinject.load(self.faults, self.shape())
         if self.workers > 1 and any(fault.point for fault in schedule.faults):
             raise ConfigError(f"workers is {self.workers}: faults at fault points are for one; write 1")
+        last = max((gpu for f in schedule.faults if isinstance(f, GpuBroken) for gpu in f.gpus), default=0)
+        if last >= self.gpus_per_replica:
+            raise ScheduleError(
+                f"{self.faults}: gpus has {last}, and a replica has {self.gpus_per_replica} GPUs; "
+                "write lower numbers, or set restart_ranks"
+            )
         return schedule
 
 
 MORE_THAN_ZERO = (
     "step_seconds", "restart_seconds", "state_gib", "host_gbps", "hbm_gib", "mtbf_minutes",
-    "max_virtual_hours",
+    "max_virtual_hours", "repair_hours", "reshard_seconds",
 )  # fmt: skip
 # Fields that JobConfig has by the same name.
 SAME_NAME = tuple(
@@ -251,6 +287,7 @@ def _complaints(s: RunSettings) -> Iterator[str]:
     if s.buildings < 1:
         yield f"buildings is {s.buildings}: it must be at least 1"
     yield from _complaints_of_workers(s)
+    yield from _complaints_of_gpu_loss(s)
     if not 0 <= s.jitter < 1:
         yield f"jitter is {s.jitter:g}: it is a share, 0 or more and below 1"
     if s.locales:
@@ -261,6 +298,32 @@ def _complaints(s: RunSettings) -> Iterator[str]:
         if not Path(path).is_file():
             what = "is a directory" if Path(path).is_dir() else "is missing"
             yield f"corpus file {path} {what}: name a text file"
+
+
+def _complaints_of_gpu_loss(s: RunSettings) -> Iterator[str]:
+    if s.spare_hosts is not None and s.spare_hosts < 0:
+        yield f"spare_hosts is {s.spare_hosts}: it must be 0 or more"
+    for name in ("extra_power", "grow_gain"):
+        if not 0 <= (getattr(s, name) or 0) <= 1:
+            yield f"{name} is {getattr(s, name):g}: it is a share, 0 to 1"
+    if s.models_repairs and s.clock == "wall":
+        yield "clock is wall: on_gpu_loss, spare_hosts and repair_hours need clock virtual"
+    if s.on_gpu_loss == "restart":
+        default = RunSettings()
+        for name in ("shrink_by", "domain_gpus", "extra_power", "reshard_seconds", "grow_gain"):
+            if getattr(s, name) != getattr(default, name):
+                yield f"{name} {getattr(s, name)} does nothing with on_gpu_loss restart: set that to shrink"
+        return
+    if s.ranks_per_replica < 2:
+        yield "ranks_per_replica is 1: a replica needs 2 or more to shrink"
+    least, most = (1, s.gpus_per_replica // 2) if s.shrink_by == "domain" else (2, s.gpus_per_replica)
+    if not least <= s.domain_gpus <= most:
+        yield (
+            f"domain_gpus is {s.domain_gpus}: to shrink a replica of {s.gpus_per_replica} GPUs "
+            f"by a {s.shrink_by}, it must be {least} to {most}"
+        )
+    if s.extra_power and s.shrink_by == "domain":
+        yield f"extra_power {s.extra_power:g} does nothing for a domain left out: set shrink_by to gpu"
 
 
 def _complaints_of_wall(s: RunSettings) -> Iterator[str]:

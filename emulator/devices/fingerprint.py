@@ -59,7 +59,7 @@ class FingerprintDevice:
 
     __slots__ = (
         "replica", "position", "shared", "step", "lineage", "state", "hbm", "host",
-        "compute", "copy", "slow", "flip", "nan", "inf", "not_finite",
+        "compute", "copy", "slow", "speed", "flip", "nan", "inf", "not_finite",
         "_grads", "_grad_bytes", "_retained", "_computing", "_ready", "compute_s",
         "_rounds", "_served", "_frozen", "_staged", "_kept_sums", "flip_probability",
     )  # fmt: skip
@@ -74,6 +74,7 @@ class FingerprintDevice:
         self.hbm.take("slots", shared.slots_bytes)
         self.compute, self.copy = Stream(), Stream()
         self.slow, self.flip, self.nan, self.inf = 1.0, -1, False, False
+        self.speed = 1.0  # below 1 in a shrunk replica
         self.flip_probability = 0.0  # of each backward pass; 0: a flip strikes once
         self.not_finite = False  # the gradients that were computed last are not finite
         self.step, self.lineage = 0, lineage
@@ -271,7 +272,7 @@ class FingerprintDevice:
         start = now if now > stream.free else stream.free
         usual = self.shared.samples_per_step
         load = sum(r.count for r in ranges) / usual if usual else 1.0
-        ready = self.shared.compute.ready(self.replica, self.step, start, self.slow * load)
+        ready = self.shared.compute.ready(self.replica, self.step, start, self.slow * load / self.speed)
         stream.free, self.compute_s = ready[-1], ready[-1] - start
         return ready
 
@@ -432,7 +433,7 @@ class FingerprintDevice:
     def twin(self, position: Position, state: State) -> FingerprintDevice:
         """A device at ``position`` that is as far as this one, which holds a state and nothing else."""
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
-        other.step, other.state, other.slow = self.step, state, self.slow
+        other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
             its.used, its.peak = own.used, own.peak
         other.compute.free, other.copy.free = self.compute.free, self.copy.free

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from faultinject import vocabulary as v
+from faultinject.spares import broken_gpus
 
 from ..cluster.link_faults import LinkFaultKind
 from ..job.process_faults import fail, faults_of
@@ -23,6 +24,19 @@ def gpu_lost(i: Injector, fault: v.GpuLost, now: float) -> None:
     for process in i.targets(fault):
         if process.alive:  # the first of a host takes its replica along
             fail(process, "the GPU fell off the bus", now)
+
+
+def gpu_broken(i: Injector, fault: v.GpuBroken, now: float) -> None:
+    for process in i.targets(fault):
+        i.job.hosts.crashed(process, fault.cause or "the GPU is broken", now)
+    if i.runs_hub:
+        replica, gpus = broken_gpus(fault, i.job.shape)
+        i.hub.launcher.gpus_broke(replica, gpus, now + fault.duration, now)
+
+
+def gpu_repaired(i: Injector, fault: v.GpuRepaired, now: float) -> None:
+    if i.runs_hub:
+        i.hub.launcher.gpus_repaired(fault.replica, now)
 
 
 def out_of_memory(i: Injector, fault: v.OutOfMemory, now: float) -> None:
@@ -96,6 +110,8 @@ def _corrupt_state(i: Injector, fault: v.AnyFault, part: str) -> None:
 EFFECTS: Effects = {
     v.UncorrectableEcc: uncorrectable_ecc,
     v.GpuLost: gpu_lost,
+    v.GpuBroken: gpu_broken,
+    v.GpuRepaired: gpu_repaired,
     v.OutOfMemory: out_of_memory,
     v.Slow: slow,
     v.CorruptGradient: corrupt_gradient,

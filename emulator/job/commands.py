@@ -13,6 +13,7 @@ import msgspec
 
 from faultinject import AnyFault
 from ftruntime.protocol.ids import Incarnation, Position, Replica, Step
+from ftruntime.protocol.shrink import ShrunkLayout
 
 COMMAND_S = 1e-3  # from the hub to a host
 SEES_DEATH_S = 0.05  # until the launcher's wait on its processes returns
@@ -32,12 +33,14 @@ class Start(HubMessage, frozen=True, array_like=True, tag=True):
 
     hang:           positions whose processes hang as soon as they have started
     misconfigured:  with another configuration than the job's
+    layout:         if it lacks GPUs
     """
 
     life: Life
     warm_up_s: float
     hang: tuple[Position, ...] = ()
     misconfigured: bool = False
+    layout: ShrunkLayout | None = None
 
 
 class End(HubMessage, frozen=True, array_like=True, tag=True):
@@ -60,6 +63,12 @@ class Detach(HubMessage, frozen=True, array_like=True, tag=True):
 
 class AskToLeave(HubMessage, frozen=True, array_like=True, tag=True):
     """The operator takes the replica of ``life`` out."""
+
+    life: Life
+
+
+class AskToGrow(HubMessage, frozen=True, array_like=True, tag=True):
+    """The shrunk ``life`` is to restart with more GPUs."""
 
     life: Life
 
@@ -93,6 +102,6 @@ class Left(HubMessage, frozen=True, array_like=True, tag=True):
     restart: bool
 
 
-Command = Start | End | Inject | Detach | AskToLeave | Forget
+Command = Start | End | Inject | Detach | AskToLeave | AskToGrow | Forget
 Report = Died | Left
 Hear = Callable[[HubMessage, float], object]

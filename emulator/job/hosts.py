@@ -16,7 +16,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
 from ftruntime.protocol.rank import Rank
 
-from .commands import AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
+from .commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
 from .interface import Job
 from .process import Process
 
@@ -49,11 +49,15 @@ class Hosts:
         team: Team = {}
         self.teams[command.life] = team
         config = other_configuration(job.config) if command.misconfigured else job.config
+        layout = command.layout
+        job.network.rings_per_nic[replica] = 1 if layout is None else 2  # at most half its GPUs are missing
         for position in job.positions:
             address = (replica, position)
-            rank = Rank(config, replica, position, f"{replica}/{life}", life)
+            rank = Rank(config, replica, position, f"{replica}/{life}", life, layout)
             process = Process(job, rank, job.make_device(replica, position), address, command.life)
             process.mates = team
+            if layout is not None:
+                process.device.speed = layout.speed
             if job.folds is not None:
                 job.folds.seat(process)
             team[position] = job.processes[address] = process
@@ -162,10 +166,10 @@ class Hosts:
     def _detach(self, command: Detach, now: float) -> None:
         self.detach(command.replica)
 
-    def _ask(self, command: AskToLeave, now: float) -> None:
+    def _ask(self, command: AskToLeave | AskToGrow, now: float) -> None:
         leader = self.teams.get(command.life, {}).get(0)
         if leader is not None:
-            leader.handle(e.Leave(), now)
+            leader.handle(e.Leave() if isinstance(command, AskToLeave) else e.Grow(), now)
 
     def _forget(self, command: Forget, now: float) -> None:
         storage = self._job.storage
@@ -185,5 +189,6 @@ HEAR: dict[type[HubMessage], Callable[[Hosts, Any, float], None]] = {
     Inject: Hosts._inject,
     Detach: Hosts._detach,
     AskToLeave: Hosts._ask,
+    AskToGrow: Hosts._ask,
     Forget: Hosts._forget,
 }

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from faultinject import Agenda, Phase, Schedule
+from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
@@ -19,8 +20,8 @@ from ftruntime.protocol.ids import Address, Incarnation, Replica, Step
 from ..cluster.consensus_store import EmulatedStore, Reply, StoreConfig
 from .commands import COMMAND_S, Forget, HubMessage, Inject, Life
 from .interface import Job
-from .operator_actions import OperatedLauncher
 from .process_state import ProcessState
+from .shrinking_launcher import ShrinkingLauncher
 from .spans import OnSpan, Spans
 
 APPLY_S = 0.2
@@ -60,12 +61,13 @@ class Hub:
         self.config, self.settings, self.kernel, self.log = job.config, job.settings, job.kernel, job.log
         self.command, self.reached = job.command, job.reached
         self.store = EmulatedStore(self.kernel, store, self._store_log)
-        self.launcher = OperatedLauncher(self, FIRST_WARM_UP_S)
+        self.launcher = ShrinkingLauncher(self, FIRST_WARM_UP_S)
         self.agenda = Agenda(schedule)
         self.hears_of_ends = False  # hosts say when nothing of a life is left
         self.over = float("inf")
         self.rounds = self.steps_committed = 0
         self.productive = 0.0
+        self._samples = 0  # of the open round
         self._spans = Spans(on_span)
         self._recorded: frozenset[str] = frozenset()
         self._newest = (0, 0)  # (epoch, version) of the newest head that was seen
@@ -92,11 +94,12 @@ class Hub:
         self._look_at_checkpoints(entry[1])
         if closed is not None and closed["outcome"] == "committed" and head is not None:
             self.steps_committed += 1
-            constant = self.config.batch == "constant"
-            share = 1.0 if constant else len(head.end.contributors) / self.config.replicas
+            share = self._samples / (self.config.replicas * self.config.samples_per_step)
             self.productive += share * (self.settings.step_seconds + APPLY_S)
             if self._job.folds is not None:
                 self._job.folds.committed(closed["round"])
+        if entry[8] is not None:
+            self._samples = sum(count for owned in entry[8]["ranges"] for _, _, count in owned)
         if head is not None and head.end.step >= self.settings.steps and not self.settings.agreed_end:
             self.over = min(self.over, entry[1] + COMMAND_S)  # everybody can know that by then
             self.kernel.end_by(self.over)
@@ -107,6 +110,8 @@ class Hub:
         """A leader says where it is: for spans, states, and faults that wait for a phase."""
         if note.what == "registered":
             self._log_start(leader, now)
+        elif note.what == "growing":
+            self.log(["grows", now, leader.address[0], leader.incarnation])
         if not leader.leads:
             return  # of replicas that were taken for dead
         NOTED.get(note.what, Hub._nothing)(self, leader, note, now)
@@ -120,6 +125,8 @@ class Hub:
         replica, incarnation = leader.address[0], leader.incarnation
         self.launcher.registered(leader.life, incarnation)
         self.log(["start", now, replica, incarnation, "first" if incarnation == 1 else "restarted"])
+        if (layout := self.launcher.layouts.get(leader.life)) is not None:
+            self.log(["shrunk", now, replica, incarnation, *shrunk_fields(self.config, layout)])
         for position in self.launcher.hung_from_start.get(leader.life, ()):  # it had no name to be told by
             self.log(["hangs", now, replica, incarnation, position])
 

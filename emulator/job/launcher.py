@@ -118,11 +118,11 @@ class Launcher:
         self.states[replica] = "restarting"
         settings = self._hub.settings
         restart = faultinject.draw_restart(
-            settings.restart_ranks or settings.ranks_per_replica,
+            settings.gpus_per_replica,
             seed=settings.seed,
             replica=replica,
             life=self.lives[replica],
-            seconds=settings.restart_seconds,
+            seconds=self._restart_seconds(replica, now),
         )
         backoff = self._backoff(replica, now)
         self._warm_up[replica] = restart.first_step.seconds
@@ -130,6 +130,10 @@ class Launcher:
         wait += self._delay[replica] + backoff
         self._delay[replica] = 0.0
         self._hub.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))
+
+    def _restart_seconds(self, replica: Replica, now: float) -> float | None:
+        """None: drawn from the published parts."""
+        return self._hub.settings.restart_seconds
 
     def _backoff(self, replica: Replica, now: float) -> float:
         """One that keeps crashing waits longer each time (design 3.5)."""

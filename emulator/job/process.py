@@ -318,6 +318,8 @@ class Process(ProcessState):
         data = self.device.range_data(effect.lineage, effect.index)
         fields = (effect.lineage, effect.index, self.member.replica, self.member.incarnation)
         seconds, data = sends_range(self, data)
+        shared = self.job.network.rings_per_nic
+        seconds *= max(shared[self.address[0]], shared[effect.to[0]])
         message = m.RangeData(*fields, True, data)
         self.host_free = max(now, self.host_free) + seconds
         self._transmit(effect.to, message, HOST, now, Process.on_range, extra=self.host_free - now)

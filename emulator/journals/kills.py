@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from conformance.checker import Entry
 
 FROM_OUTSIDE = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
-OF_A_LIFE = ("register", "start", "initial", "computed", "reused", "applied", "dropped", "installed", "shard")
+OF_A_LIFE = "register start shrunk grows initial computed reused applied dropped installed shard".split()
 
 
 def with_kills(entries: list[Entry]) -> list[Entry]:

@@ -20,6 +20,8 @@ effective = sum(contributors / R x expected) / virtual seconds.
 
 With a constant batch every step counts in full. One in which a replica trains more than its own share is
 expected to take longer by that factor: this time is the cost of the missing replica, and no stall.
+
+A shrunk replica counts by its samples, and is expected to take as long for them as its speed says.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ class Stalls:
     rounds: int
     commits: int
     rolled_back: int
+    shrunk: float = 0.0  # lost, beside the stalls, because contributors lacked GPUs
 
 
 class Timeline:
@@ -81,7 +84,7 @@ class Timeline:
         self.now = 0.0
         self.rounds = 0
         self.gaps: list[Gap] = []
-        self.kept: list[tuple[int, int]] = []  # (step, shares trained) of commits that were not rolled back
+        self.kept: list[tuple[int, float]] = []  # (step, shares trained) of commits not rolled back
         self.rolled_back = 0
         self._gap: Gap | None = None
         self._plan: tuple[Member, ...] = ()  # contributors of the open round
@@ -90,7 +93,12 @@ class Timeline:
         self._given_up = -1  # the newest round that a contributor dropped while it was open
         self._highest = 0
         self._constant_share = 0  # samples_per_step, if the batch is constant
+        self._usual_samples = 0
+        self._speeds: dict[Member, float] = {}  # of shrunk lives
+        self._shares = 0.0  # that the open round trains; a whole replica's step is 1
+        self._lacking = self._lacked = 0.0  # shares that shrunk lives cost the open round, and all commits
         self._handlers = {
+            "shrunk": self._on_shrunk,
             "meta": self._on_meta,
             "head": self._on_head,
             "computed": self._on_work,
@@ -108,8 +116,12 @@ class Timeline:
 
     def _on_meta(self, entry: Entry) -> None:
         self.replicas = entry[2]["replicas"]
+        self._usual_samples = entry[2].get("samples_per_step", 0)
         if entry[2].get("batch") == "constant":
             self._constant_share = entry[2]["samples_per_step"]
+
+    def _on_shrunk(self, entry: Entry) -> None:
+        self._speeds[entry[2], entry[3]] = entry[5]
 
     def _on_fault(self, entry: Entry) -> None:
         self._on_disturbance(entry)
@@ -158,7 +170,8 @@ class Timeline:
         gap.step, gap.contributors = closed["step_after"], self._plan
         gap.again = closed["step_after"] <= self._highest
         self._highest = max(self._highest, closed["step_after"])
-        self.kept.append((closed["step_after"], self.replicas if self._constant_share else len(self._plan)))
+        self.kept.append((closed["step_after"], self._shares))
+        self._lacked += self._lacking
         self._end_gap(gap)
         self._gap = Gap(self.now)
 
@@ -180,9 +193,17 @@ class Timeline:
         if self._gap is not None:
             self._gap.tried.update(self._plan)
             self._gap.quiet = self._gap.quiet and not plan["catchers"]
-            if self._constant_share and self._plan:
-                most = max(sum(count for _, _, count in owned) for owned in plan["ranges"])
-                self._gap.stretch = most / self._constant_share
+            self._shares = len(self._plan)
+            if self._plan and (self._constant_share or self._speeds):
+                self._weigh(self._gap, plan["ranges"])
+
+    def _weigh(self, gap: Gap, ranges: list[list[list[int]]]) -> None:
+        """A plan whose contributors may have unequal shares."""
+        samples = [sum(count for _, _, count in owned) for owned in ranges]
+        speeds = [self._speeds.get(member, 1.0) for member in self._plan]
+        longest = max(round(count / speed, 6) for count, speed in zip(samples, speeds, strict=True))
+        gap.stretch, self._shares = longest / self._usual_samples, sum(samples) / self._usual_samples
+        self._lacking = len(speeds) * gap.stretch - self._shares if min(speeds) < 1 else 0.0
 
     def finish(self) -> Stalls:
         """What came of it. The timeline takes no more entries after this."""
@@ -193,7 +214,8 @@ class Timeline:
             self._end_gap(gap)
         useful = sum(contributors for _, contributors in self.kept) / self.replicas * expected
         effective = min(1.0, useful / self.now) if self.now > 0 else 0.0
-        return Stalls(expected, _lost(self.gaps, expected), effective, self.rounds, commits, self.rolled_back)
+        lost, shrunk = _lost(self.gaps, expected), self._lacked / self.replicas * expected
+        return Stalls(expected, lost, effective, self.rounds, commits, self.rolled_back, shrunk)
 
 
 def attribute(entries: Iterable[Entry], steps: int | None = None) -> Stalls:

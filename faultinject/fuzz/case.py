@@ -12,11 +12,13 @@ from ..schedule import Schedule
 from ..shape import JobShape
 from ..vocabulary import AnyFault, Hang, HangAtStart, Phase
 from .draw import draw_faults
+from .gpu_loss import LAST_ONSET_S, draw_gpu_losses, draw_policy
 
 MAX_VIRTUAL_HOURS = 4.0  # by then a job whose faults are over has come to its last step
 AFTERWARDS = (60.0, 150.0, 300.0)  # seconds of training after the last onset; a restart takes 150 to 300
 HANGS = 360.0  # the same where somebody hangs: so long may it last until that is noticed
 RETURN = (Phase.FETCH, Phase.JOIN)
+GPU_LOSS_EVERY = 10  # one case in so many has GPUs that stay broken
 SHAPE = ("replicas", "ranks_per_replica", "min_replicas", "buildings")
 
 
@@ -40,6 +42,8 @@ def draw_case(seed: int, number: int) -> Case:
     """The case of this number: always the same one for a seed, whatever else was drawn before."""
     r = Random(f"fthsdp/fuzz/{seed}/{number}")
     job = _draw_job(r)
+    if number % GPU_LOSS_EVERY == GPU_LOSS_EVERY - 1:
+        return _gpu_loss_case(r, number, job | draw_policy(r, job["replicas"]))
     drawn = Case(number=number, job=job, faults=())
     faults = draw_faults(r, drawn.shape, job["step_seconds"])
     rest = max(AFTERWARDS) if any(fault.phase in RETURN for fault in faults) else r.choice(AFTERWARDS)
@@ -47,6 +51,12 @@ def draw_case(seed: int, number: int) -> Case:
         rest = HANGS
     steps = math.ceil((_last_onset(faults, job) + rest) / job["step_seconds"])
     return msgspec.structs.replace(drawn, job={**job, "steps": steps}, faults=faults)
+
+
+def _gpu_loss_case(r: Random, number: int, job: dict[str, Any]) -> Case:
+    faults = draw_gpu_losses(r, Case(number=number, job=job, faults=()).shape, job["step_seconds"])
+    steps = math.ceil((LAST_ONSET_S + HANGS) / job["step_seconds"])
+    return Case(number=number, job={**job, "steps": steps}, faults=faults)
 
 
 def _last_onset(faults: tuple[AnyFault, ...], job: dict[str, Any]) -> float:

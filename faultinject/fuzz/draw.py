@@ -12,7 +12,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from ..points import POINTS
+from ..points import POINTS, SHRINK_POINTS
 from ..shape import RANKS_PER_HOST, RANKS_PER_RACK, JobShape
 from ..vocabulary import KINDS, AnyFault, CheckpointDamaged, Crash, Hang, Phase, ScaleDown, ScaleUp
 from ..vocabulary.transfer import Damage
@@ -37,12 +37,15 @@ JUST_THEN = (
     "leader.sealing", "seal.whole", "seal.lacking", "tree.apply", "apply.begin", "apply.done",
 )  # fmt: skip
 EXACTLY = 0.5  # of the faults around a commit
+# The others need a job whose replicas can shrink: ``gpu_loss.py`` draws them.
+COMMON_KINDS = [kind for kind in KINDS if kind not in ("gpu_broken", "gpu_repaired")]
+COMMON_POINTS = [point for point in POINTS if point not in SHRINK_POINTS]
 
 
 def draw_faults(r: Random, shape: JobShape, step_seconds: float) -> tuple[AnyFault, ...]:
     """A few faults that ``shape`` must survive, together as each by itself. At least one."""
     while True:
-        kinds = [kind for kind in KINDS if r.random() < KIND_ON] or [r.choice(list(KINDS))]
+        kinds = [kind for kind in COMMON_KINDS if r.random() < KIND_ON] or [r.choice(COMMON_KINDS)]
         horizon = r.choice(HORIZONS)
         number = r.choice(NUMBERS)
         drawn = [fault_of_kind(r, r.choice(kinds), shape, horizon, step_seconds) for _ in range(number)]
@@ -102,7 +105,7 @@ def _onset(r: Random, horizon: float, step_seconds: float) -> dict[str, Any]:
         return {"at": round(r.uniform(0.0, horizon), r.choice((0, 1, 3)))}
     if chance < TIMED + POINTED:
         step = {"step": r.randint(1, int(horizon / step_seconds))} if r.random() < 0.5 else {}
-        return {"point": r.choice(list(POINTS)), **step}
+        return {"point": r.choice(COMMON_POINTS), **step}
     return {"step": r.randint(0, int(horizon / step_seconds)), "phase": r.choice(list(Phase))}
 
 
@@ -207,6 +210,7 @@ DRAW: dict[str, Callable[[Random, JobShape], Any]] = {
     "building": lambda r, shape: r.randrange(shape.buildings_used),
     "link": _link,
     "position": lambda r, shape: r.randrange(shape.ranks_per_replica),
+    "gpus": lambda r, shape: (),  # every rank of a case stands for itself
     "period": lambda r, shape: r.choice((None, None, 2.0, 15.0)),
     "probability": lambda r, shape: None,  # a lasting fault needs recompute_every, which cases do not set
     "rate": lambda r, shape: r.choice((0.5, 0.9, 0.999, 1.001, 1.1, 2.0)),

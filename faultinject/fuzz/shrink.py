@@ -72,6 +72,10 @@ def _with(job: dict[str, Any], name: str, value: Any) -> dict[str, Any]:
 
 
 def _if_sound(case: Case) -> Iterator[Case]:
+    job = case.job
+    too_small = job.get("on_gpu_loss") == "shrink" and job["ranks_per_replica"] < 2
+    if too_small or job["samples_per_step"] % job.get("microbatch", 1):
+        return
     try:
         check(case.schedule, case.shape)
     except ScheduleError:

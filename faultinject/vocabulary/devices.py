@@ -24,6 +24,26 @@ class GpuLost(Fault, frozen=True, kw_only=True, tag="gpu_lost"):
     host: Host | None = None
 
 
+class GpuBroken(Fault, frozen=True, kw_only=True, tag="gpu_broken"):
+    """GPUs fail until repaired. Their processes die; the replica takes a spare host, waits or shrinks.
+
+    gpus: their numbers in the replica, where a few ranks stand for a larger one; default: the target's
+    """
+
+    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
+
+    rank: Rank | None = None
+    host: Host | None = None
+    duration: float
+    gpus: tuple[int, ...] = ()
+
+
+class GpuRepaired(Fault, frozen=True, kw_only=True, tag="gpu_repaired"):
+    """Its broken GPUs work again. Hosts that spares have replaced are not affected."""
+
+    replica: int
+
+
 class OutOfMemory(Fault, frozen=True, kw_only=True, tag="out_of_memory"):
     """The next device allocation fails. Local fatal."""
 

@@ -23,6 +23,8 @@ AnyFault: TypeAlias = (
     | p.ClockJump
     | d.UncorrectableEcc
     | d.GpuLost
+    | d.GpuBroken
+    | d.GpuRepaired
     | d.OutOfMemory
     | d.Slow
     | d.CorruptGradient

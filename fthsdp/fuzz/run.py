@@ -167,6 +167,8 @@ EVENTS = {
     "dropped": "rounds dropped by a rank",
     "checkpoint": "checkpoints",
     "fenced": "requests fenced",
+    "shrunk": "shrunk lives",
+    "grows": "lives told to grow",
 }
 
 

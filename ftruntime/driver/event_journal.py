@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftruntime.limits import LIVES_KEPT, log_bytes
+from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.ids import Lineage, Round, Step
@@ -27,6 +28,8 @@ class EventJournal:
         self._host, self._rank, self._position = host, rank, settings.position
         self._audit = settings.audit
         self._log = _open(settings)
+        self._shrunk = [] if settings.layout is None else shrunk_fields(settings.config, settings.layout)
+        self._growing = False
         self.source = ""
 
     def _write(self, kind: str, *fields: object) -> None:
@@ -48,10 +51,16 @@ class EventJournal:
         return me.replica, me.incarnation, self._position
 
     def note(self, note: f.Note) -> None:
+        """The start of a life, its layout, and that it is to grow."""
         if note.what == "registered" and self._log is not None:
             replica, life, _ = self._who()
             first = "first" if life == 1 else "restarted"
             self._append("start", replica, life, first)
+            if self._shrunk:
+                self._append("shrunk", replica, life, *self._shrunk)
+        self._growing |= note.what == "growing"  # it may be told before it has an incarnation
+        if note.what in ("registered", "growing") and self._growing and self._who()[1]:
+            self._append("grows", *self._who()[:2])
 
     def drained(self) -> None:
         """The operator takes this replica out: who reads the log must know why it ends."""

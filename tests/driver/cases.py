@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from typing import NamedTuple
 
+from faultinject.points import SHRINK_POINTS
+
 from .trapped_store import MOMENTS
 
 
@@ -53,6 +55,7 @@ POINTS = {
 }
 # Points to which nobody comes in a game, and what it would take; who plays that instead.
 ELSEWHERE = {
+    " ".join(SHRINK_POINTS): "these jobs do not shrink; campaigns of the emulator strike there",
     "store.found": "there is no job yet that could go on",
     "store.recover store.rollback timer.grace tree.restore restore.begin restore.done restore.failed":
         "everybody who holds the newest state must die at once: test_restart.py",

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from emulator.emulation import Emulation
-from emulator.job import launcher
+from emulator.job import launcher, shrinking_launcher
 from faultinject import KINDS, POINTS, Schedule, recognise
 from faultinject.vocabulary import Crash, Hang, LinkFlap, Pause, StoreEmpty
 from fthsdp.cli import main
@@ -39,7 +39,7 @@ def test_there_are_many_points_each_said_in_a_line():
 
 def test_every_point_is_recognised_somewhere():
     """By the strings of the source: a name that nothing gives would never be reached."""
-    sources = [recognise.__file__, launcher.__file__]
+    sources = [recognise.__file__, launcher.__file__, shrinking_launcher.__file__]
     text = "".join(Path(path).read_text(encoding="utf-8") for path in sources)
     names = [name for name in POINTS if f'"{name}"' not in text and not name.startswith("timer.")]
     assert names == []

@@ -1,0 +1,121 @@
+"""Broken GPUs, spare hosts, and the layout with which a replica can start.
+
+A spare host is always used first, since shrinking costs a restart too. Without one:
+
+    on_gpu_loss  shrink_by  the replica                                      its speed
+    -----------  ---------  -----------------------------------------------  -----------------------------
+    restart                 waits for the repair, or for a spare             0
+    shrink       domain     leaves out each domain that has a broken GPU     the share of GPUs that remain
+    shrink       gpu        runs that domain with fewer GPUs (nonuniform     that of its slowest domain
+                            tensor parallelism, arXiv 2504.06095)
+
+A domain that lacks more than an eighth of its GPUs, and more than one, is left out either way. A replica that
+would lack more than half of its GPUs waits. Assumptions: speed rises with the square root of power, and a
+repair does not stop the other GPUs of the host.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right, insort
+from collections.abc import Iterable
+from itertools import groupby
+from typing import Final
+
+from faultinject import draw_restart
+from faultinject.shape import RANKS_PER_HOST
+from ftruntime.protocol.ids import Replica
+from ftruntime.protocol.shrink import ShrunkLayout
+
+from ..config.settings import RunSettings
+
+WHOLE: Final = ShrunkLayout((), 1.0)
+
+
+class GpuPool:
+    """GPUs are numbered within their replica. Times must not go back."""
+
+    def __init__(self, settings: RunSettings) -> None:
+        self._settings, self._config = settings, settings.job_config()
+        self._gpus = settings.gpus_per_replica
+        self._broken: list[dict[int, float]] = [{} for _ in range(settings.replicas)]  # GPU -> its repair
+        self._spares = settings.spare_hosts or 0  # that stand by
+        self._returning: list[float] = []  # when each replaced host becomes a spare, ascending
+        self._least_gain = break_even_gain(settings) if settings.grow_gain is None else settings.grow_gain
+
+    def fail(self, replica: Replica, gpus: Iterable[int], repaired_at: float, now: float) -> None:
+        broken = self._broken[replica]
+        broken.update({gpu: max(repaired_at, broken.get(gpu, 0.0)) for gpu in gpus})
+        self.use_spares(replica, now)
+
+    def repair(self, replica: Replica) -> None:
+        self._broken[replica].clear()
+
+    def use_spares(self, replica: Replica, now: float) -> None:
+        """Replace as many broken hosts as there are spares, unless the replica could not start even then."""
+        if self.layout(replica, now) is None:
+            return
+        replaced = self._replaceable(replica, now)
+        self._spares -= len(replaced)
+        for repaired_at in replaced.values():
+            insort(self._returning, repaired_at)
+        broken = self._broken[replica].items()
+        self._broken[replica] = {gpu: at for gpu, at in broken if gpu // RANKS_PER_HOST not in replaced}
+
+    def layout(self, replica: Replica, now: float) -> ShrunkLayout | None:
+        """Of a life that would start now, with the spares that stand by. None: the replica has to wait."""
+        replaced = self._replaceable(replica, now)
+        broken = sorted(gpu for gpu in self._broken[replica] if gpu // RANKS_PER_HOST not in replaced)
+        if not broken:
+            return WHOLE
+        return self._without(broken) if self._settings.on_gpu_loss == "shrink" else None
+
+    def should_grow(self, replica: Replica, running: ShrunkLayout, now: float) -> bool:
+        """Whether a restart with the GPUs that work now gains enough."""
+        needed = self._throughput(running) + self._least_gain
+        possible = self.layout(replica, now) if needed < 1.0 else None
+        return possible is not None and self._throughput(possible) > needed
+
+    def _throughput(self, layout: ShrunkLayout) -> float:
+        if self._config.batch == "constant" or not layout.missing:
+            return layout.speed
+        return min(layout.speed, layout.samples(self._config) / self._config.samples_per_step)
+
+    def _replaceable(self, replica: Replica, now: float) -> dict[int, float]:
+        """The broken hosts for which there are spares, with the end of their repairs; the latest first."""
+        returned = bisect_right(self._returning, now)
+        self._spares += returned
+        del self._returning[:returned]
+        broken = self._broken[replica] = {gpu: at for gpu, at in self._broken[replica].items() if at > now}
+        hosts: dict[int, float] = {}
+        for gpu in sorted(broken, key=broken.__getitem__, reverse=True):
+            if len(hosts) == self._spares:
+                break
+            hosts.setdefault(gpu // RANKS_PER_HOST, broken[gpu])
+        return hosts
+
+    def _without(self, broken: list[int]) -> ShrunkLayout | None:
+        settings, size = self._settings, self._settings.domain_gpus
+        missing: list[int] = []
+        kept, slowest = self._gpus, 1.0
+        for number, gpus in groupby(broken, lambda gpu: gpu // size):
+            lost, domain = list(gpus), range(number * size, min(self._gpus, (number + 1) * size))
+            if settings.shrink_by == "gpu" and len(lost) <= min(len(domain) - 1, max(1, len(domain) // 8)):
+                missing += lost
+                slowest = min(slowest, (1 - len(lost) / len(domain)) * math.sqrt(1 + settings.extra_power))
+            else:
+                missing += domain
+                kept -= len(domain)
+        if 2 * len(missing) > self._gpus:
+            return None
+        # Each domain that remains keeps its part of a microbatch, if that makes whole samples.
+        microbatch, rest = divmod(self._config.microbatch * kept, self._gpus)
+        return ShrunkLayout(tuple(missing), slowest * kept / self._gpus, 0 if rest else microbatch)
+
+
+def break_even_gain(settings: RunSettings) -> float:
+    """The share of a replica that growing must gain. It costs one restart, and gains only until the next
+    failure of the replica, after which the repaired GPUs are used anyway."""
+    seconds = settings.reshard_seconds or settings.restart_seconds
+    restart = draw_restart(settings.gpus_per_replica, seed=0, replica=0, life=0, seconds=seconds)
+    return restart.seconds / (settings.replicas * settings.mtbf_seconds())

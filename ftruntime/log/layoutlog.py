@@ -1,0 +1,14 @@
+"""The entry of the event log for a life that lacks GPUs."""
+
+from __future__ import annotations
+
+from ..protocol.config import JobConfig
+from ..protocol.shrink import ShrunkLayout
+
+
+def shrunk_fields(config: JobConfig, layout: ShrunkLayout) -> list[object]:
+    """The fields of a "shrunk" entry that follow replica and incarnation."""
+    constant = config.batch == "constant"
+    microbatch = config.microbatch if constant else layout.microbatch or config.microbatch
+    eased = constant and config.stragglers in ("ease", "replace")
+    return [list(layout.missing), layout.speed, microbatch, eased]
