@@ -161,6 +161,11 @@ class Link:
         if self._connection is not None:
             self._connection.withdraw(tag)
 
+    def pause(self, paused: bool) -> None:
+        """Of the present connection only."""
+        if self._connection is not None:
+            self._connection.pause(paused)
+
     def renew(self) -> None:
         """A fresh connection in place of this one; ``reconnected`` or ``lost`` tells what became of it."""
         if self.state is LinkState.UP:

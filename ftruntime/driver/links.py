@@ -92,6 +92,11 @@ class Links:
         link = self._links.get((peer, "ring"))
         return link is not None and link.state is LinkState.UP
 
+    def pause_bulk(self, paused: bool) -> None:
+        for (_, lane), link in self._links.items():
+            if lane == "bulk":
+                link.pause(paused)
+
     def withdraw(self, tag: object) -> None:
         for link in self._links.values():
             link.withdraw(tag)

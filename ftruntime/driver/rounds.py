@@ -11,6 +11,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.task import Part, Task
 
+from .bulk_pause import BulkPause
 from .chunks import Chunks
 from .driver_parts import Acts, DriverParts
 from .external_sums import ExternalSums
@@ -25,6 +26,7 @@ class Rounds:
 
     def __init__(self, rig: DriverParts, chunks: Chunks, sums: ExternalSums | None) -> None:
         self._rig, self._chunks, self._sums = rig, chunks, sums
+        self._bulk_pause = BulkPause(rig.loop, rig.links.pause_bulk)
         rig.host.reads_in_place = rig.settings.config.ftar.sums == "ftar"
         self.acts: Acts = {
             f.Launch: self.launch,
@@ -42,6 +44,7 @@ class Rounds:
     def launch(self, effect: f.Launch) -> None:
         """Work for the training thread, and the bytes of the round; gradients that are there are told of."""
         plan, task, host = effect.plan, effect.task, self._rig.host
+        self._bulk_pause.end()
         timed = self._rig.settings.config.stragglers != "ignore" and not effect.kept
         ready = partial(self._bucket_timed, set()) if timed else self._bucket_computed
         reused = host.launch(plan, task, effect.reuse, ready, effect.kept)
@@ -80,6 +83,8 @@ class Rounds:
             for part in (*self._rig.host.earlier_parts, work):
                 self._rig.books.computed(part)
             self._rig.host.earlier_parts.clear()
+            if self._rig.host.resources()["frozen"]:
+                self._bulk_pause.begin()
         for ready in fresh:  # behind those that a round which took the gradients over has yet to hear of (!)
             self._rig.soon(e.BucketReady(work.round, ready, self._rig.host.is_finite(ready)))
 

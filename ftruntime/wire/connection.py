@@ -89,7 +89,7 @@ class Connection:
         self.turn, self.room = TURN, QUEUED
         self.queued = 0
         self._queue: deque[Frame] = deque()
-        self._writing = self._flushing = False
+        self._writing = self._flushing = self._paused = False
         self._buffer = memoryview(bytearray(BUFFER))
         self._start = self._end = 0
         self._message: Any = None  # whose payload is being read
@@ -127,6 +127,11 @@ class Connection:
             self.queued = sum(f.size for f in kept)
         return not any(f.tag == tag for f in kept)
 
+    def pause(self, paused: bool) -> None:
+        """While it is paused frames are only queued. Sending resumes in the loop's next turn."""
+        self._paused = paused
+        self._wait_to_write(bool(self._queue) and not paused)
+
     def lose_after(self, seconds: float) -> None:
         """Lose a peer that has acknowledged nothing for ``seconds``. The kernel itself tries for a quarter of
         an hour, as suits peers for which something else loses patience."""
@@ -135,7 +140,7 @@ class Connection:
     def _flush(self) -> None:
         """Who is told that a frame is done may send the next one: that waits until this is through."""
         self._flushing = True
-        self._wait_to_write(not self._flushed())
+        self._wait_to_write(not self._paused and not self._flushed())
         self._flushing = False
 
     def _flushed(self) -> bool:

@@ -6,6 +6,7 @@ import socket
 
 import pytest
 
+from ftruntime.driver import bulk_pause
 from ftruntime.driver.links import Links
 from ftruntime.protocol import messages as m
 from ftruntime.stores import RankEndpoint
@@ -61,6 +62,29 @@ def test_messages_come_in_order():
         a.links.send(b.address, m.Ack(1, 1, count))
     turn_until(loop, lambda: len(b.heard) == 100)
     assert [(source, x.count) for source, x in b.heard] == [((0, 0), n) for n in range(100)]
+
+
+@pytest.mark.parametrize("by_itself", [False, True])
+def test_a_pause_holds_only_the_bulk_lane_and_loses_nothing(by_itself, monkeypatch):
+    monkeypatch.setattr(bulk_pause, "LONGEST_S", 1e3)
+    loop, clock = Loop(), [0.0]
+    a, b = Rank(loop, 0), Rank(loop, 1)
+    meet(a, b)
+    turn_until(loop, lambda: a.links.settled)
+    loop.now = lambda: clock[0]
+    pause = bulk_pause.BulkPause(loop, a.links.pause_bulk)
+    clock[0] = 0.3
+    pause.begin()
+    for count in range(3):
+        a.links.transfer(b.address, Frame(m.Ack(1, 1, count)), bulk=count < 2)
+    turn_until(loop, lambda: b.heard)
+    assert not a.links.drained
+    if by_itself:
+        clock[0] = 0.401  # a quarter of the time
+    else:
+        pause.end()
+    turn_until(loop, lambda: len(b.heard) == 3)
+    assert [ack.count for _, ack in b.heard] == [2, 0, 1]
 
 
 def test_a_process_that_died_is_lost_under_its_own_name():
