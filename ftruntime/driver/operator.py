@@ -1,6 +1,7 @@
 """What an operator tells a leader, over a connection that knows the job's token (``fthsdp tell``).
 
 leave     the replica leaves as soon as a round is planned without it, and is started anew by its launcher
+grow      a shrunk replica ends between two steps, so that its launcher starts it with more ranks
 rebuild   the store lost what the job agreed on, and some replica will never say what it knew: go on without
 """
 
@@ -16,7 +17,7 @@ from ftruntime.protocol.rank import Rank
 from ftruntime.wire import Connection, Frame, decoder
 
 OPERATOR: Final = "operator"  # the kind of such a connection
-EVENTS: Final[dict[str, type[e.Event]]] = {"leave": e.Leave, "rebuild": e.Confirmed}
+EVENTS: Final[dict[str, type[e.Event]]] = {"leave": e.Leave, "rebuild": e.Confirmed, "grow": e.Grow}
 
 
 class OperatorRequest(msgspec.Struct, frozen=True, array_like=True, tag="Tell"):
@@ -54,6 +55,8 @@ def refused(rank: Rank, word: str) -> str:
         return f"no word {word!r}; there are: {', '.join(EVENTS)}"
     if rank.leader is None:
         return "only the first rank of a replica hears the operator"
+    if word == "grow" and rank.leader.layout is None:
+        return "it is not shrunk"
     if word == "rebuild" and not rank.leader.session.store_lost:
         return "its store has not lost anything"
     return ""

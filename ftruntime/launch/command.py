@@ -50,6 +50,10 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
     "--ranks-per-node", type=click.IntRange(0), default=0,
     help="Run this many ranks on each host that joins with fthsdp node. 0: all on this machine.",
 )  # fmt: skip
+@click.option(
+    "--on-gpu-loss", type=click.Choice(["restart", "shrink"]), default=Options.on_gpu_loss,
+    help="shrink: without a spare, the replica trains on with fewer ranks until the GPU is back.",
+)  # fmt: skip
 @click.option("--interface", default="", help="Interface, network or address to listen at; else loopback.")
 @click.option("--port", type=click.IntRange(1, 65534), default=Options.port, help="Where nodes join.")
 @click.argument("command", nargs=-1, metavar="-- SCRIPT [ARGUMENTS]")

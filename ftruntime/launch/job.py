@@ -29,7 +29,8 @@ from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
 from .error_output import ErrorOutput
-from .launcher import Launcher, ProcessState
+from .gpu_loss import GpuLoss, LocalGpus
+from .launcher import FINAL, Launcher, ProcessState
 from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, start_python
 from .meeting import MeetingPoint
 from .node_pool import NodePool
@@ -59,6 +60,7 @@ class Options:
     ranks_per_node: int = 0
     interface: str = ""
     port: int = 29650
+    on_gpu_loss: str = "restart"
 
 
 class Job:
@@ -85,7 +87,7 @@ class Job:
         self._spec = JobSpec(
             options.job, options.replicas, options.ranks,
             options.ranks_per_node or options.replicas * options.ranks, str(store), str(folder.absolute()),
-            _first_checkpoint(folder, options.begin_with), options.history,
+            _first_checkpoint(folder, options.begin_with), options.history, options.on_gpu_loss == "shrink",
         )  # fmt: skip
         self._loop, self._was_interrupted = Loop(), False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
@@ -98,6 +100,7 @@ class Job:
             store, key, options.job, folder / "lives", rest_s=options.rest,
             journal=journal, changed=self._changed,
             tries=options.tries, error=(pool or self._ranks).last_error, hosts=pool,
+            gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
         )  # fmt: skip
         Connect(str(store), options.job, self._token).write(folder)
         self._store = None if external else self._keep_store()  # last, so that no error leaves it running
@@ -172,11 +175,14 @@ class Job:
         return self._launcher.adopt(replica, life, ranks)
 
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        if position == 0:
+        missing = self._launcher.missing(replica)
+        if all(before in missing for before in range(position)):
             if replica in self._meetings:
                 self._meetings.pop(replica).close()
             self._meetings[replica] = MeetingPoint(self._loop, self._address)
-        return self._ranks.start(self._spec, replica, position, life, self._meetings[replica].endpoint)
+        return self._ranks.start(
+            self._spec, replica, position, life, self._meetings[replica].endpoint, missing
+        )
 
     def _states(self) -> set[ProcessState]:
         return {self._launcher.state(replica) for replica in range(self._options.replicas)}
@@ -184,11 +190,12 @@ class Job:
     def _changed(self, replica: Replica) -> None:
         launcher, state = self._launcher, self._launcher.state(replica)
         why = f", {launcher.reason(replica)}" if state in (ProcessState.RESTING, ProcessState.AWAY) else ""
+        if state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
+            why = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
         say(f"replica {replica}, life {launcher.life(replica)}: {state.value}{why}")
-        final = {ProcessState.AWAY, ProcessState.DONE}
-        if self._pool is not None and state in final:
+        if self._pool is not None and state in FINAL:
             self._pool.release(replica)
-        if self._states() <= final or (launcher.noticed and not launcher.busy):
+        if self._states() <= set(FINAL) or (launcher.noticed and not launcher.busy):
             self._stop()
         elif state is ProcessState.AWAY and not launcher.noticed and (why := self._cannot_go_on()):
             say(f"the job cannot go on: {why}")
@@ -231,6 +238,8 @@ class Job:
 
 
 def _check(options: Options) -> None:
+    if options.on_gpu_loss == "shrink" and options.ranks == 1:
+        raise ConfigError("a replica of --ranks 1 cannot shrink: leave --on-gpu-loss out")
     if not options.ranks_per_node:
         check_script(options.command)
     elif options.ranks % options.ranks_per_node:

@@ -34,16 +34,20 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import Failure, Report, say
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId, Position, Replica
-from ftruntime.stores import StoreCallbacks, Where, connect
+from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
+from .gpu_loss import GpuLoss, is_gpu_loss
 from .processes import KILL_S, Hosts, Process, ThisMachine, kill_all
 from .repeated_errors import RepeatedErrors
 from .restart_policy import QUICK_S, RestartPolicy
+from .tell import tell_leader
 
 DRAIN_S = 1.0  # for the last requests to reach the store
 RETRY_S = 0.5  # between attempts to get hosts
 REPEAT_S = 10.0  # between messages about that
+GROW_S = 1.0  # between looks for GPUs that are back
+VERDICT_S = 0.5  # for the rank whose GPU is lost to exit, if a peer has exited first
 Spawn = Callable[[Replica, Position, int], Process]
 
 
@@ -56,6 +60,7 @@ class ProcessState(enum.Enum):
 
 
 ALIVE = (ProcessState.RUNNING, ProcessState.ENDING)  # it has processes
+FINAL = (ProcessState.AWAY, ProcessState.DONE)
 FINISHED = ("it has trained to the end", ProcessState.DONE)
 
 
@@ -68,6 +73,9 @@ class _Replica:
         self.verdict = FINISHED  # why it leaves when its last process is gone, and to which state
         self.processes: dict[Position, Process] = {}
         self.running: set[Position] = set()
+        self.missing: tuple[Position, ...] = ()  # positions without a process in this life
+        self.leader: RankEndpoint | None = None
+        self.growing = False
         self.waiting, self.warn_at = "", 0.0  # why it cannot start, and when that is reported next
         self.hang_timer: Timer | None = None  # runs while it has no lease
         self.since = 0.0
@@ -85,6 +93,7 @@ class Launcher:
     tries:    lives that may fail at once, or at one step, before a replica is given up; 0: any number
     error:    of what the process at (replica, position) has died, if it is known
     hosts:    where the processes run; None: on this machine
+    gpu_loss: None: a replica always starts with all ranks
     """
 
     def __init__(
@@ -104,6 +113,7 @@ class Launcher:
         tries: int = 0,
         error: Callable[[Replica, Position], str] = lambda replica, position: "",
         hosts: Hosts | None = None,
+        gpu_loss: GpuLoss | None = None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop, self._ranks, self._spawn, self._folder = loop, ranks, spawn, folder
@@ -114,9 +124,12 @@ class Launcher:
         self._calls = 0
         self.repeated = RepeatedErrors(tries)
         self.noticed = False  # no replica is started any more
-        callbacks = StoreCallbacks(lambda call, answer: None, self._watched, lambda seats: None)
+        self._gpu_loss, self._tell = gpu_loss, partial(tell_leader, loop, token, job)
+        callbacks = StoreCallbacks(lambda call, answer: None, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
         loop.soon(self._start_all)
+        if gpu_loss is not None:
+            loop.after(GROW_S, partial(self._grow, gpu_loss))
 
     # -- queries -------------------------------------------------------------------------------
 
@@ -125,6 +138,9 @@ class Launcher:
 
     def life(self, number: Replica) -> int:
         return self._replicas[number].life
+
+    def missing(self, number: Replica) -> tuple[Position, ...]:
+        return self._replicas[number].missing
 
     def reason(self, number: Replica) -> str:
         """Of its last failure; "" if there was none."""
@@ -157,14 +173,18 @@ class Launcher:
     def _start(self, replica: _Replica) -> None:
         if replica.state is not ProcessState.RESTING or self.noticed:
             return
-        replica.waiting = self._hosts.reserve(replica.number)
+        loss = self._gpu_loss
+        replica.missing, replica.growing = loss.missing(replica.number) if loss else (), False
+        replica.waiting = self._hosts.reserve(
+            replica.number, replica.missing, loss.lost if loss else frozenset()
+        )
         if replica.waiting:
             self._wait_for_hosts(replica)
             return
         replica.state, replica.since, replica.verdict = ProcessState.RUNNING, self._loop.now(), FINISHED
         try:
             self._count(replica)
-            for position in range(self._ranks):
+            for position in sorted(set(range(self._ranks)) - set(replica.missing)):
                 self._watch(replica, position, self._spawn(replica.number, position, replica.life))
         except OSError as error:
             self._fail(replica, f"it cannot be started: {error}", at_once=True)
@@ -190,7 +210,7 @@ class Launcher:
         if replica is None or replica.since or replica.life != life + 1:
             return False
         replica.life, replica.state, replica.since = life, ProcessState.RUNNING, self._loop.now()
-        replica.waiting = ""
+        replica.waiting, replica.missing = "", tuple(p for p in range(self._ranks) if p not in processes)
         for position, process in processes.items():
             self._watch(replica, position, process)
         self._state_changed(replica)
@@ -201,6 +221,24 @@ class Launcher:
         self._hosts.watch(process, partial(self._exited, replica, replica.life, position))
         replica.running.add(position)
 
+    def _grow(self, loss: GpuLoss) -> None:
+        """One replica at a time, and after those that are restarting, so that no two count on one spare."""
+        self._loop.after(GROW_S, partial(self._grow, loss))
+        replicas = [r for r in self._replicas.values() if r.state not in FINAL and not r.waiting]
+        if self.noticed or any(r.growing or r.state is not ProcessState.RUNNING for r in replicas):
+            return
+        for replica in replicas:
+            leader = replica.leader
+            if not replica.missing or leader is None or leader.life != replica.life:
+                continue
+            if loss.can_grow(replica.number, len(replica.missing)):
+                replica.growing = True
+                self._tell(leader, "grow", partial(self._told_to_grow, replica))
+                return
+
+    def _told_to_grow(self, replica: _Replica, refusal: str) -> None:
+        replica.growing &= not refusal
+
     # -- ending --------------------------------------------------------------------------------
 
     def _exited(self, replica: _Replica, life: int, position: Position) -> None:
@@ -209,8 +247,18 @@ class Launcher:
             return
         replica.running.discard(position)
         failed = replica.processes[position].poll()
-        if (failed and replica.state is ProcessState.RUNNING) or not replica.running:
+        first = failed and replica.state is ProcessState.RUNNING
+        if first and replica.running and self._gpu_loss and not self._lost_gpu(replica, position):
+            self._loop.after(VERDICT_S, partial(self._verdict_is_due, replica, life))
+        elif first or not replica.running:
             self._ended(replica)
+
+    def _verdict_is_due(self, replica: _Replica, life: int) -> None:
+        if (replica.life, replica.state) == (life, ProcessState.RUNNING):
+            self._ended(replica)
+
+    def _lost_gpu(self, replica: _Replica, position: Position) -> bool:
+        return is_gpu_loss(replica.processes[position].poll() or 0, self._error(replica.number, position))
 
     def _ended(self, replica: _Replica) -> None:
         """Act on the exit statuses. A rank that ended well waits for the others."""
@@ -226,12 +274,31 @@ class Launcher:
         for position, status in failed.items():
             if status not in (AGAIN, FOR_GOOD):
                 self._log("crash", replica.number, incarnation, position, _cause(status))
-        position, status = min(failed.items(), key=lambda found: found[1] == AGAIN)  # a crash comes first
+        lost = self._record_lost_gpus(replica, failed)
+        position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)  # a crash first
         error = self._error(replica.number, position)
         reason = f"rank {position} {_cause(status)}" + (f": {error}" if error else "")
         replica.policy.proved |= incarnation > 0 and self._loop.now() - replica.since >= QUICK_S
         at_once = self._failed_at_once(replica, incarnation, status)
+        if self._gpu_loss is not None and replica.missing:
+            self._gpu_loss.shrunk_life_ended(
+                replica.number, by_error=not lost and (status != AGAIN or not incarnation)
+            )
+            if not incarnation:  # a whole life may do better
+                self._fail(replica, reason, at_once=False)
+                return
         self._fail(replica, reason, at_once, FOR_GOOD in failed.values())
+
+    def _record_lost_gpus(self, replica: _Replica, failed: dict[Position, int]) -> dict[Position, int]:
+        """Returns those of ``failed`` whose GPU is lost. A scheduler kills healthy ranks after a notice."""
+        if self._gpu_loss is None or self.noticed:
+            return {}
+        lost = {position: status for position, status in failed.items() if self._lost_gpu(replica, position)}
+        for position, status in lost.items():
+            self._gpu_loss.lose(
+                replica.number, position, self._error(replica.number, position) or _cause(status)
+            )
+        return lost
 
     def _failed_at_once(self, replica: _Replica, incarnation: int, status: int) -> bool:
         """Whether a life failed before it was of any use. One that was killed while it trained has not."""
@@ -331,6 +398,11 @@ class Launcher:
             self._registered = dict(enumerate(change.head.incarnations))
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
+
+    def _found_leaders(self, ranks: tuple[RankEndpoint, ...]) -> None:
+        for rank in ranks:
+            if rank.position == 0 and rank.replica in self._replicas:
+                self._replicas[rank.replica].leader = rank
 
     def _lease_changed(self, replica: _Replica, change: s.LeaseChanged) -> None:
         if change.member.incarnation != self.incarnation(replica.number):

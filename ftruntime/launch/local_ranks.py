@@ -18,6 +18,7 @@ from ftruntime.wire import Endpoint
 from ftruntime.wire.interface import interface_name
 
 from .error_output import ErrorOutput
+from .gpu_loss import LAYOUTS
 from .parent_death import bound
 from .processes import Process
 
@@ -35,6 +36,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     folder: str
     begin_with: str
     history: bool
+    shrinks: bool = False
 
 
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
@@ -69,9 +71,15 @@ class LocalRanks:
         self._errors, self._start_rank = errors, start_rank
 
     def start(
-        self, job: JobSpec, replica: Replica, position: Position, life: int, meeting: Endpoint
+        self,
+        job: JobSpec,
+        replica: Replica,
+        position: Position,
+        life: int,
+        meeting: Endpoint,
+        missing: Sequence[Position] = (),
     ) -> Process:
-        """``meeting``: the TCPStore of this life of the replica. Raises OSError."""
+        """``meeting``: the TCPStore of this life. ``missing``: positions without a rank. Raises OSError."""
         folder = Path(job.folder)
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
@@ -88,9 +96,11 @@ class LocalRanks:
             "FTHSDP_JOURNALS": str(folder / "journals"),
             "FTHSDP_CHECKPOINTS": str(folder / "checkpoints"),
             "FTHSDP_BEGIN_WITH": job.begin_with,
-            "RANK": str(position),
+            "FTHSDP_LAYOUTS": str(folder / LAYOUTS) if job.shrinks else "",
+            "FTHSDP_MISSING": ",".join(map(str, missing)),
+            "RANK": str(position - sum(other < position for other in missing)),
             "LOCAL_RANK": str((replica * job.ranks + position) % job.local_ranks),
-            "WORLD_SIZE": str(job.ranks),
+            "WORLD_SIZE": str(job.ranks - len(missing)),
             "MASTER_ADDR": meeting.host,
             "MASTER_PORT": str(meeting.port),
             "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 serves one, on every interface

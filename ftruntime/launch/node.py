@@ -169,13 +169,12 @@ class Node:
         self._meeting, self._next_meeting = self._next_meeting, None
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._start_rank)
-        positions = range(work.first, work.first + work.count)
         say(f"node {self.name} runs replica {work.replica}, life {work.life}, from rank {work.first}")
-        for position in positions:
+        for position in work.positions:
             try:
-                if position == 0 and (self._meeting is None or self._meeting.endpoint != work.meeting):
+                if work.serves_meeting and (self._meeting is None or self._meeting.endpoint != work.meeting):
                     raise OSError(f"{work.meeting} was used by an earlier life")
-                process = ranks.start(job, work.replica, position, work.life, work.meeting)
+                process = ranks.start(job, work.replica, position, work.life, work.meeting, work.missing)
             except OSError as error:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))
                 continue

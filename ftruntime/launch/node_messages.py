@@ -16,13 +16,26 @@ Action = Literal["run", "notice", "kill"]
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """``count`` ranks from ``first`` on of one life of a replica, whose TCPStore is at ``meeting``."""
+    """``count`` ranks from ``first`` on of one life of a replica, whose TCPStore is at ``meeting``.
+
+    missing:  positions of the whole replica that get no process
+    """
 
     replica: Replica
     life: int
     first: Position
     count: int
     meeting: Endpoint
+    missing: tuple[Position, ...] = ()
+
+    @property
+    def positions(self) -> list[Position]:
+        return [p for p in range(self.first, self.first + self.count) if p not in self.missing]
+
+    @property
+    def serves_meeting(self) -> bool:
+        """Whether no node has ranks before these."""
+        return sum(position < self.first for position in self.missing) == self.first
 
 
 class RankExit(msgspec.Struct, frozen=True):

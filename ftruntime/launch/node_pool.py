@@ -98,6 +98,7 @@ class NodePool:
         self._busy: dict[str, _Part] = {}  # by node
         self._parts: dict[Replica, list[_Part]] = {}  # of the newest life
         self._reserved: list[_Node] = []
+        self._missing: tuple[Position, ...] = ()  # in the life for which those are reserved
         self._tick = 0
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
@@ -107,18 +108,24 @@ class NodePool:
 
     # -- for the launcher ----------------------------------------------------------------------
 
-    def reserve(self, replica: Replica) -> str:
-        """Its own nodes first, then spares by name, and last those on which a rank failed most recently."""
+    def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
+        """A replica's first life waits for all of its nodes, which may still be joining."""
         if self._adopt is not None and self._tick < SILENT_TICKS:
             return "waits for nodes that may still be running it"
-        needed = self._job.ranks // self._job.local_ranks
-        free = [node for node in self._free() if node.home in (None, replica)]
-        if len(free) < needed:
+        needed, nodes = self._job.ranks // self._job.local_ranks, self._choose(replica, lost)
+        if len(nodes) < needed and not (missing and replica in self._parts):
             self.release(replica)  # two incomplete replicas may make a whole one
-            return f"waits for nodes: {len(free)} of {needed} are free"
-        free.sort(key=lambda node: (node.home is None, node.failed_tick, node.report.name))
-        self._reserved = sorted(free[:needed], key=lambda node: node.report.name)
+            return f"waits for nodes: {len(nodes)} of {needed} are free"
+        self._reserved, self._missing = nodes, missing
         return ""
+
+    def gpu(self, replica: Replica, position: Position) -> str:
+        node = self._part(replica, position).node
+        return _gpu(node, position % self._job.local_ranks) if node in self._nodes else ""
+
+    def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
+        gpus = [gpu for node in self._choose(replica, lost) for gpu in self._gpus(node)]
+        return gpus + [""] * (self._job.ranks - len(gpus))
 
     def release(self, replica: Replica) -> None:
         """Make the nodes of ``replica`` spares."""
@@ -127,14 +134,16 @@ class NodePool:
                 node.home = None
 
     def spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        """Called for all positions in order, after ``reserve``."""
-        if position == 0:
-            self._parts[replica] = self._split(
-                Assignment(replica, life, 0, self._job.local_ranks, self._reserved[0].report.meeting)
-            )
-            for part, node in zip(self._parts[replica], self._reserved, strict=True):
-                self._attach(part, node)
-                self._send(node)
+        """Called for all positions that get a process, in order, after ``reserve``."""
+        if self._reserved:
+            nodes, self._reserved, count = self._reserved, [], self._job.local_ranks
+            meeting = nodes[position // count].report.meeting
+            self._parts[replica] = self._split(Assignment(replica, life, 0, count, meeting, self._missing))
+            self.release(replica)
+            for part, node in zip(self._parts[replica], nodes, strict=False):
+                if part.ranks:
+                    self._attach(part, node)
+                    self._send(node)
         return self._part(replica, position).ranks[position]
 
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
@@ -164,13 +173,29 @@ class NodePool:
         idle = (node for name, node in self._nodes.items() if name not in self._busy)
         return [node for node in idle if not (node.report.pids or node.report.leaving)]
 
+    def _choose(self, replica: Replica, lost: frozenset[str]) -> list[_Node]:
+        """Nodes with the fewest lost GPUs. Among equals its own first, then spares by name, and last those on
+        which a rank failed most recently."""
+
+        def preference(node: _Node) -> tuple[int, bool, int, str]:
+            broken = len(lost.intersection(self._gpus(node))) if lost else 0
+            return broken, node.home is None, node.failed_tick, node.report.name
+
+        running = (self._nodes.get(part.node) for part in self._parts.get(replica, ()) if _alive(part))
+        nodes = [*filter(None, running), *(node for node in self._free() if node.home in (None, replica))]
+        best = sorted(nodes, key=preference)[: self._job.ranks // self._job.local_ranks]
+        return sorted(best, key=lambda node: node.report.name)
+
+    def _gpus(self, node: _Node) -> list[str]:
+        return [_gpu(node.report.name, index) for index in range(self._job.local_ranks)]
+
     def _part(self, replica: Replica, position: Position) -> _Part:
         return self._parts[replica][position // self._job.local_ranks]
 
     def _split(self, life: Assignment) -> list[_Part]:
         def part_from(first: Position) -> _Part:
             part = _Part(msgspec.structs.replace(life, first=first), "", self._tick)
-            for position in range(first, first + self._job.local_ranks):
+            for position in part.assignment.positions:
                 part.ranks[position] = RemoteRank(lambda action: self._order(part, action))
             return part
 
@@ -283,6 +308,11 @@ class NodePool:
             node.home, node.failed_tick = None, self._tick
         for position in part.ranks:
             self._exited(part, position, -signal.SIGKILL, f"node {part.node or '(unknown)'} does not answer")
+
+
+def _gpu(node: str, index: int) -> str:
+    """A node that is started again has another name, so its GPUs count as repaired."""
+    return f"{node.replace('/', '-')}-gpu{index}"
 
 
 def _alive(part: _Part) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from ftruntime.observe import say
-from ftruntime.protocol.ids import Replica
+from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 
@@ -32,8 +32,12 @@ class Process(Protocol):
 class Hosts(Protocol):
     """Where the ranks of replicas run."""
 
-    def reserve(self, replica: Replica) -> str:
-        """Choose hosts for the next life of ``replica``. Returns "", or why it cannot start yet."""
+    def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
+        """Choose hosts for the next life of ``replica``. Returns "", or why it cannot start yet.
+
+        missing:  positions that need no host
+        lost:     GPUs that are avoided if possible
+        """
 
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
         """Call ``exited`` on the loop, once, when ``process`` is gone. Raises OSError."""
@@ -45,7 +49,7 @@ class ThisMachine:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
 
-    def reserve(self, replica: Replica) -> str:
+    def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
         return ""
 
     def watch(self, process: Process, exited: Callable[[], object]) -> None:

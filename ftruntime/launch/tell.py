@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Final
 
 import click
@@ -26,6 +27,25 @@ Examples:
   fthsdp tell run rebuild                  # the store came back empty, and a replica is gone for good
   FTHSDP_TOKEN=... fthsdp tell host:29600 leave --replica 0 --job llama
 """
+
+
+def tell_leader(
+    loop: Loop, token: bytes, job: str, leader: RankEndpoint, word: str, done: Callable[[str], object]
+) -> None:
+    """``done`` gets the reason why nothing comes of ``word``, or ""."""
+
+    def met(connection: Connection, who: PeerIdentity) -> None:
+        def answered(message: OperatorReply, payload: object) -> None:
+            connection.close()
+            done(message.refusal)
+
+        connection.on_message, connection.on_lost = answered, done
+        connection.send(Frame(OperatorRequest(word)))
+
+    def failed(reason: str) -> None:
+        done(f"nobody answers at {leader.endpoint}: {reason}")
+
+    Dial(loop, leader.endpoint, token, PeerIdentity(OPERATOR, job), decode_reply, met, failed)
 
 
 class Teller:
@@ -58,23 +78,10 @@ class Teller:
             known = self._asked.get(seat.replica)
             if seat.position == 0 and wanted and (known is None or known.life < seat.life):
                 self._asked[seat.replica] = seat
-                self._dial(seat)
+                tell_leader(
+                    self._loop, self._token, self._at.job, seat, self._word, partial(self._note, seat)
+                )
         self._loop.after(0.0 if self._wanted else SETTLED_S, self._look)
-
-    def _dial(self, seat: RankEndpoint) -> None:
-        def answered(message: OperatorReply, payload: object) -> None:
-            self._note(seat, message.refusal)
-
-        def met(connection: Connection, who: PeerIdentity) -> None:
-            connection.on_message = answered
-            connection.on_lost = lambda reason: self._note(seat, reason)
-            connection.send(Frame(OperatorRequest(self._word)))
-
-        def failed(reason: str) -> None:
-            self._note(seat, f"nobody answers at {seat.endpoint}: {reason}")
-
-        me = PeerIdentity(OPERATOR, self._at.job)
-        Dial(self._loop, seat.endpoint, self._token, me, decode_reply, met, failed)
 
     def _note(self, seat: RankEndpoint, refusal: str) -> None:
         """The first word counts: a leader that leaves hangs up."""
@@ -97,7 +104,8 @@ def tell(where: str, word: str, replicas: tuple[int, ...], job: str) -> None:
 
     leave: the replica leaves when a round is planned without it, so that no step is lost; its launcher starts
     it anew. rebuild: the store lost what the job agreed on, and a replica that could know of more will never
-    come back; the others go on with the newest step that they know, some seconds later.
+    come back; the others go on with the newest step that they know, some seconds later. grow: a shrunk
+    replica restarts between two steps; fthsdp launch says so itself when a GPU is back.
 
     STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN; RUN is the folder
     of a run. Exit status: 0 somebody acts on it; 1 nobody does; 2 bad input.

@@ -37,6 +37,7 @@ class Metrics:
         self._staged = gauge("staged_share", "share of the state that this rank has fetched")
         self._compute = gauge("compute_seconds", "forward and backward of this rank's last step")
         self._straggler = gauge("straggler", "1 at position 0 while its replica is a straggler")
+        self._shrunk = gauge("shrunk", "1 at position 0 while its replica lacks GPUs")
         self._commits = counter("commits", "steps that were committed").labels(**self._own)
         self._closes = counter("closes", "rounds that were closed without a commit").labels(**self._own)
         self._failures = counter(
@@ -76,6 +77,8 @@ class Metrics:
                 self._compute.set(more["seconds"])
             case "slow" | "keeps-pace":
                 self._straggler.set(happening.event == "slow")
+            case "shrunk":
+                self._shrunk.set(1)
             case "closed":
                 self._closes.inc()
             case "plan":

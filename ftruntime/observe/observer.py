@@ -236,6 +236,9 @@ class Observer:
             self._slow = ""
             self._emit(effect.what, detail=effect.detail)
             return
+        if effect.what in ("shrunk", "growing"):
+            self._emit(effect.what, detail=effect.detail)
+            return
         if effect.what == "slow":
             self._slow = short(effect.detail)
         if effect.what in NOTICES:  # that costs nobody a step

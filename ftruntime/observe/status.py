@@ -11,7 +11,7 @@ from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.store import View
 
-from .report import Failure, Report
+from .report import Failure, Report, short
 from .stalls import PHASES
 
 SHOWN = 8  # failures
@@ -86,6 +86,9 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
     own = report if report is not None and report.incarnation == member.incarnation else None
     held = head.plan.base.step if state == UP else 0 if record is None else record.held.step
     slow = "" if own is None or state == DOWN else own.slow
+    missing = record.layout.missing if record and record.layout and state != DOWN else ()
+    shrunk = short(f"shrunk: no GPU at position {', '.join(map(str, missing))}") if missing else ""
+    shrunk += "; it grows when min_replicas train without it" if record and record.growing else ""
     fetched = catcher is not None and catcher.fetch is not None
     return {
         "replica": replica,
@@ -98,7 +101,8 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
         "donors": [donor.replica for donor in catcher.donors] if catcher is not None else [],
         "staged": 0 if own is None else own.staged,
         "ranges": 0 if own is None else own.ranges,
-        "cause": slow or (cause if state in (DOWN, CATCHING_UP, WAITING) else ""),
+        "missing": list(missing),
+        "cause": slow or (cause if state in (DOWN, CATCHING_UP, WAITING) else shrunk),
     }
 
 

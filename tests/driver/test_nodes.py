@@ -32,8 +32,11 @@ class Site:
         self.pool = pool = node_pool.NodePool(self.loop, at, TOKEN.encode(), spec, 0, adopt)
         self.launcher = Launcher(
             self.loop, [0, 1], 4, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
-            0.01, 0.01, error=pool.last_error, hosts=pool,
+            0.01, 0.01, error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
         )  # fmt: skip
+
+    def gpu_loss(self):
+        return None
 
     def join(self, names, token=TOKEN):
         for name in names:

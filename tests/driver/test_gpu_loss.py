@@ -1,0 +1,141 @@
+"""``--on-gpu-loss shrink`` at the launcher, with ``sleep`` for ranks: who starts where, and who grows."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from ftruntime.launch import launcher, node, node_pool
+from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
+from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
+from ftruntime.stores import RankEndpoint
+from ftruntime.wire import Endpoint
+from tests.wire.pair import turn_until
+
+from .test_nodes import Site
+
+SINGLE = ShrinkRules(((0,), (1,), (2,), (3,)), (2, 3, 4))
+PAIRS = ShrinkRules(((0, 1), (2, 3)), (1, 2))
+
+
+class ShrinkingSite(Site):
+    def gpu_loss(self):
+        return GpuLoss(self.folder, self.pool)
+
+    def rules(self, rules):
+        write_rules(self.folder / "layouts", rules)
+
+    def lost(self):
+        return sorted(path.name for path in (self.folder / "lost-gpus").iterdir())
+
+    def told_to_grow(self):
+        """The leaders announce themselves. Returns the replicas that hear from the launcher."""
+        told = []
+        self.launcher._tell = lambda leader, word, done: told.append(leader.replica)
+        self.launcher._found_leaders(
+            [RankEndpoint(r, 0, self.launcher.life(r), Endpoint("", 1)) for r in (0, 1)]
+        )
+        self.wait_out_silence()
+        return told
+
+    def fail(self, name, number=signal.SIGTERM):
+        lives = self.launcher.life(0) + self.launcher.life(1)
+        self.ranks_on(name)[0].send_signal(number)
+        turn_until(self.loop, lambda: self.launcher.life(0) + self.launcher.life(1) > lives, 30)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    for module in (node, node_pool):
+        monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
+    for name in ("RETRY_S", "GROW_S", "VERDICT_S"):
+        monkeypatch.setattr(launcher, name, 0.02)
+    made = ShrinkingSite(tmp_path)
+    made.rules(SINGLE)
+    made.join("abcd")
+    made.expect("aabb", "ccdd")
+    yield made
+    for part in (made.pool, made.launcher, *made.nodes.values()):
+        part.close()
+
+
+def test_a_replica_returns_without_the_lost_gpu_and_grows_when_its_file_is_deleted(site):
+    site.fail("a", signal.SIGKILL)
+    site.expect("abb", "ccdd")
+    names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "FTHSDP_MISSING")
+    started = sorted(" ".join(env[name] for name in names) for _, env, _ in site.started[-3:])
+    assert started == ["0 1 3 0", "1 0 3 0", "2 1 3 0"]
+    assert (site.lost(), site.told_to_grow()) == (["a-gpu0"], [])
+    (site.folder / "lost-gpus" / "a-gpu0").unlink()
+    assert [site.placed(replica) for replica in site.told_to_grow()] == ["abb"]
+    site.fail("a")
+    site.expect("aabb", "ccdd")
+
+
+def test_spares_are_used_first_and_one_spare_lets_one_replica_grow(site):
+    site.join("e")
+    site.fail("a", signal.SIGKILL)
+    site.expect("bbee", "ccdd")
+    site.fail("b", signal.SIGKILL)
+    site.expect("aee", "ccdd")
+    site.fail("c", signal.SIGKILL)
+    site.expect("aee", "bdd")
+    site.join("f")
+    assert len(site.told_to_grow()) == 1
+
+
+def test_a_whole_group_leaves_and_the_next_node_serves_the_meeting(site):
+    site.rules(PAIRS)
+    site.fail("a", signal.SIGKILL)
+    site.expect("bb", "ccdd")
+    assert site.started[-1][1]["MASTER_PORT"] == str(site.nodes["b"]._meeting.endpoint.port)
+
+
+def test_a_replica_trains_on_without_a_node_that_has_left(site):
+    site.nodes["a"].give_notice()
+    site.expect("bb", "ccdd")
+    site.join("e")
+    assert (site.lost(), len(site.told_to_grow())) == ([], 1)
+
+
+def test_a_model_that_cannot_shrink_restarts_whole_with_the_reason(site, capsys):
+    site.rules(ShrinkRules(refusal="experts must stay"))
+    site.fail("a", signal.SIGKILL)
+    site.expect("aabb", "ccdd")
+    assert "cannot shrink, and starts with all ranks: experts must stay" in capsys.readouterr().err
+    assert site.lost() == []
+
+
+def test_after_two_failed_shrunk_lives_the_next_is_whole(site):
+    site.fail("a", signal.SIGKILL)
+    for _ in range(2):
+        site.expect("abb", "ccdd")
+        site.fail("b")
+    site.expect("aabb", "ccdd")
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "lost"),
+    [
+        (-signal.SIGKILL, "", True),
+        (1, "RuntimeError: CUDA error: uncorrectable ECC error encountered", True),
+        (1, "torch.OutOfMemoryError: CUDA out of memory", False),
+        (-signal.SIGABRT, "Watchdog caught collective operation timeout", False),
+    ],
+)
+def test_which_failures_count_as_a_lost_gpu(status, error, lost):
+    assert is_gpu_loss(status, error) is lost
+
+
+def test_healthy_gpus_are_left_out_until_the_heads_divide():
+    rules = ShrinkRules(SINGLE.groups, counts=(2, 4))
+    assert rules.left_out({1}) == (1, 3)
+    with pytest.raises(ValueError, match="no layout of the model fits the 1 GPUs"):
+        rules.left_out({0, 1, 2})
+
+
+@pytest.mark.parametrize(("content", "refusal"), [('{"format": 2}', "newer"), ("{", "cannot be read")])
+def test_rules_that_cannot_be_read_refuse(tmp_path, content, refusal):
+    (tmp_path / "rules.json").write_text(content)
+    assert refusal in read_rules(tmp_path).refusal
