@@ -7,6 +7,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
+from ftruntime.protocol.shrink import ShrunkLayout
 
 Start: TypeAlias = Literal["training", "returning", "lagging", "cut", "abandoned", "succeeded"]
 
@@ -34,6 +35,10 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     buckets:       of the gradient: with two, half a round may be held
     batch:         ``constant``: survivors share the two microbatches of a replica that is missing
     served_rounds: for which applied sums are kept for a catcher that lacks them
+    shrinks:       times that the last replica loses a GPU and restarts without it. The GPU is back at any
+                   moment after that restart, and the replica grows
+    pace:          ``quickest-first`` tries every order only among events of one kind of duration
+                   (``job.Duration``), and faults at any moment. Then an exploration can span many rounds
     max_states:    give up (the report says so) beyond this many states
     liveness_every:  a fair continuation is tried from every state in which only time can pass, and from
                    every so many-th other state; 0 means from none of the others
@@ -59,8 +64,14 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     buckets: int = 1
     batch: Literal["elastic", "constant"] = "elastic"
     served_rounds: int = 0
+    shrinks: int = 0
+    pace: Literal["any", "quickest-first"] = "any"
     max_states: int = 1_000_000
     liveness_every: int = 1000
+
+    def shrunk(self) -> ShrunkLayout:
+        """Its positions share processes, so they have fewer orders than are explored for them."""
+        return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:
         """The smallest job of this shape: buckets of one chunk, no scalars, no patience with who never
@@ -72,7 +83,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 min_replicas=self.min_replicas,
                 fan_out=2,
                 streams=self.replicas,
-                samples_per_step=2 if self.batch == "constant" else 1,
+                samples_per_step=2 if self.batch == "constant" or self.shrinks else 1,
                 batch=self.batch,
                 served_rounds=self.served_rounds,
                 scalars=0,

@@ -16,6 +16,7 @@ from typing import TypeAlias
 
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Lineage, MemberId, Replica
+from ftruntime.protocol.leader import GROWS
 
 from .bounds import Bounds
 from .invariants import Invariants
@@ -27,6 +28,7 @@ from .layout import (
     LOST,
     PARTITIONS,
     RESTARTS,
+    SHRINKS,
     TIMERS,
     ZOMBIES,
     Row,
@@ -69,6 +71,8 @@ class Carrier(UnderWay):
             "heal": self._heal,
             "forget": self._forget,
             "confirm": self._confirm,
+            "shrink": self._shrink,
+            "repair": self._repair,
         }
 
     def do(self, row: Row, move: Move, free: bool = False) -> Result:
@@ -121,8 +125,10 @@ class Carrier(UnderWay):
     def _carry_out(self, new: list[int], i: int, outcome: Outcome) -> Wrong:
         seat = i // self.width
         if outcome.ending or not outcome.node:
+            wrong = self.invariants.grows(tuple(new), seat) if outcome.ending == GROWS else ()
+            new[self.budget + RESTARTS] += outcome.ending == GROWS
             self._die(new, seat)
-            return outcome.wrong
+            return outcome.wrong + wrong
         new[i] = outcome.node
         for to, message in outcome.sends:
             j = self._at(i, to)
@@ -233,6 +239,8 @@ class Carrier(UnderWay):
         wrong = served.wrong
         if served.committed:
             wrong += self.invariants.committed(row)
+        if self.bounds.shrinks:
+            wrong += self.invariants.shares(row, served.register)
         if served.rebuilt and not row[self.confirmed]:
             wrong += self.invariants.rebuilt(row, served.register)
         if served.cut:
@@ -258,6 +266,17 @@ class Carrier(UnderWay):
         self._die(new, seat)
         return ()
 
+    def _shrink(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:
+        new[self.budget + SHRINKS] -= 1
+        new[self.budget + RESTARTS] += 1
+        new[self.gpu_lost] = 1
+        self._die(new, r)
+        return ()
+
+    def _repair(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:
+        new[self.gpu_lost] = 0
+        return self._step(new, r * self.width, ("grow",))
+
     def _restart(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:
         new[self.budget + RESTARTS] -= not free
         for i in self.ranks(r):
@@ -267,9 +286,10 @@ class Carrier(UnderWay):
     def _start(self, new: list[int], r: Replica) -> Wrong:
         life = new[self.lives + r]
         new[self.lives + r] = life + 1
+        layout = self.bounds.shrunk() if new[self.gpu_lost] and r == self.replicas - 1 else None
         wrong: Wrong = ()
         for i in self.ranks(r):
-            wrong += self._carry_out(new, i, self.nodes.start(self.places[i], life))
+            wrong += self._carry_out(new, i, self.nodes.start(self.places[i], life, layout))
         return wrong
 
     def _succeed(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:

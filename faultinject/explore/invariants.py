@@ -12,7 +12,7 @@ from ftruntime.protocol.ids import Lineage, MemberId
 from ftruntime.protocol.intent import evaluate
 from ftruntime.protocol.plan import Plan
 
-from .layout import Row
+from .layout import Row, Seat
 from .under_way import UnderWay
 
 
@@ -112,6 +112,34 @@ class Invariants:
     def _chunks(self, plan: Plan) -> int:
         ftar = self._job.config.ftar
         return geometry(ftar.buckets, len(plan.ring()), ftar.chunk_bytes, ftar.slots).finished_total
+
+    # -- a replica that lacks a GPU ------------------------------------------------------------------
+
+    def shares(self, row: Row, register: int) -> tuple[str, ...]:
+        """The open plan divides by the samples that it deals, and deals each life what its GPUs can train."""
+        job, head = self._job, self._job.registers.table[register].head
+        if head is None:
+            return ()
+        plan, wrong = head.plan, []
+        counts = [sum(r.count for r in ranges) for ranges in plan.ranges]
+        if plan.divisor != sum(counts):
+            wrong.append(f"round {plan.round} has {sum(counts)} samples, and divides by {plan.divisor}")
+        for member, count in zip(plan.contributors, counts, strict=True):
+            node = job.leader(row, member)
+            if node is not None and job.config.batch == "elastic" and count != (1 if node.shrunk else 2):
+                kind = "shrunk" if node.shrunk else "whole"
+                wrong.append(f"round {plan.round} deals {count} samples to {member}, which is {kind}")
+        return tuple(wrong)
+
+    def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
+        """The life in ``seat`` exits to grow. Unless another fault has struck, others train without it."""
+        job, head = self._job, self._job.head(row)
+        member = job.nodes.table[row[seat * job.width]].member
+        if head is None or job.struck(row):
+            return ()
+        if member in head.plan.contributors or not head.plan.contributors:
+            return (f"{member} exits to grow, but round {head.round} needs it",)
+        return ()
 
     # -- a rollback ----------------------------------------------------------------------------------
 

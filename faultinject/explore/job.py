@@ -5,19 +5,48 @@
 
 from __future__ import annotations
 
+import enum
 from itertools import combinations
 from typing import Any
 
+from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId, Replica
 
 from .carry import CLOSING, Carrier, Result
-from .layout import CLOSES, CRASHES, LAPSES, LOSSES, LOST, PARTITIONS, RESTARTS, TIMERS, ZOMBIES, Row, Seat
+from .layout import (
+    CLOSES,
+    CRASHES,
+    LAPSES,
+    LOSSES,
+    LOST,
+    PARTITIONS,
+    RESTARTS,
+    SHRINKS,
+    TIMERS,
+    ZOMBIES,
+    Row,
+    Seat,
+)
 from .nodes import BREAKDOWN_TIMERS, Node
 from .under_way import Move
 from .world import World
 
 __all__ = ["Job", "Move", "Result", "Row"]
+
+AS_LONG_AS_THE_STORE = frozenset({"request", "answer", "watch", "reset", "orphan", "expire"})
+
+
+class Duration(enum.IntEnum):
+    """How long things take, in order, where ``Bounds.pace`` is ``quickest-first``."""
+
+    INSIDE_A_REPLICA = 1
+    BETWEEN_REPLICAS = 2
+    STORE = 3  # and noticing a death
+    DEVICE = 4
+    RESTART = 5
+    BACKWARD = 6
+    TIMEOUT = 7
 
 
 class Job(Carrier):
@@ -56,7 +85,7 @@ class Job(Carrier):
             has.timers,
         )
         left[CLOSES], left[LAPSES], left[PARTITIONS] = has.closes, has.lapses, has.partitions
-        left[ZOMBIES], left[LOSSES] = has.zombies, has.losses
+        left[ZOMBIES], left[LOSSES], left[SHRINKS] = has.zombies, has.losses, has.shrinks
         return left
 
     def _store_row(self, world: World, r: Replica, row: list[int]) -> None:
@@ -87,6 +116,7 @@ class Job(Carrier):
         sever, heal (replica, replica): nothing passes between them, and does again
         forget (heads): the store comes back without its last heads; 0: without anything
         confirm (seat): the operator's word to a leader
+        shrink, repair (replica): it loses a GPU, and gets it back
         """
         found = self.progress(row)
         at_rest = not found
@@ -105,7 +135,34 @@ class Job(Carrier):
             found += self.leases(row)
         if row[self.severed]:
             found += [("heal", a, b) for a, b in self.queues.items[row[self.severed]]]
-        return found + self._faults(row), at_rest
+        found += self.repairs(row) + self._faults(row)
+        return (found if self.bounds.pace == "any" else self._quickest_first(row, found, at_rest)), at_rest
+
+    def repairs(self, row: Row) -> list[Move]:
+        """A GPU that is back before the restart is an ordinary crash."""
+        last = self.replicas - 1
+        return [("repair", last)] if row[self.gpu_lost] and row[last * self.width] else []
+
+    def _quickest_first(self, row: Row, moves: list[Move], at_rest: bool) -> list[Move]:
+        """The faults among ``moves``, and of the others those that take least time."""
+        lengths = [self._duration(row, move, at_rest) for move in moves]
+        least = min(filter(None, lengths), default=None)
+        return [move for move, length in zip(moves, lengths, strict=True) if length in (None, least)]
+
+    def _duration(self, row: Row, move: Move, at_rest: bool) -> Duration | None:
+        """None for what may happen at any moment."""
+        match move:
+            case ("message", int(i), int(j)):
+                inside = i // self.width == j // self.width
+                return Duration.INSIDE_A_REPLICA if inside else Duration.BETWEEN_REPLICAS
+            case ("device", int(i)):
+                backward = isinstance(self.nodes.table[row[i]].device.pending[0], e.BucketReady)
+                return Duration.BACKWARD if backward else Duration.DEVICE
+            case ("timer", _, name, _):
+                return Duration.TIMEOUT if at_rest and name != "store" else None
+            case ("restart", _):
+                return Duration.RESTART
+        return Duration.STORE if move[0] in AS_LONG_AS_THE_STORE else None
 
     def _timers(self, row: Row, i: int, at_rest: bool, all_kinds: bool) -> list[Move]:
         node = self.nodes.table[row[i]]
@@ -159,6 +216,8 @@ class Job(Carrier):
                 found.append(("restart", r))
             if left[ZOMBIES] and alive and not row[(r + self.replicas) * self.width]:
                 found.append(("succeed", r))
+        if left[SHRINKS] and self._may_shrink(row):
+            found.append(("shrink", self.replicas - 1))
         if left[PARTITIONS]:
             parted: Any = self.queues.items[row[self.severed]]
             found += [
@@ -167,3 +226,13 @@ class Job(Carrier):
         if left[LOSSES]:
             found += [("forget", heads) for heads in range(self.registers.memory(row[self.register]) + 1)]
         return found
+
+    def _may_shrink(self, row: Row) -> bool:
+        """The first GPU is lost before its replica has applied a step: later steps repeat that one."""
+        leader, first = (
+            row[(self.replicas - 1) * self.width],
+            row[self.budget + SHRINKS] == self.bounds.shrinks,
+        )
+        if not leader or row[self.gpu_lost]:
+            return False
+        return not (first and self.bounds.pace != "any" and self.nodes.table[leader].device.state[0])

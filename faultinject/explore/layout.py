@@ -15,7 +15,7 @@ from .bounds import Bounds
 Row: TypeAlias = tuple[int, ...]
 Seat: TypeAlias = int
 
-CRASHES, RESTARTS, LOST, TIMERS, CLOSES, LAPSES, PARTITIONS, ZOMBIES, LOSSES = range(9)
+CRASHES, RESTARTS, LOST, TIMERS, CLOSES, LAPSES, PARTITIONS, ZOMBIES, LOSSES, SHRINKS = range(10)
 
 
 class Layout:
@@ -24,7 +24,7 @@ class Layout:
     lives that the store may still carry out; the content of the store; per rank the connections that it is
     to learn are reset; lives per replica; what is left of the budget; lineages that were committed and are
     not on the chain any more; those that the store forgot; members that died; pairs of replicas between
-    which nothing passes; whether the operator has given his word.
+    which nothing passes; whether the operator has confirmed a rebuild; whether the last replica lacks a GPU.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -43,12 +43,13 @@ class Layout:
         self.resets = self.register + 1
         self.lives = self.resets + n
         self.budget = self.lives + self.replicas
-        self.cut = self.budget + 9
+        self.cut = self.budget + SHRINKS + 1
         self.lost = self.cut + 1
         self.dead = self.lost + 1
         self.severed = self.dead + 1
         self.confirmed = self.severed + 1
-        self.length = self.confirmed + 1
+        self.gpu_lost = self.confirmed + 1
+        self.length = self.gpu_lost + 1
 
     def ranks(self, seat: Seat) -> range:
         """The nodes of ``seat``; its leader's is the first."""

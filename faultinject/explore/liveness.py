@@ -5,6 +5,8 @@ A job that comes to rest for good, or runs on without such a commit, is stuck.
 
 from __future__ import annotations
 
+from ftruntime.protocol.ids import MemberId
+
 from .fair import Fair
 from .job import Job, Move, Row
 
@@ -49,4 +51,13 @@ class Liveness:
         old, new = self._job.head(before), self._job.head(after)
         if old is None or new is None:
             return False
-        return new.end.round > old.end.round and len(new.end.contributors) == self._job.replicas
+        everybody = new.end.round > old.end.round and len(new.end.contributors) == self._job.replicas
+        return everybody and not self._must_grow(after, new.end.contributors[-1])
+
+    def _must_grow(self, row: Row, last: MemberId) -> bool:
+        """Whether the last replica has its GPU back, may leave for a restart, and has not trained since."""
+        job = self._job
+        if not job.bounds.shrinks or row[job.gpu_lost] or job.config.min_replicas == job.replicas:
+            return False
+        node = job.leader(row, last)
+        return node is None or node.shrunk

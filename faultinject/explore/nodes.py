@@ -25,6 +25,7 @@ from ftruntime.protocol.head import Status
 from ftruntime.protocol.ids import Address, MemberId, Round
 from ftruntime.protocol.plan import Target
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.shrink import ShrunkLayout
 
 from .honesty import dishonest, stands
 from .keys import key
@@ -72,6 +73,10 @@ class Node:
         leader = self.rank.leader
         return None if leader is None or leader.session.me.incarnation == 0 else leader.session.me
 
+    @property
+    def shrunk(self) -> bool:
+        return self.rank.leader is not None and self.rank.leader.layout is not None
+
 
 class Outcome(NamedTuple):
     """``node`` 0: the process ended itself. ``wrong``: what this step violates."""
@@ -96,7 +101,7 @@ class Nodes:
         self.answers: Table[s.Answer] = Table()
         self.changes: Table[s.Change] = Table()
         self._steps: dict[tuple[int, Event], Outcome] = {}
-        self._started: dict[tuple[Address, int], Outcome] = {}
+        self._started: dict[tuple[Address, int, ShrunkLayout | None], Outcome] = {}
 
     @property
     def steps(self) -> int:
@@ -114,7 +119,7 @@ class Nodes:
         """Let ``event`` happen at node ``number``. Kinds of events, with what follows the kind:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
-        timer (name, tag)           reset (replica, incarnation)  confirm ()
+        timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()
         Things stand by their numbers.
         """
         found = self._steps.get((number, event))
@@ -122,14 +127,14 @@ class Nodes:
             found = self._steps[number, event] = self._run(self.table[number], event)
         return found
 
-    def start(self, at: Address, life: int) -> Outcome:
+    def start(self, at: Address, life: int, layout: ShrunkLayout | None = None) -> Outcome:
         """A launcher starts the process at ``at`` for the ``life``-th time (0: the first)."""
-        found = self._started.get((at, life))
+        found = self._started.get((at, life, layout))
         if found is None:
             world = World(self.config)
             world.lives[at[0]] = life
-            world.start(at[0])
-            found = self._started[at, life] = self._harvest(world, at, None, 0)
+            world.start(at[0], layout)
+            found = self._started[at, life, layout] = self._harvest(world, at, None, 0)
         return found
 
     def _run(self, node: Node, event: Event) -> Outcome:
@@ -167,6 +172,8 @@ class Nodes:
                 world.tell(at, e.PeerLost(replica, incarnation, "connection reset"))
             case ("confirm",):
                 world.tell(at, e.Confirmed())
+            case ("grow",):
+                world.tell(at, e.Grow())
             case _:
                 raise ValueError(f"no event {event}")
 

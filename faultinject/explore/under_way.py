@@ -8,7 +8,7 @@ from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId
 
 from .bounds import Bounds
-from .layout import Layout, Row, Seat
+from .layout import CRASHES, LAPSES, LOSSES, PARTITIONS, TIMERS, ZOMBIES, Layout, Row, Seat
 from .nodes import Node, Nodes
 from .registers import Registers
 from .tables import Queues
@@ -57,6 +57,12 @@ class UnderWay(Layout):
         """The node that leads ``member``, if this life of the replica is alive."""
         seat = self.seat(row, member)
         return None if seat is None else self.nodes.table[row[seat * self.width]]
+
+    def struck(self, row: Row) -> bool:
+        """Whether a fault other than a lost GPU has happened that can take a replica out of a plan."""
+        b = self.bounds
+        left = [row[self.budget + kind] for kind in (CRASHES, TIMERS, LAPSES, PARTITIONS, ZOMBIES, LOSSES)]
+        return left != [b.crashes, b.timers, b.lapses, b.partitions, b.zombies, b.losses]
 
     def lost_calls(self, row: Row, seat: Seat) -> list[int]:
         """Calls to the store that no answer will come to."""

@@ -14,7 +14,7 @@ import random
 
 from .job import Job, Move, Row
 
-FAULTS = frozenset({"crash", "restart", "succeed", "sever", "lapse", "forget", "lose"})
+FAULTS = frozenset({"crash", "restart", "succeed", "sever", "lapse", "forget", "lose", "shrink", "repair"})
 FREE_TIMERS = frozenset({"renew", "poll"})
 LENGTH = 600  # moves of one walk at most
 CHANGES = 24  # one in so many moves sends whoever acted to the end

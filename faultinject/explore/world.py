@@ -20,6 +20,7 @@ from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Address, Lineage, MemberId, Replica, Step
 from ftruntime.protocol.plan import Target, lineage_root
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.shrink import ShrunkLayout
 from ftruntime.store import Register
 
 from .world_device import WorldDevice
@@ -96,7 +97,7 @@ class World:
 
     # -- lives ---------------------------------------------------------------------------------
 
-    def start(self, replica: Replica) -> None:
+    def start(self, replica: Replica, layout: ShrunkLayout | None = None) -> None:
         """A launcher starts the processes of ``replica``."""
         life = self.lives.get(replica, 0)
         self.lives[replica] = life + 1
@@ -104,7 +105,7 @@ class World:
         root = lineage_root(self.config.job, self.config.initial_digest)
         for position in range(self.config.ranks_per_replica):
             at = (replica, position)
-            self.ranks[at] = Rank(self.config, replica, position, f"{replica}/{life}", life)
+            self.ranks[at] = Rank(self.config, replica, position, f"{replica}/{life}", life, layout)
             self.devices[at] = WorldDevice(self.config, replica, (0, root))
             self.timers[at] = ()
         for position in range(self.config.ranks_per_replica):

@@ -17,7 +17,12 @@ from faultinject.explore.starts import NoWay
 from ..cli import INTERRUPTED, OK, WRONG, UserError
 
 GAVE_UP = 2
-CHOICES = {"start": get_args(Start), "mode": ("tap", "zeros"), "batch": ("elastic", "constant")}
+CHOICES = {
+    "start": get_args(Start),
+    "mode": ("tap", "zeros"),
+    "batch": ("elastic", "constant"),
+    "pace": ("any", "quickest-first"),
+}
 OF_THE_JOB = ("replicas", "ranks", "min_replicas", "mode", "checkpoint_every", "buckets", "older", "batch")
 LEAST = {"replicas": 2, "ranks": 1, "min_replicas": 1, "max_states": 1, "buckets": 1}
 HELP = {
@@ -38,6 +43,8 @@ HELP = {
     "buckets": "Of the gradient; with 2 half a round may be held.",
     "batch": "constant: the others train the samples of a missing replica.",
     "served_rounds": "Rounds for which applied sums are kept for a catcher that lacks them.",
+    "shrinks": "Times that the last replica loses a GPU, returns without it, and grows again.",
+    "pace": "quickest-first: messages arrive before devices finish, so that many rounds can be explored.",
     "max_states": "Give up beyond so many.",
     "liveness_every": "Every so many-th state is followed to a commit; 0: those at rest alone.",
 }
