@@ -125,6 +125,7 @@ class Buffers:
         self._stored = [b for b in self._all if b.persistent or b.rule != "constant"]
         starts, holders = _agree(self._stored, any(isinstance(p, DTensor) for p in model.parameters()))
         self.elements, self._holders = len(holders), holders.to(device)
+        self._weight = 1.0
         kinds: dict[object, list[_Buffer]] = {}
         for buffer in self._all:
             if buffer.rule != "constant":
@@ -140,6 +141,11 @@ class Buffers:
                 rule = next((rule for key, rule in self._rules.items() if fnmatchcase(name, key)), "")
                 if tensor is not None and not tensor.is_meta and rule != "local":
                     yield name, module, attribute, rule
+
+    def stand_for(self, ranks: int, weight: float) -> None:
+        """In a shrunk replica: average as ``ranks`` do, and count this rank's changes ``weight`` times."""
+        self._holders.fill_(ranks)
+        self._weight = weight
 
     def parts(self) -> list[Part]:
         return [buffer.part() for buffer in self._stored]
@@ -180,7 +186,7 @@ class Buffers:
     def take_changes(self, changes: Tensor) -> None:
         """Write what the body has changed into the zeros ``changes``, and undo it in the model."""
         for block in self._blocks:
-            changes[block.index] = block.change().to(changes)
+            changes[block.index] = block.change().to(changes) * self._weight
             block.restore()
 
     def apply(self, changes: Tensor, shares: int) -> None:

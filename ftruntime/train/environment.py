@@ -21,7 +21,9 @@ class Environment(msgspec.Struct, frozen=True):
     """position, ranks:  rank and world size within the replica, as torchrun sets them
     life:  how often this replica was started before
     sums:  who sums gradients between replicas (``Ftar.sums``); "": what suits the device
-    begin_with:  the checkpoint of another job that this one goes on from"""
+    begin_with:  the checkpoint of another job that this one goes on from
+    layouts:  the folder of a job whose replicas may shrink
+    missing:  positions without a GPU; ``position`` and ``ranks`` then count the processes that are left"""
 
     replica: int
     replicas: int
@@ -36,6 +38,8 @@ class Environment(msgspec.Struct, frozen=True):
     checkpoints: Path | None
     begin_with: Path | None
     observe: Observe
+    layouts: Path | None = None
+    missing: tuple[int, ...] = ()
 
 
 def environment(variables: Mapping[str, str] = os.environ) -> Environment:
@@ -58,6 +62,8 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
         checkpoints=_folder(variables, "FTHSDP_CHECKPOINTS"),
         begin_with=_folder(variables, "FTHSDP_BEGIN_WITH"),
         observe=observed(variables, replica * ranks + position),
+        layouts=_folder(variables, "FTHSDP_LAYOUTS"),
+        missing=_missing(variables),
     )
 
 
@@ -96,6 +102,16 @@ def _sums(variables: Mapping[str, str]) -> str:
         known = plugins.choices(plugins.ALL_REDUCES, SUMS)
         raise ConfigError(f"FTHSDP_SUMS is {value!r}: it must be {known}")
     return value
+
+
+def _missing(variables: Mapping[str, str]) -> tuple[int, ...]:
+    if not (value := variables.get("FTHSDP_MISSING", "")):
+        return ()
+    if not all(part.isdecimal() for part in value.split(",")):
+        raise ConfigError(f"FTHSDP_MISSING is {value!r}: it must be positions with commas between, as 2,3")
+    if not variables.get("FTHSDP_LAYOUTS"):
+        raise ConfigError("FTHSDP_MISSING is set without FTHSDP_LAYOUTS: launch with --on-gpu-loss shrink")
+    return tuple(sorted(set(map(int, value.split(",")))))
 
 
 def _number(variables: Mapping[str, str], name: str) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import traceback
 from collections.abc import Callable
@@ -10,9 +11,10 @@ from types import TracebackType
 from typing import Final
 
 from ftruntime.driver import Work
-from ftruntime.driver.process import FOR_GOOD
+from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.shrink_rules import ShrinkRules, write_rules
 
 from .standalone import launched
 
@@ -20,7 +22,12 @@ BAD_INPUT: Final = 2
 
 
 class FailureReport:
-    """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback."""
+    """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback.
+
+    shrink_rules:  in a shrunk life, their folder. A refusal goes there, so that the next life is whole
+    """
+
+    shrink_rules: Path | None = None
 
     def __init__(self) -> None:
         hook = sys.excepthook
@@ -41,6 +48,11 @@ class FailureReport:
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         text = f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
+        if isinstance(error, ConfigError) and self.shrink_rules is not None:
+            say(f"this replica cannot train shrunk: {error}{_line_of_script(trace)}")
+            with contextlib.suppress(OSError):  # the launcher also gives up after two failed lives
+                write_rules(self.shrink_rules, ShrinkRules(refusal=str(error)))
+            raise SystemExit(AGAIN)
         if isinstance(error, ConfigError):
             say(text + _line_of_script(trace))
             if not sys.flags.inspect:  # what the loop refuses, it would refuse in every later life

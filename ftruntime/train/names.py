@@ -51,12 +51,16 @@ class Names:
         found = nested(self.parts(state), position)
         numbers = unpack_values(state[-self.values_bytes :])[0]
         found["optimizer"][self._groups_key] = [
-            {**group, **given, "params": [self._names[p] for p in group["params"] if p in self._names]}
+            {**group, **given, "params": self._names_in(group)}
             for group, given in zip(self._optimizers.param_groups, numbers, strict=True)
         ]
         model = found["model"]
         found["model"] = self._constant | model | {name: model[to] for name, to in self._aliases.items()}
         return found
+
+    def _names_in(self, group: dict[str, Any]) -> list[str]:
+        """Each once: a shrunk replica has a parameter for each position."""
+        return list(dict.fromkeys(self._names[p] for p in group["params"] if p in self._names))
 
 
 def nested(parts: Iterable[Part], position: int) -> dict[str, Any]:

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
-from typing import Any
+from typing import Any, Protocol
+
+from torch import Tensor
 
 from ftruntime.driver.place import Place
 
 from .groups import Group
-from .layout import ReplicaLayout
+
+
+class Copies(Protocol):
+    def copies(self, param: Tensor) -> int:
+        """How many positions of a replica hold this shard."""
 
 
 class SquareNorm:
     """Each of ``n`` ranks that hold the same shard contributes 1/n of its square norm."""
 
-    def __init__(self, groups: Sequence[Group], place: Place, layout: ReplicaLayout) -> None:
+    def __init__(self, groups: Sequence[Group], place: Place, layout: Copies) -> None:
         self._place = place
         self._spans: dict[int, list[tuple[int, slice]]] = {}  # by number of copies: bucket, and bytes of it
         for bucket, group in enumerate(groups):

@@ -15,6 +15,9 @@ from ftruntime.protocol.errors import ConfigError
 from .accelerator import backend_of, local_device
 from .lives import replica_store
 
+# The arguments of ``replica_mesh`` by their names: a replica shrinks along the dimension that has -1.
+requested_sizes: dict[tuple[str, ...], dict[str, int]] = {}
+
 
 def replica_mesh(**dims: int) -> DeviceMesh:
     """A mesh of this replica's ranks: accelerators with their own library (NCCL), or CPUs with gloo.
@@ -26,6 +29,7 @@ def replica_mesh(**dims: int) -> DeviceMesh:
     if not dist.is_initialized():
         init_replica_group(device)
     shape = shape_of(dims, dist.get_world_size())
+    requested_sizes[tuple(dims)] = dims
     return init_device_mesh(device.type, shape, mesh_dim_names=tuple(dims) or None)
 
 

@@ -101,10 +101,11 @@ class TorchShelf:
                 raise OSError(f"rank {rank}: {reported}" if rank else reported)
         return statuses
 
+    def _content(self, state: Bytes) -> dict[str, Any]:
+        return content_of(self._names, state, self._position)
+
     def _save(self, folder: Path, state: Bytes) -> None:
-        content, extras = self._names.whole(state, self._position), state[-self._names.values_bytes :]
-        length = used_bytes(extras)
-        content["fthsdp"] = {"extras": {str(self._position): torch.from_numpy(extras[:length].copy())}}
+        content = self._content(state)
         try:
             dcp.save(
                 content,
@@ -138,6 +139,13 @@ class TorchShelf:
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
         settle(self.folder, recorded, kept)
+
+
+def content_of(names: Names, state: Bytes, position: int) -> dict[str, Any]:
+    """What ``position`` puts into a checkpoint."""
+    values = state[-names.values_bytes :]
+    extras = {str(position): torch.from_numpy(values[: used_bytes(values)].copy())}
+    return {**names.whole(state, position), "fthsdp": {"extras": extras}}
 
 
 def _refuse_newer(folder: Path) -> None:

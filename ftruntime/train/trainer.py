@@ -39,6 +39,7 @@ from .optimizers import Optimizers
 from .process import RankProcess, Script
 from .replica import replica_mesh
 from .seeds import random_state_kept
+from .shrink import RecordingProcess, ShrunkProcess
 from .stand_in import trained
 from .standalone import TIMEOUTS, Standalone, launched
 from .step import Step
@@ -116,6 +117,7 @@ class Trainer:
         self._ends, self._started = epochs is not None, False
         settings = {"job": job_name(job), "batch": batch, "checkpoint_every": save_every, **(config or {})}
         self.me = self._find_job(settings)
+        self._failures.shrink_rules = self.me.layouts if self.me.missing else None
         model, optimizers = one_module(model), Optimizers(optimizer)
         refuse_ddp(model)
         model = trained(model, optimizers.single or optimizers)
@@ -126,7 +128,7 @@ class Trainer:
             hooks, settings, samples_per_step, accumulation, max_norm, weighted, warm_up, offload, audit,
             standalone=self._standalone is not None,
         )  # fmt: skip
-        self._process = process = RankProcess(self.me, script)
+        self._process = process = _process_of(self.me, script)
         self.trainee = TorchTrainee(
             process.updated, optimizer, scheduler, [*others, *filter(None, [self._feed.state])], max_norm,
             offload, state=state, buffers=script.buffers if weighted else None, hooks=process.hooks,
@@ -226,6 +228,12 @@ class Trainer:
             if work is not None and in_round:
                 work.began_s += time.monotonic() - began_s  # it has not computed slowly
                 self._process.pause(False)
+
+
+def _process_of(me: Environment, script: Script) -> RankProcess:
+    if me.layouts is None:
+        return RankProcess(me, script)
+    return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
 
 
 def _checked(hooks: UpdateHooks, max_norm: float) -> UpdateHooks:

@@ -91,7 +91,7 @@ class Feed(ABC):
 
     @abstractmethod
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
-        """This rank's part of ``ranges``. All ranks of a replica get equally many batches.
+        """This rank's part of ``ranges``. All ranks of a whole replica get equally many batches.
 
         plan:  tells what to read ahead. None: the warm-up, whose batches are not trained
         Raises SampleError. The global random generators are left as they were.
@@ -113,11 +113,12 @@ class Feed(ABC):
 
     def _microbatches(self, ranges: Iterable[SampleRange]) -> Iterator[SampleId]:
         """The first sample of each of this rank's batches; the others follow it in its stream."""
-        stride = self.batch * self._share.ranks
+        part, ranks = self._share.part, self._share.ranks
         for r in ranges:
-            assert r.count % stride == 0, "a plan deals whole microbatches"
-            for start in range(r.start, r.start + r.count, stride):
-                yield r.stream, start + self._share.part * self.batch
+            assert r.count % self.batch == 0, "a plan deals whole batches"
+            for start in range(r.start + part * self.batch, r.start + r.count, self.batch * ranks):
+                yield r.stream, start
+            part = (part - r.count // self.batch) % ranks  # in a shrunk replica the turn goes on
 
 
 def with_identity(config: JobConfig, identity: str) -> JobConfig:

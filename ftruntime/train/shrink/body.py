@@ -1,0 +1,101 @@
+"""The body of a shrunk replica: parameters go to the model before it, gradients to the positions after it."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ftruntime.driver import Work
+from ftruntime.driver.joint_worker import JointWork
+from ftruntime.protocol.batch import sample_count
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.plan import Plan
+from ftruntime.seams import Ranges
+from ftruntime.train.body import Body
+from ftruntime.train.feeds import Batch
+from ftruntime.train.feeds.source import SourceFeed
+from ftruntime.train.groups import Group, groups_of
+from ftruntime.train.process import Script
+from ftruntime.train.step import Step
+from ftruntime.train.totals import bucket_bytes
+from ftruntime.train.trainee import TorchTrainee
+
+from .equivalence import check_gradients, gradient_shards, named_parameters, probed
+from .model_link import ModelLink
+
+
+class ShrunkBody(Body):
+    """Its work is a ``JointWork``. Ranks take the batches of a whole replica in turn, with their seeds."""
+
+    def __init__(self, trainee: TorchTrainee, script: Script, link: ModelLink) -> None:
+        self._script, self._link, self._whole = script, link, link.masters.whole
+        super().__init__(trainee, script.layout, script.feed, script.buffers, script.weighted)
+        self._params = named_parameters(self.model)
+        totals = bucket_bytes(script.buffers) if script.weighted else []
+        self._sizes = [*(4 * group.elements for group in self.groups), *totals]
+
+    def _computed(self) -> tuple[nn.Module, list[Group]]:
+        return self._script.model, groups_of(self._script.model)
+
+    def begin(self, work: Work, config: JobConfig) -> Step:
+        self._link.refresh_model()
+        self._versions = [param._version for param in self._params.values()]
+        work.grads = [self._trainee.place.take(size) for size in self._sizes]
+        return super().begin(work, config)
+
+    def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
+        """A rank for which no batch is left in the last pass gets a filler."""
+        batches = super()._batches(ranges, plan)
+        short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(ranges)
+        if short and not isinstance(self._feed, SourceFeed):
+            batches.append(Batch(copy.deepcopy(batches[-1].content), 0, batches[-1].epoch))
+        return batches
+
+    def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
+        batch, size = self._feed.batch, self._feed.batch * self._whole.batch_ranks
+        offsets = [(r, at) for r in ranges for at in range(0, r.count, batch)]
+        own = offsets[self._layout.batch_index :: self._layout.batch_ranks]
+        return [(at % size // batch, r.stream, r.start + at - at % size) for r, at in own]
+
+    def complete(self, work: Work, step: Step) -> None:
+        """Fill and hand over the buckets of all positions. Raises ConfigError."""
+        assert isinstance(work, JointWork)
+        super().complete(work, step)
+        place, masters = self._trainee.place, self._link.masters
+        computed, wanted = gradient_shards(self.groups, work.grads, place), dict[Tensor, Tensor]()
+        self._check(work, computed)
+        for position, part in zip(masters.positions, work.parts, strict=True):
+            self._fill_rest(masters.buckets[position], part.grads, work.grads[len(self.groups) :])
+            wanted |= gradient_shards(masters.buckets[position], part.grads, place)
+        self._link.move_gradients(computed, wanted)
+        work.grads, moved = [], place.mark()
+        for param in self._params.values():
+            param.grad = None
+        for part in work.parts:
+            part.began_s, part.waited_s, part.corpus_digest = work.began_s, work.waited_s, work.corpus_digest
+            for bucket in range(len(part.grads)):
+                part.ready(bucket, moved)
+
+    def _fill_rest(self, groups: Sequence[Group], blocks: Sequence[Any], totals: Sequence[Any]) -> None:
+        """Padding, which counts in the norm, and the totals."""
+        tensor = self._trainee.place.tensor
+        for group, block in zip(groups, blocks, strict=False):
+            if sum(piece.numel for piece in group.pieces) < group.elements:
+                tensor(block).view(torch.float32).zero_()
+        for block, total in zip(blocks[len(groups) :], totals, strict=True):
+            tensor(block).copy_(tensor(total))
+
+    def _check(self, work: Work, computed: dict[Tensor, Tensor]) -> None:
+        for (name, param), version in zip(self._params.items(), self._versions, strict=True):
+            if param._version != version:
+                raise ConfigError(f"the script changed parameter {name} outside an update: remove that line")
+        if work.plan is None and self._whole.probe is not None:
+            found = probed(
+                [computed.get(p) for p in self._params.values()], self._link.shardings, self._layout
+            )
+            check_gradients(self._params, self._whole.probe.gradients, found)

@@ -1,0 +1,106 @@
+"""Checks that a script trains the same model in the same way on fewer ranks."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from ftruntime.data.order import random_bits
+from ftruntime.driver.place import Place
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.groups import WRAPPERS, Group, local
+from ftruntime.train.layout import ReplicaLayout
+from ftruntime.train.process import Script
+from ftruntime.train.trainee import TorchTrainee
+
+from .boxes import Sharding
+from .whole_layout import DIGEST_BYTES
+
+PROBED: Final = 32  # elements of each matrix
+TOLERANCE: Final = 0.2  # relative: above the rounding of bfloat16, below the effect of other heads
+NEGLIGIBLE: Final = 1e-6  # of the largest gradient
+
+
+def named_parameters(model: nn.Module) -> dict[str, Tensor]:
+    return {WRAPPERS.sub("", name): param for name, param in model.named_parameters()}
+
+
+def described(params: Mapping[str, Tensor]) -> dict[str, str]:
+    return {
+        f"parameter {name}": f"no. {at}, {p.dtype} {list(p.shape)}{', frozen' * (not p.requires_grad)}"
+        for at, (name, p) in enumerate(params.items())
+    }
+
+
+def constants(script: Script, trainee: TorchTrainee, data: str, first: int, until: int) -> dict[str, str]:
+    """What decides the updates from step ``first`` on, and is neither state nor ``JobConfig``."""
+    found = {"until": str(until), "max_norm": repr(script.max_norm), "the digest of the data": data}
+    schedules = [script.hooks.lr, *(f for one in trainee.schedulers for f in getattr(one, "lr_lambdas", ()))]
+    for step in (first, (first + until) // 2 if until else first + 1):
+        found[f"the schedule at step {step}"] = repr([rate(step) for rate in schedules if rate is not None])
+    return found
+
+
+def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> None:
+    """Raises ConfigError."""
+    for what in {**whole, **shrunk}:
+        if whole.get(what) != shrunk.get(what):
+            raise ConfigError(
+                f"{what} is {shrunk.get(what, 'missing')} in a shrunk replica and "
+                f"{whole.get(what, 'missing')} in a whole one: do not derive it from the number of ranks"
+            )
+
+
+def digest_of(place: Place, views: Iterable[Any]) -> bytes:
+    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+    for view in views:
+        digest.update(place.fetch(view).data)
+    return digest.digest()
+
+
+def gradient_shards(groups: Sequence[Group], blocks: Sequence[Any], place: Place) -> dict[Tensor, Tensor]:
+    """By parameter, as views of the buckets."""
+    return {
+        param: place.tensor(block).view(torch.float32)[start : start + numel].view(local(param).shape)
+        for group, block in zip(groups, blocks, strict=False)
+        for param, start, numel in group.pieces
+    }
+
+
+def probed(
+    shards: Sequence[Tensor | None], shardings: Sequence[Sharding], layout: ReplicaLayout
+) -> list[list[float]]:
+    """The same elements of each gradient in any layout. A collective.
+
+    Vectors are left out: the gradient of a bias before a softmax or a normalisation is only rounding.
+    """
+    values = torch.zeros(len(shards), PROBED, device="cpu")
+    for number, (shard, sharding) in enumerate(zip(shards, shardings, strict=True)):
+        if shard is None or shard.ndim < 2 or not shard.numel():
+            continue
+        starts = sharding.box(layout.position).starts
+        for at in range(PROBED):
+            index = tuple(random_bits(at, d) % size - starts[d] for d, size in enumerate(sharding.shape))
+            if all(0 <= i < size for i, size in zip(index, shard.shape, strict=True)):
+                values[number, at] = shard[index].item() / sharding.copies(layout.ranks)
+    if layout.ranks > 1:
+        dist.all_reduce(values)
+    return values.tolist()
+
+
+def check_gradients(names: Iterable[str], whole: list[list[float]], shrunk: list[list[float]]) -> None:
+    """Of results of ``probed``. Raises ConfigError."""
+    floor = NEGLIGIBLE * max(math.hypot(*row) for row in whole + shrunk)
+    for name, expected, found in zip(names, whole, shrunk, strict=True):
+        error, size = math.dist(expected, found), max(math.hypot(*expected), floor)
+        if not error <= TOLERANCE * size:
+            raise ConfigError(
+                f"the gradient of {name} differs by {error / (size or 1):.0%} with fewer ranks along 'tp': "
+                "keep the size of a head fixed, and use no fused projection or dropout on split activations"
+            )

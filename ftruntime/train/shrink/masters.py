@@ -1,0 +1,125 @@
+"""Master shards: the parameters of each owned position, with the shapes that a whole replica has there.
+
+The script's optimizer updates them in place of the model's. It runs the same kernels on the same shapes as in
+a whole replica, so the bits are equal, and a position's state can be copied without a collective.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ftruntime.train.groups import Group, Piece, local
+from ftruntime.train.trainee import TorchTrainee
+
+from .whole_layout import WholeLayout
+
+
+class Slot(NamedTuple):
+    """A master shard: the ``number`` of its parameter, and its ``position``."""
+
+    number: int
+    position: int
+
+
+class Masters(nn.Module):
+    """Stands for ``model`` in a ``TorchTrainee``. Each name occurs once for each of ``positions``.
+
+    originals:  the model's parameters
+    shards:     by position and number
+    buckets:    by position
+    """
+
+    def __init__(self, model: nn.Module, whole: WholeLayout, positions: Sequence[int]) -> None:
+        super().__init__()
+        self.whole, self.positions, self.originals = whole, positions, list(model.parameters())
+        self.number_of: dict[Tensor, int] = {param: at for at, param in enumerate(self.originals)}
+        self._named, self._state_dict = model.named_parameters, model.state_dict
+        self.shards = {position: self._allocate(position) for position in positions}
+        self.buckets = {position: list(self._buckets(position)) for position in positions}
+        self.slots: dict[Tensor, Slot] = {
+            shard: Slot(number, position)
+            for position in positions
+            for number, shard in enumerate(self.shards[position])
+        }
+
+    def _allocate(self, position: int) -> list[nn.Parameter]:
+        return [
+            nn.Parameter(local(param).new_zeros(sharding.box(position).shape), param.requires_grad)
+            for param, sharding in zip(self.originals, self.whole.shardings, strict=True)
+        ]
+
+    def _buckets(self, position: int) -> Iterator[Group]:
+        kind, shards = self.whole.at(position), self.shards[position]
+        for size, pieces in zip(kind.config.ftar.buckets, kind.buckets, strict=False):
+            yield Group(
+                size // 4, tuple(Piece(shards[n], start, shards[n].numel()) for n, start in pieces), None
+            )
+
+    def groups(self) -> list[Group]:
+        return [group for position in self.positions for group in self.buckets[position]]
+
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
+        for position in self.positions:
+            for name, param in self._named(*args, **kwargs):
+                yield name, self.shards[position][self.number_of[param]]
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """The model's: checkpoints take from it what is no part of the state."""
+        return self._state_dict(*args, **kwargs)
+
+    def copies(self, param: Tensor) -> int:
+        """As ``ReplicaLayout.copies`` in a whole replica."""
+        return self.whole.shardings[self.slots[param].number].copies(self.whole.ranks)
+
+    def of(self, param: Tensor) -> list[nn.Parameter]:
+        """The shards that stand for a parameter of the model."""
+        return [self.shards[position][self.number_of[param]] for position in self.positions]
+
+    def give_to(self, optimizer: torch.optim.Optimizer) -> None:
+        """In place of the model's parameters. State that it has keeps its keys and loses its values."""
+        for group in optimizer.param_groups:
+            group["params"] = [
+                s for p in group["params"] for s in (self.of(p) if p in self.number_of else [p])
+            ]
+        for param in self.originals:
+            if state := optimizer.state.pop(param, None):
+                for shard in self.of(param):
+                    optimizer.state[shard] = {key: state_like(value, shard) for key, value in state.items()}
+
+
+def is_sharded(value: object) -> bool:
+    """Of an elementwise optimizer's state: all but counters has the shape of its parameter."""
+    return isinstance(value, Tensor) and value.ndim > 0
+
+
+def state_like(value: Any, param: Tensor) -> Any:
+    """Room for an optimizer's ``value`` that fits ``param``; a copy if it is a counter."""
+    if is_sharded(value):
+        return torch.zeros_like(param, dtype=value.dtype)
+    return local(value).clone() if isinstance(value, Tensor) else value
+
+
+def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
+    """For each part of the state, the parameter that it is or belongs to."""
+    found: dict[int, Tensor] = {id(param): param for param in trainee.content.param_names}
+    found |= {
+        id(value): param for param, state in trainee.optimizers.state.items() for value in state.values()
+    }
+    return [found.get(id(part.tensor)) for part in trainee.content.parts]
+
+
+def parameters_of_views(trainee: TorchTrainee) -> list[Tensor | None]:
+    """The same for each view of the state."""
+    pairs = zip(trainee.tensors, parameters_of_parts(trainee), strict=True)
+    return [*(param for tensor, param in pairs if tensor.numel()), None]
+
+
+def unsharded_views(trainee: TorchTrainee) -> list[Any]:
+    """Buffers, objects and plain values. A process has them once, however many positions it owns."""
+    return [
+        view for view, of in zip(trainee.state(), parameters_of_views(trainee), strict=True) if of is None
+    ]

@@ -1,0 +1,71 @@
+"""Between master shards and the script's model. These are the only collectives that shrinking adds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ftruntime.train.groups import local
+from ftruntime.train.layout import ReplicaLayout
+
+from .boxes import Sharding
+from .masters import Masters, is_sharded, state_like
+from .reshard import Reshard, Side
+
+
+class ModelLink:
+    """``shardings``: of the model. ``owned``: the positions of each process, its own first."""
+
+    def __init__(
+        self,
+        masters: Masters,
+        shardings: Sequence[Sharding],
+        layout: ReplicaLayout,
+        owned: Sequence[Sequence[int]],
+    ) -> None:
+        self.masters, self.shardings, self._params = masters, shardings, masters.originals
+        owners = {position: process for process, positions in enumerate(owned) for position in positions}
+        whole = Side(masters.whole.shardings, owned[layout.position], owners)
+        shrunk, device = (
+            Side(shardings, [layout.position], range(layout.ranks)),
+            local(self._params[0]).device,
+        )
+        self._to_model = Reshard(whole, shrunk, layout.ranks, device)
+        self._to_masters = Reshard(shrunk, whole, layout.ranks, device)
+        self._stale: dict[int, torch.dtype] = {}
+
+    def masters_changed(self, frozen_too: bool) -> None:
+        self._stale |= {n: p.dtype for n, p in enumerate(self._params) if frozen_too or p.requires_grad}
+
+    def refresh_model(self) -> None:
+        """Copy the parameters that have changed."""
+        stale, self._stale, shards = self._stale, {}, self.masters.shards
+        self._to_model(stale, lambda n, at: shards[at][n].detach(), lambda n, _: local(self._params[n]))
+
+    def move_gradients(self, of_model: Mapping[Tensor, Tensor], of_masters: Mapping[Tensor, Tensor]) -> None:
+        self._to_masters(
+            {n: torch.float32 for n, param in enumerate(self._params) if param.requires_grad},
+            lambda n, _: of_model[self._params[n]],
+            lambda n, at: of_masters[self.masters.shards[at][n]],
+        )
+
+    def give_back(self, optimizer: torch.optim.Optimizer) -> None:
+        """After the last step: the optimizer gets the model's parameters again, and its state for them."""
+        original = {shard: self._params[slot.number] for shard, slot in self.masters.slots.items()}
+        for group in optimizer.param_groups:
+            group["params"] = list(dict.fromkeys(original.get(param, param) for param in group["params"]))
+        for number, param in enumerate(self._params):
+            states = {
+                at: optimizer.state.pop(shards[number], {}) for at, shards in self.masters.shards.items()
+            }
+            for key in states[self.masters.positions[0]]:
+                optimizer.state[param][key] = self._for_model(number, {at: states[at][key] for at in states})
+
+    def _for_model(self, number: int, by_position: dict[int, Any]) -> Any:
+        value = state_like(by_position[self.masters.positions[0]], self._params[number])
+        if is_sharded(value):
+            self._to_model({number: value.dtype}, lambda _, at: by_position[at], lambda *_: local(value))
+        return value

@@ -1,0 +1,80 @@
+"""What the driver of each position sees of the one trainee in its process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.plan import Plan
+from ftruntime.train.norms import SquareNorm
+from ftruntime.train.trainee import TorchTrainee
+
+from .equivalence import digest_of
+from .masters import parameters_of_views, unsharded_views
+from .model_link import ModelLink
+
+T = TypeVar("T")
+
+
+class JointTrainee:
+    """Updates or installs once, when the last position has asked. ``JointWorker`` has them ask in a row."""
+
+    def __init__(self, trainee: TorchTrainee, link: ModelLink) -> None:
+        self.trainee, self.masters, self._link = trainee, link.masters, link
+        self._sums: dict[int, Sequence[Any]] = {}
+        self._installed: list[bytes] = []
+
+    def apply(self, position: int, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
+        """The buckets of totals are equal at all positions."""
+        self._sums[position], count = sums, len(self.masters.buckets[position])
+        if len(self._sums) == len(self.masters.positions):
+            gradients = [block for at in self.masters.positions for block in self._sums.pop(at)[:count]]
+            self.trainee.apply([*gradients, *sums[count:]], plan, scalars)
+            self._link.masters_changed(frozen_too=False)
+
+    def installed(self) -> None:
+        """Each position has overwritten the parts that they share. Raises ConfigError."""
+        self._installed.append(digest_of(self.trainee.place, unsharded_views(self.trainee)))
+        if len(self._installed) == len(self.masters.positions):
+            if len(set(self._installed)) > 1:
+                raise ConfigError("ranks have different buffers or state=: make them equal at all ranks")
+            self._installed.clear()
+            self.trainee.installed()
+            self._link.masters_changed(frozen_too=True)
+
+
+class PositionTrainee:
+    """A ``Trainee`` with the bytes that ``position`` has in a whole replica."""
+
+    dtype = TorchTrainee.dtype
+
+    def __init__(self, joint: JointTrainee, position: int) -> None:
+        self._joint, self._trainee, self._position, masters = joint, joint.trainee, position, joint.masters
+        self._foreign = {
+            view
+            for view, param in enumerate(parameters_of_views(joint.trainee))
+            if param is not None and masters.slots[param].position != position
+        }
+        self.square_norm = SquareNorm(masters.buckets[position], joint.trainee.place, masters)
+
+    def _own(self, by_view: Sequence[T]) -> list[T]:
+        return [item for view, item in enumerate(by_view) if view not in self._foreign]
+
+    def state(self) -> list[Any]:
+        return self._own(self._trainee.state())
+
+    def names(self) -> list[str]:
+        return self._own(self._trainee.names())
+
+    def compared(self) -> list[tuple[str, Any]]:
+        return self._own(self._trainee.compared())
+
+    def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
+        self._joint.apply(self._position, sums, plan, scalars)
+
+    def installed(self) -> None:
+        self._joint.installed()
+
+    def warm_up(self) -> None:
+        self._trainee.warm_up()

@@ -1,0 +1,105 @@
+"""A process of a whole replica in a job that may shrink: before it joins, it stores rules and layout."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import torch.distributed as dist
+
+from ftruntime.driver import Work
+from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
+from ftruntime.train.environment import Environment
+from ftruntime.train.process import RankProcess, Script
+from ftruntime.train.ranks import gathered
+
+from .boxes import shardings_of
+from .equivalence import constants, described, digest_of, gradient_shards, named_parameters, probed
+from .masters import unsharded_views
+from .rules import obstacles, rules_of, shrinking_dim
+from .whole_layout import PositionKind, Probe, WholeLayout, write_layout
+
+
+class RecordingProcess(RankProcess):
+    def __init__(self, me: Environment, script: Script, folder: Path) -> None:
+        super().__init__(me, script)
+        self._folder, self._params = folder, named_parameters(script.model)
+
+    def _before_joining(self, until: int) -> Iterator[Work]:
+        warm_up = list(super()._before_joining(until))
+        yield from warm_up
+        rules = self._agreed_rules()
+        layout = None if rules.refusal else self._whole_layout(until, warm_up)
+        if self._me.position:
+            return
+        if rules.refusal and rules != read_rules(self._folder):
+            say(f"replicas cannot shrink, and will restart whole: {rules.refusal}")
+        try:
+            if layout is not None:
+                write_layout(self._folder, layout)
+            write_rules(self._folder, rules)
+        except OSError as error:
+            say(f"replica {self._me.replica} cannot store its layout, which shrinking needs: {error}")
+
+    def _agreed_rules(self) -> ShrinkRules:
+        try:
+            rules = self._own_rules()
+        except ConfigError as error:
+            rules = ShrinkRules(refusal=str(error))
+        if refusal := next(filter(None, gathered(rules.refusal)), ""):
+            return ShrinkRules(refusal=refusal)
+        if len(set(gathered(digest_of(self.trainee.place, unsharded_views(self.trainee))))) > 1:
+            return ShrinkRules(refusal="ranks have different buffers or state=: make them equal at all ranks")
+        return rules
+
+    def _own_rules(self) -> ShrinkRules:
+        for obstacle in obstacles(self._script, self.trainee, self.config):
+            raise ConfigError(obstacle)
+        if self._me.checkpoints is None or self._execution.state_digest:
+            raise ConfigError("the job stores no initial state: run it with fthsdp launch")
+        self._dim = shrinking_dim(self._script)
+        self._shardings = shardings_of(self._params, self._me.position)
+        by_name = dict(zip(self._params, self._shardings, strict=True))
+        return rules_of(self._script, self.config, self._dim, by_name)
+
+    def _whole_layout(self, until: int, warm_up: list[Work]) -> WholeLayout:
+        trainee, numbers = self.trainee, {param: at for at, param in enumerate(self._params.values())}
+        buckets = [[(numbers[p.param], p.start) for p in group.pieces] for group in trainee.groups]
+        kinds, kind_of = _distinct(
+            msgspec.msgpack.encode(PositionKind(msgspec.to_builtins(self.config), buckets))
+        )
+        return WholeLayout(
+            shardings=self._shardings,
+            kinds=[msgspec.msgpack.decode(kind, type=PositionKind) for kind in kinds],
+            kind_of=kind_of,
+            digests=b"".join(gathered(digest_of(trainee.place, trainee.state()))),
+            batch=self._feed.batch,
+            batch_ranks=self._layout.batch_ranks,
+            parameters=described(self._params),
+            constants=constants(self._script, trainee, self._data_digest, self.config.origin.step, until),
+            probe=self._probe(warm_up[0]) if self._dim.name == "tp" else None,
+        )
+
+    def _probe(self, work: Work) -> Probe:
+        shards = gradient_shards(self.trainee.groups, work.grads, self.trainee.place)
+        ordered = [shards.get(param) for param in self._params.values()]
+        return Probe(work.ranges, probed(ordered, self._shardings, self._layout))
+
+
+def _distinct(own: bytes) -> tuple[list[bytes], list[int]]:
+    """The different values among the ranks, each sent once, and which of them each rank has."""
+    digests, values, index_of = (
+        gathered(hashlib.blake2b(own, digest_size=16).digest()),
+        list[bytes](),
+        dict[bytes, int](),
+    )
+    for rank, digest in enumerate(digests):
+        if digest not in index_of:
+            index_of[digest], value = len(values), [own]
+            dist.broadcast_object_list(value, rank)
+            values += value
+    return values, [index_of[digest] for digest in digests]

@@ -1,0 +1,110 @@
+"""Moves tensors between two shardings. A process sends and receives only the overlaps of boxes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .boxes import Box, Sharding
+
+BATCH_ELEMENTS: Final = 16 << 20  # of a rank in one collective: this bounds the staging memory
+Shards = Callable[[int, int], Tensor]  # by number of the tensor and rank
+
+
+class Side(NamedTuple):
+    """A layout of all tensors. ``ranks``: those in this process. ``process_of``: by rank."""
+
+    shardings: Sequence[Sharding]
+    ranks: Sequence[int]
+    process_of: Mapping[int, int] | Sequence[int]
+
+
+class _Transfer(NamedTuple):
+    """``where`` in the shard of ``rank`` goes to the process ``peer``, or comes from it."""
+
+    peer: int
+    tensor: int
+    rank: int
+    where: tuple[slice, ...]
+
+
+class Reshard:
+    """All ``processes`` make it and call it together."""
+
+    def __init__(self, source: Side, target: Side, processes: int, device: torch.device) -> None:
+        self._processes, self._device = processes, device
+        self._elements = [each.box(0).numel for each in target.shardings]
+        self._receives: list[list[_Transfer]] = [[] for _ in target.shardings]
+        self._sends: list[list[_Transfer]] = [[] for _ in target.shardings]
+        requests: list[list[tuple[int, int, Box]]] = [[] for _ in range(processes)]
+        for tensor, sharding in enumerate(target.shardings):
+            for rank in target.ranks:
+                wanted = sharding.box(rank)
+                for holder, box in source.shardings[tensor].holders(wanted, source.ranks[0]):
+                    peer = source.process_of[holder]
+                    requests[peer].append((tensor, holder, box))
+                    self._receives[tensor].append(_Transfer(peer, tensor, rank, box.within(wanted)))
+        for peer, content in enumerate(_exchanged([msgspec.msgpack.encode(each) for each in requests])):
+            for tensor, holder, box in msgspec.msgpack.decode(content, type=list[tuple[int, int, Box]]):
+                held = source.shardings[tensor].box(holder)
+                self._sends[tensor].append(_Transfer(peer, tensor, holder, box.within(held)))
+
+    def __call__(self, dtypes: Mapping[int, torch.dtype], source: Shards, target: Shards) -> None:
+        """Copy the tensors whose numbers ``dtypes`` has."""
+        for dtype in dict.fromkeys(dtypes.values()):
+            for batch in self._batches(tensor for tensor in dtypes if dtypes[tensor] == dtype):
+                sent, sent_sizes = self._views(self._sends, batch, source)
+                filled, sizes = self._views(self._receives, batch, target)
+                staged = torch.empty(sum(sent_sizes), dtype=dtype, device=self._device)
+                for view, piece in _pieces(staged, sent):
+                    piece.copy_(view)
+                for view, piece in _pieces(_all_to_all(staged, sent_sizes, sizes), filled):
+                    view.copy_(piece)
+
+    def _batches(self, tensors: Iterable[int]) -> Iterator[list[int]]:
+        batch, elements = [], 0
+        for tensor in tensors:
+            batch.append(tensor)
+            elements += self._elements[tensor]
+            if elements >= BATCH_ELEMENTS:
+                yield batch
+                batch, elements = [], 0
+        if batch:
+            yield batch
+
+    def _views(
+        self, transfers: list[list[_Transfer]], batch: list[int], shards: Shards
+    ) -> tuple[list[Tensor], list[int]]:
+        """In the order of the peers, and the elements for each peer."""
+        views, sizes = [], [0] * self._processes
+        for each in sorted((each for tensor in batch for each in transfers[tensor]), key=lambda t: t.peer):
+            views.append(shards(each.tensor, each.rank)[each.where])
+            sizes[each.peer] += math.prod(span.stop - span.start for span in each.where)
+        return views, sizes
+
+
+def _pieces(flat: Tensor, views: list[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    pieces = flat.split_with_sizes([view.numel() for view in views])
+    return ((view, piece.view(view.shape)) for view, piece in zip(views, pieces, strict=True))
+
+
+def _all_to_all(sent: Tensor, sent_sizes: list[int], sizes: list[int]) -> Tensor:
+    if len(sizes) == 1:  # a single process may have no group
+        return sent
+    received = sent.new_empty(sum(sizes))
+    dist.all_to_all_single(received, sent, sizes, sent_sizes)
+    return received
+
+
+def _exchanged(messages: list[bytes]) -> list[bytes]:
+    """One message for each process; returns one from each."""
+    lengths, ones = list(map(len, messages)), [1] * len(messages)
+    sizes = _all_to_all(torch.tensor(lengths, device="cpu"), ones, ones).tolist()
+    received = _all_to_all(torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8), lengths, sizes)
+    return [part.numpy().tobytes() for part in received.split_with_sizes(sizes)]

@@ -1,0 +1,116 @@
+"""How a script's replica can shrink, or why it cannot."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from torch import nn, optim
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor
+
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.shrink_rules import ShrinkRules
+from ftruntime.train.feeds.drawn import RandomBatches
+from ftruntime.train.feeds.indexed import IndexedFeed
+from ftruntime.train.feeds.source import SourceFeed
+from ftruntime.train.layout import Dim, dims_of
+from ftruntime.train.overlapped_step import by_parameter
+from ftruntime.train.process import Script
+from ftruntime.train.replica import requested_sizes
+from ftruntime.train.stand_in import emulated
+from ftruntime.train.trainee import TorchTrainee
+
+from .boxes import Axis, Sharding, axis_of
+
+ELEMENTWISE: Final = (
+    optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.ASGD, optim.NAdam,
+    optim.RAdam, optim.RMSprop, optim.Rprop, optim.SGD,
+)  # fmt: skip
+HEADS: Final = re.compile(r"(\w+_)?n?heads|n_?(kv_)?head")
+
+
+def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Iterator[str]:
+    """Reasons that hold for any smaller mesh."""
+    if emulated():
+        yield "FTHSDP_EMULATE is set, so the model has no shards"
+    for dim in script.layout.dims:
+        if dim.name in ("pp", "cp", "ep"):
+            yield f"the mesh has a dimension {dim.name!r}: only data and tensor parallelism can shrink"
+    for one in script.optimizers.given:
+        if type(one) not in ELEMENTWISE:
+            yield f"{type(one).__name__} may not update each element by itself: use one like torch's AdamW"
+        elif not by_parameter(one):
+            yield f"{type(one).__name__} has step hooks, which would see other shards: remove them"
+    if type(script.feed) not in (IndexedFeed, RandomBatches, SourceFeed):
+        yield "iterable data is split among a fixed number of ranks: use a map-style dataset"
+    if script.offload:
+        yield "offload is True: leave it out"
+    if config.recompute_every:
+        yield f"recompute_every is {config.recompute_every}, but other layouts round otherwise: set it to 0"
+    if config.ftar.sums not in ("ring", "ftar"):
+        yield f"the all-reduce {config.ftar.sums!r} may block when it runs twice on one GPU: use ftar"
+    for part in [*script.buffers.parts(), *(part for one in trainee.content.objects for part in one.parts)]:
+        if isinstance(part.tensor, DTensor):
+            yield f"{part.name} is a DTensor: only parameters and the optimizer's state may be"
+
+
+def shrinking_dim(script: Script) -> Dim:
+    """The one that is smaller when the script runs on fewer ranks. Raises ConfigError."""
+    mesh = script.mesh or _mesh_of(script.model)
+    dims = script.layout.dims if mesh is None else [dim for dim in dims_of(mesh) if len(dim.ranks) > 1]
+    if not dims:
+        raise ConfigError("a replica has only one rank")
+    sizes = requested_sizes.get(tuple(mesh.mesh_dim_names or ())) if mesh is not None else None
+    if not sizes:  # the script made the mesh itself
+        return min(dims, key=lambda dim: dim.name == "tp")
+    for dim in dims:
+        if sizes[dim.name] == -1:
+            return dim
+    given = ", ".join(f"{name}={size}" for name, size in sizes.items())
+    raise ConfigError(f"replica_mesh({given}) does not fit fewer ranks: write {dims[0].name}=-1")
+
+
+def _mesh_of(model: nn.Module) -> DeviceMesh | None:
+    return next((p.device_mesh._get_root_mesh() for p in model.parameters() if isinstance(p, DTensor)), None)
+
+
+def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str, Sharding]) -> ShrinkRules:
+    """At least half of the ranks stay, so no process holds more than two states. Raises ConfigError."""
+    axis, along_tp = axis_of(dim), dim.name == "tp"
+    if along_tp and not script.warm_up:
+        raise ConfigError("warm_up is False, so gradients cannot be checked on a smaller 'tp': leave it out")
+    if not along_tp and isinstance(script.feed, SourceFeed) and config.batch == "constant":
+        raise ConfigError("a source cannot deal a constant batch to fewer ranks: use a map-style dataset")
+    counts = list(range(-(-axis.size // 2), axis.size))
+    for what, number in [*(_heads(script.model) if along_tp else ()), *_even(shardings, axis, along_tp)]:
+        if not (fitting := [count for count in counts if number % count == 0]):
+            raise ConfigError(
+                f"{what} is {number}, which does not divide among fewer ranks along {dim.name or 'dp'!r}: "
+                f"make it a multiple of {counts[-1]}"
+            )
+        counts = fitting
+    groups: list[list[int]] = [[] for _ in range(axis.size)]
+    for position in range(script.layout.ranks):
+        groups[axis.coordinate(position)].append(position)
+    return ShrinkRules(tuple(map(tuple, groups)), (*counts, axis.size))
+
+
+def _heads(model: nn.Module) -> Iterator[tuple[str, int]]:
+    """Found by their usual names. What this misses is left to the comparison of gradients."""
+    for module in model.modules():
+        for holder in (module, getattr(module, "config", None)):
+            for name, value in getattr(holder, "__dict__", {}).items():
+                if type(value) is int and HEADS.fullmatch(name):
+                    yield f"{type(holder).__name__}.{name}", value
+
+
+def _even(shardings: Mapping[str, Sharding], axis: Axis, along_tp: bool) -> Iterator[tuple[str, int]]:
+    """Sizes that must divide. Only FSDP pads, and only the first dimension."""
+    for name, sharding in shardings.items():
+        for at, split in enumerate(sharding.splits):
+            if split.axis == axis and (along_tp or split.dim):
+                before = Sharding(sharding.shape, sharding.splits[:at]).box(0)
+                yield f"dimension {split.dim} of {name}", before.shape[split.dim]

@@ -1,0 +1,143 @@
+"""Checkpoints of a shrunk replica. They hold the shards of the whole layout, in fewer files."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from torch import Size, Tensor
+from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
+
+from ftruntime.driver.memory import Bytes
+from ftruntime.protocol.head import Checkpoint
+from ftruntime.train.environment import Environment
+from ftruntime.train.names import Names
+from ftruntime.train.parts import Part
+from ftruntime.train.restore import read_state
+from ftruntime.train.shelf import TorchShelf, content_of
+from ftruntime.train.trainee import TorchTrainee
+
+from .boxes import Sharding
+from .masters import Masters, is_sharded, parameters_of_parts
+
+MEETING_S: Final = 1800.0  # as long as gloo waits for the other processes
+
+
+class _Shards(Tensor):
+    """Any number of shards of one tensor, by offset, for torch.distributed.checkpoint."""
+
+    shards: dict[Size, Tensor]
+
+    def __create_chunk_list__(self) -> list[ChunkStorageMetadata]:
+        return [ChunkStorageMetadata(offset, shard.shape) for offset, shard in self.shards.items()]
+
+    def __create_write_items__(self, name: str, unused: object) -> list[WriteItem]:
+        data = (
+            TensorWriteData(c, TensorProperties(self.dtype), self.shape) for c in self.__create_chunk_list__()
+        )
+        return [
+            WriteItem(MetadataIndex(name, d.chunk.offsets), WriteItemType.SHARD, tensor_data=d) for d in data
+        ]
+
+    def __get_tensor_shard__(self, index: MetadataIndex) -> Tensor:
+        assert index.offset is not None
+        return self.shards[index.offset]
+
+
+def _placed(shard: Tensor, sharding: Sharding, position: int) -> Tensor:
+    placed = shard.new_empty(()).expand(sharding.shape).as_subclass(_Shards)
+    placed.shards = {Size(sharding.box(position).starts): shard} if shard.numel() else {}
+    return placed
+
+
+class _PositionNames(Names):
+    """Of one position's share of the state that ``joint`` names."""
+
+    def __init__(self, joint: Names, trainee: TorchTrainee, masters: Masters, position: int) -> None:
+        vars(self).update(vars(joint))  # making them anew is a collective
+        slots = [None if param is None else masters.slots[param] for param in parameters_of_parts(trainee)]
+        own = [
+            (p, slot)
+            for p, slot in zip(self._parts, slots, strict=True)
+            if not slot or slot.position == position
+        ]
+        self._parts, self._position = [part for part, _ in own], position
+        self._shardings = [masters.whole.shardings[slot.number] if slot else None for _, slot in own]
+
+    def parts(self, state: Bytes) -> Iterator[Part]:
+        for part, sharding in zip(super().parts(state), self._shardings, strict=True):
+            if sharding is not None and sharding.splits and is_sharded(part.tensor):
+                yield part._replace(tensor=_placed(part.tensor, sharding, self._position))
+            else:
+                yield part
+
+
+class JointShelf(TorchShelf):
+    """The disk threads of a process's positions meet, and one of them writes for all."""
+
+    def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
+        super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
+        self._positions = masters.whole.ranks
+        self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
+        self._meeting = threading.Barrier(len(masters.positions), self._write_all)
+        self._states: dict[int, Bytes] = {}
+        self._name = self._why = ""
+        self._error: Exception | None = None
+
+    def write_position(self, position: int, name: str, state: Bytes | None, why: str) -> None:
+        """See ``Shelf.write``."""
+        self._name = name
+        if state is None:
+            self._why = why
+        else:
+            self._states[position] = state
+        self._meeting.wait(MEETING_S)
+        if self._error is not None:
+            raise self._error
+
+    def _write_all(self) -> None:
+        complete, self._error = len(self._states) == len(self._names_at), None
+        try:
+            self.write(self._name, max(self._states.values(), key=len) if complete else None, self._why)
+        except Exception as error:  # it would break the barrier for all later checkpoints
+            self._error = OSError(str(error))
+        self._states, self._why = {}, ""
+
+    def _content(self, state: Bytes) -> dict[str, Any]:
+        content: dict[str, Any] = {}
+        for position, names in self._names_at.items():
+            _merge(content, content_of(names, self._states[position], position))
+        return content
+
+    def read_position(self, position: int, name: str, size: int) -> Bytes:
+        names, state = self._names_at[position], np.zeros(size, np.uint8)
+        return read_state(names, self.folder / name, state, position, self._positions)
+
+
+def _merge(into: dict[str, Any], more: dict[str, Any]) -> None:
+    for key, value in more.items():
+        present = into.setdefault(key, value)
+        if isinstance(value, dict):
+            _merge(present, value)
+        elif isinstance(value, _Shards):
+            present.shards |= value.shards
+
+
+class PositionShelf:
+    """The ``Shelf`` of one position."""
+
+    def __init__(self, joint: JointShelf, position: int) -> None:
+        self._joint, self._position = joint, position
+
+    def write(self, name: str, state: Bytes | None, why: str = "") -> None:
+        self._joint.write_position(self._position, name, state, why)
+
+    def read(self, name: str, size: int) -> Bytes:
+        return self._joint.read_position(self._position, name, size)
+
+    def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
+        self._joint.settle(recorded, kept)

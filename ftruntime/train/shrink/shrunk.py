@@ -1,0 +1,177 @@
+"""A process of a shrunk replica: one model and one optimizer, and a driver for each position that it owns."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec.structs import replace
+from torch import Tensor
+
+from ftruntime.checkpoints import BadCheckpoint, folder_of
+from ftruntime.driver import Driver, Settings, Work
+from ftruntime.driver.joint_worker import JointWork, JointWorker
+from ftruntime.observe import observed
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.plan import beginning
+from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
+from ftruntime.shrink_rules import read_rules
+from ftruntime.train.environment import Environment
+from ftruntime.train.execution import Execution
+from ftruntime.train.initial import INITIAL
+from ftruntime.train.process import RankProcess, Script
+from ftruntime.train.ranks import gathered
+from ftruntime.train.trainee import TorchTrainee
+
+from .body import ShrunkBody
+from .boxes import shardings_of
+from .equivalence import check_equal, constants, described, digest_of, named_parameters
+from .hooks import watched
+from .masters import Masters
+from .model_link import ModelLink
+from .positions import JointTrainee, PositionTrainee
+from .shelf import JointShelf, PositionShelf
+from .whole_layout import read_layout
+
+
+class ShrunkProcess(RankProcess):
+    """The configuration is the one that a whole life has stored in ``folder``, whatever the script says."""
+
+    def __init__(self, me: Environment, script: Script, folder: Path) -> None:
+        super().__init__(me, script)
+        if refusal := read_rules(folder).refusal:
+            raise ConfigError(refusal)
+        self._whole, params = read_layout(folder), named_parameters(script.model)
+        self._check_mesh()
+        check_equal(self._whole.parameters, described(params))
+        owned = list(owned_positions(self._whole.ranks, me.missing).values())
+        self._positions = sorted(owned[me.position])
+        self.updated = self._masters = Masters(script.model, self._whole, self._positions)
+        self._link = ModelLink(self._masters, shardings_of(params, me.position), script.layout, owned)
+        for optimizer in script.optimizers.all:
+            self._masters.give_to(optimizer)
+        self._handles = [one.register_state_dict_pre_hook(_refuse_export) for one in script.optimizers.all]
+        self.hooks = script.hooks._replace(
+            before=watched("before_update", script.hooks.before, self._sharded_tensors),
+            after=watched("after_update", script.hooks.after, self._sharded_tensors),
+        )
+        self._worker, self._is_main = JointWorker(len(self._positions)), False
+
+    def _check_mesh(self) -> None:
+        me, whole = self._me, self._whole
+        if me.ranks + len(me.missing) != whole.ranks or me.missing[-1] >= whole.ranks:
+            raise ConfigError(
+                f"FTHSDP_MISSING is {list(me.missing)} and WORLD_SIZE {me.ranks}: together they must be the "
+                f"{whole.ranks} positions of a replica"
+            )
+        tp, whole_tp = me.ranks // self._layout.batch_ranks, whole.ranks // whole.batch_ranks
+        if whole.probe is None:
+            check_equal({"the size of 'tp'": whole_tp}, {"the size of 'tp'": tp})
+        else:
+            check_equal(
+                {"the size of 'dp'": whole.batch_ranks}, {"the size of 'dp'": self._layout.batch_ranks}
+            )
+        self._script.buffers.stand_for(whole.ranks, whole_tp / tp)
+
+    def _sharded_tensors(self) -> list[Tensor]:
+        values = (value for state in self._script.optimizers.state.values() for value in state.values())
+        return [*self._masters.originals, *self._masters.slots, *(v for v in values if isinstance(v, Tensor))]
+
+    def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
+        """See ``RankProcess.prepare``."""
+        me, whole, self.trainee = self._me, self._whole, trainee
+        if me.checkpoints is None:
+            raise ConfigError("FTHSDP_CHECKPOINTS is not set: a shrunk replica reads the initial state there")
+        self.config = whole.at(self._positions[0]).config
+        self._shrunk = ShrunkLayout(
+            me.missing, me.ranks / whole.ranks, whole.batch * self._layout.batch_ranks
+        )
+        self.body = ShrunkBody(trainee, self._script, self._link)
+        self._tell_trainee()
+        self._execution = execution(me, trainee, self.config)
+        self.audit |= self._execution.audit
+        shelf = JointShelf(
+            folder_of(me.checkpoints, beginning(self.config).lineage), trainee, self._masters, me
+        )
+        joint = JointTrainee(trainee, self._link)
+        trainees = {position: PositionTrainee(joint, position) for position in self._positions}
+        self._load_initial_state(trainees, shelf)
+        self._prepare_feed()
+        self.drivers = [
+            Driver(
+                self._settings(whole.at(at).config, at),
+                trainees[at],
+                PositionShelf(shelf, at),
+                trainee.place,
+                worker,
+            )
+            for at, worker in zip(self._positions, self._worker.workers, strict=True)
+        ]
+
+    def _load_initial_state(self, trainees: dict[int, PositionTrainee], shelf: JointShelf) -> None:
+        """A new life claims to hold it (!), and a script's initialisation may depend on the mesh."""
+        for position, trainee in trainees.items():
+            try:
+                state = shelf.read_position(position, INITIAL, sum(map(len, trainee.state())))
+            except BadCheckpoint as error:
+                raise ConfigError(
+                    f"a shrunk replica needs the job's initial state: restore {error}"
+                ) from None
+            self.trainee.place.load(trainee.state(), state)
+            trainee.installed()
+        for position, trainee in trainees.items():
+            if digest_of(self.trainee.place, trainee.state()) != self._whole.digest(position):
+                raise ConfigError(
+                    f"the initial state of position {position} is not that of a whole replica: give the "
+                    "Trainer the same optimizer, buffers and state= on any number of ranks"
+                )
+        self._link.refresh_model()
+
+    def _prepare_feed(self) -> None:
+        feed, whole = self._feed, self._whole
+        feed.batch = feed.batch or whole.batch
+        check_equal({"the batch size": whole.batch}, {"the batch size": feed.batch})
+        given = replace(self.config, initial_digest=self._script.settings.get("initial_digest", ""))
+        self._data_digest = feed.configure(given, whole.batch_ranks).initial_digest
+        config = replace(self.config, ranks_per_replica=self._me.ranks)
+        if config.batch == "elastic":  # for reading ahead
+            config = replace(config, samples_per_step=self._shrunk.samples(self.config))
+        self._open_feed(config)
+
+    def _settings(self, config: JobConfig, position: int) -> Settings:
+        observe = observed(os.environ, self._me.replica * self._whole.ranks + position)
+        return replace(super()._settings(config, position), observe=observe, layout=self._shrunk)
+
+    def _before_joining(self, until: int) -> Iterator[Work]:
+        whole, first = self._whole, self.config.origin.step
+        check_equal(whole.constants, constants(self._script, self.trainee, self._data_digest, first, until))
+        if self._script.warm_up or whole.probe:
+            ranges = (
+                whole.probe.ranges if whole.probe else self._first_ranges(self._shrunk.samples(self.config))
+            )
+            yield JointWork([self._warm_up_work(whole.at(at).config, ranges) for at in self._positions])
+
+    def _ordered(self) -> Iterator[Work]:
+        return self._worker.works()
+
+    def stop(self) -> None:
+        """The script's model and optimizer get the last state."""
+        super().stop()
+        self._link.refresh_model()
+        for optimizer, handle in zip(self._script.optimizers.all, self._handles, strict=True):
+            self._link.give_back(optimizer)
+            handle.remove()
+        self._is_main = any(gathered(super().is_main())) and self._me.position == 0
+
+    def is_main(self) -> bool:
+        """At rank 0 of the process group, where torch gathers a state_dict, wherever the leader is."""
+        return self._is_main
+
+
+def _refuse_export(optimizer: object) -> None:
+    raise ConfigError(
+        "the script calls optimizer.state_dict() before the loop has ended, and a shrunk replica keeps that "
+        "state in other shards: use save_every="
+    )
