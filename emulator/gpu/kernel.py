@@ -193,6 +193,7 @@ class Kernel:
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
         """What writes the placeholders. A tensor that is updated in place keeps the values that it has."""
         fills: list[Action] = []
+        limit_bytes = self._machine.compute_bytes
         if self._name == "index_select" and accesses[1].has_values:  # an embedding, for one
             fills.append(partial(_check_indices, host_view(named["index"]), named["self"].size(named["dim"])))
         for tensor, block, writes in accesses:
@@ -200,6 +201,8 @@ class Kernel:
                 continue
             exact = not placeholders.is_inexact(tensor)
             constant = self._constant(call, tensor) if exact else self._expected_value(named)
+            if tensor.dtype == torch.bool and not self._returned and tensor.nbytes > limit_bytes:
+                block.has_values = False  # or each use of a large constant mask would be computed
             if not block.has_values:
                 block.constant = constant
             elif tensor.dtype == torch.int64 and GIVES_INDICES.match(self._name):

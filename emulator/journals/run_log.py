@@ -7,6 +7,7 @@ faults.jsonl if somebody noted what was done to the processes: entries of the lo
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,28 @@ from .kills import with_kills
 CONFIG = "job.json"  # in the folder of journals
 FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
 FAULTS = "faults.jsonl"
+FOLDING = "folding.json"  # in the folder of journals, if the job is folded
 SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
+
+
+class Folding(msgspec.Struct, frozen=True):
+    """The ``positions`` that run, for how many ranks each stands, and those that the launcher starts."""
+
+    positions: tuple[int, ...]
+    counts: tuple[int, ...]
+    launched: tuple[int, ...]
+
+
+def write_folding(folder: Path, folding: Folding) -> None:
+    """All replicas write the same, perhaps at once."""
+    fresh = folder / "journals" / f"{FOLDING}.{os.getpid()}"
+    fresh.write_bytes(msgspec.json.encode(folding))
+    fresh.replace(fresh.with_name(FOLDING))
+
+
+def read_folding(folder: Path) -> Folding | None:
+    path = folder / "journals" / FOLDING
+    return msgspec.json.decode(path.read_bytes(), type=Folding) if path.exists() else None
 
 
 def read_config(folder: Path) -> JobConfig:
@@ -51,7 +73,21 @@ def whole_log(folder: Path) -> list[Entry]:
     last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash")), default=0.0)
     states = final_states(entries)
     meta = meta_of(read_config(folder))
+    if folding := read_folding(folder):
+        meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
+        _apply_folding(entries, folding)
     return [["meta", 0.0, meta], *entries, ["last_fault", last], ["end", end - began, states, "enough"]]
+
+
+def _apply_folding(entries: list[Entry], folding: Folding) -> None:
+    """A rank reports its own resources only, and the launcher numbers its processes from 0."""
+    counts = dict(zip(folding.positions, folding.counts, strict=True))
+    for entry in entries:
+        if entry[0] == "resources":
+            count = counts[entry[4]]
+            entry[6:] = count, {name: count * value for name, value in entry[7].items()}
+        elif entry[0] == "crash":
+            entry[4] = folding.launched[entry[4]]
 
 
 def entries_of(folder: Path) -> list[Entry]:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import threading
 import zlib
 from collections.abc import Iterator
+from functools import partial
 from typing import ClassVar
 
+import torch
 from msgspec.structs import asdict, replace
 
+from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
@@ -18,6 +22,9 @@ from ftruntime.train.shelf import TorchShelf
 from ftruntime.train.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
+from ..journals.run_log import Folding, write_folding
+from .faults import DEVICE_ERRORS, OF_THE_NETWORK
+from .folded_ranks import FoldedLeader
 from .miniature import Miniature
 from .report import Sizes, report
 from .settings import Rehearsal
@@ -33,7 +40,9 @@ class RehearsedExecution(Execution):
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
-        if self.rehearsal.folded or not all(gathered(self._is_small())):
+        # Whole gradients travel beside the connections of the protocol, where no fault would reach them.
+        network_fails = any(kind_of(fault) in OF_THE_NETWORK for fault in self.rehearsal.faults)
+        if self.rehearsal.folded or network_fails or not all(gathered(self._is_small())):
             self._miniature = Miniature(trainee, config.ftar.buckets)
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
             digest = zlib.crc32(repr(gathered(zlib.crc32(repr(shapes).encode()))).encode())
@@ -44,14 +53,23 @@ class RehearsedExecution(Execution):
         return has_values and sum(self.config.ftar.buckets) <= self.machine.compute_bytes
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
-        position = self.rehearsal.real_ranks.index(settings.position)
-        settings = replace(settings, config=self._protocol_config(settings.config), position=position)
+        settings, kind = replace(settings, config=self._protocol_config(settings.config)), StrikingDriver
+        if self.rehearsal.folded:
+            seating = self.rehearsal.seating(settings.config.fan_out)
+            settings = replace(settings, positions=seating.positions)
+            kind = StrikingDriver if settings.position else FoldedLeader
+            if self.me.journals is not None and settings.position == 0:
+                folding = Folding(seating.positions, tuple(seating.sizes), self.rehearsal.real_ranks)
+                write_folding(self.rehearsal.folder, folding)
         if self._miniature is None:
-            driver = StrikingDriver(settings, self.trainee, shelf, self.trainee.place)
+            self._driver = kind(settings, self.trainee, shelf, self.trainee.place)
         else:
-            driver = StrikingDriver(replace(settings, checkpoints=self.me.checkpoints), self._miniature)
-        driver.arm(self.rehearsal, self.machine)
-        return driver
+            self._driver = kind(replace(settings, checkpoints=self.me.checkpoints), self._miniature)
+        self._driver.arm(self.rehearsal, self._fail_device)
+        return self._driver
+
+    def _fail_device(self, kind: str) -> None:
+        self.machine.fault = threading.Event().wait if kind == "hang" else partial(_raise_device_error, kind)
 
     def _protocol_config(self, config: JobConfig) -> JobConfig:
         """FTAR's kernels poll the device's memory, which a mock cannot do: something else sums."""
@@ -62,13 +80,15 @@ class RehearsedExecution(Execution):
         elif not self.trainee.place.near:
             config = replace(config, ftar=replace(config.ftar, sums="nccl", wire_dtype="same"))
         timeouts = Timeouts(**{name: factor * seconds for name, seconds in asdict(config.timeouts).items()})
-        ranks = len(self.rehearsal.real_ranks)
-        return replace(config, ranks_per_replica=ranks, timeouts=timeouts, stragglers="ignore")
+        return replace(config, timeouts=timeouts, stragglers="ignore")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         for work in ordered:
             flops = self.machine.flops
-            yield work if self._miniature is None or work.plan is None else self._miniature.full_size(work)
+            if self._miniature is None or work.plan is None:
+                yield work
+            else:
+                yield self._miniature.full_size(work, self._driver.gradient_ready)
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
 
@@ -81,3 +101,8 @@ class RehearsedExecution(Execution):
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "
                 "the GPU: raise it, or no round will end in time"
             )
+
+
+def _raise_device_error(kind: str) -> None:
+    error = torch.OutOfMemoryError if kind == "out_of_memory" else torch.AcceleratorError
+    raise error(f"{DEVICE_ERRORS[kind]} (injected)")

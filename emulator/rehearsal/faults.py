@@ -16,7 +16,11 @@ DEVICE_ERRORS = {
     "uncorrectable_ecc": "CUDA error: uncorrectable ECC error encountered",
     "out_of_memory": "CUDA out of memory",
 }
-KINDS = ("crash", "pause", "hang", *DEVICE_ERRORS)
+OF_THE_GPU = ("hang", *DEVICE_ERRORS)
+OF_A_RANK = ("crash", "pause", *OF_THE_GPU)
+OF_THE_NETWORK = ("partition", "link_flap", "message_loss", "message_delay", "message_reorder")
+OF_THE_STORE = ("store_away", "store_restart", "store_slow", "store_lost_answer")
+KINDS = (*OF_A_RANK, *OF_THE_NETWORK, *OF_THE_STORE)
 PHASE_POINTS = {
     Phase.PLAN: "compute.launch", Phase.FORWARD: "compute.launch", Phase.BACKWARD: "compute.bucket",
     Phase.FTAR: "compute.bucket", Phase.VOTE: "round.reduced", Phase.COMMIT: "round.measured",
@@ -37,18 +41,26 @@ def check_faults(faults: Sequence[AnyFault]) -> None:
             raise ConfigError(f"faults[{index}]: {fault.point} needs fthsdp emulate; name a point of a rank")
 
 
+def is_shared(fault: AnyFault) -> bool:
+    """Whether it has one onset for the whole job, and not one for each replica that it hits."""
+    return kind_of(fault) not in OF_A_RANK
+
+
 def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
-    """For each replica that is hit, the first position: the other ranks stop or end with that one."""
-    return dict(reversed(ranks_of(fault, shape)))
+    """For each replica that is hit, the first position: the other ranks stop or end with that one.
+
+    A fault that hits no rank begins at any leader.
+    """
+    return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
 def point_of(fault: AnyFault) -> str | None:
     return PHASE_POINTS[fault.phase] if fault.phase else fault.point
 
 
-def struck_file(folder: Path, index: int, replica: int) -> Path:
-    """It exists once the fault has struck the replica, so that the next life is spared."""
-    return folder / "lives" / f"fault-{index}-{replica}"
+def struck_file(folder: Path, index: int, replica: int | None = None) -> Path:
+    """It exists once the fault has struck the replica (None: the job), so that the next life is spared."""
+    return folder / "lives" / f"fault-{index}-{'all' if replica is None else replica}"
 
 
 def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
@@ -56,7 +68,7 @@ def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
     draw, faults = random.Random(seed), []
     for index in range(count):
         kind, rank = (
-            draw.choice([k for k in KINDS if k != "hang"]),
+            draw.choice([k for k in OF_A_RANK if k != "hang"]),
             shape.rank_at(draw.randrange(shape.ranks)),
         )
         fault = {

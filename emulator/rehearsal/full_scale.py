@@ -1,4 +1,4 @@
-"""Settings with which ``fthsdp emulate`` runs the protocol of all ranks of a folded rehearsal."""
+"""Settings with which ``fthsdp emulate`` runs a folded rehearsal again, in virtual time."""
 
 from __future__ import annotations
 

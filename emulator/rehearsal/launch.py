@@ -35,7 +35,7 @@ OF_ANOTHER_JOB = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH I
 
 def launch(rehearsal: Rehearsal) -> int:
     """Returns the exit status. This process has mock GPUs afterwards. Raises ConfigError, BuildError."""
-    rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic())
+    rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic(), launcher_pid=os.getpid())
     for name in OF_ANOTHER_JOB:
         os.environ.pop(f"FTHSDP_{name}", None)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -61,8 +61,9 @@ def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
     def start(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
         rank = rehearsal.real_ranks[int(environment["RANK"])]
         replica, life = int(environment["FTHSDP_REPLICA"]), int(environment["FTHSDP_LIFE"])
-        struck = sum(struck_file(rehearsal.folder, i, replica).exists() for i in range(len(rehearsal.faults)))
-        if rank == 0 and life > struck:
+        folder, indices = rehearsal.folder, range(len(rehearsal.faults))
+        struck = sum(struck_file(folder, index, replica).exists() for index in indices)
+        if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
             text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
             report(rehearsal.folder, Finding(f"{replica}/0", text))
         return server.start(environment | _rank_variables(rehearsal, rank), stderr.fileno())

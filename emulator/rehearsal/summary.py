@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from faultinject import kind_of
 
 from ..gpu.models import format_bytes
+from ..journals.run_log import read_folding
 from .faults import struck_file, victims
 from .report import Failure, Finding, Report, Sizes, Usage
 from .settings import Rehearsal
@@ -19,6 +20,10 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     if rehearsal.folded and reports:
         real = ", ".join(map(str, rehearsal.real_ranks))
         yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} had a process (position {real})"
+        if folding := read_folding(rehearsal.folder):
+            others = rehearsal.shape.ranks - rehearsal.processes
+            classes = rehearsal.shape.replicas * len(folding.positions) - rehearsal.processes
+            yield f"the other {others:,} ran only the protocol, folded into {classes:,} state machines"
     if usages := [report for report in reports if isinstance(report, Usage)]:
         most = max(usages, key=lambda usage: usage.peak_bytes)
         peak, capacity = format_bytes(most.peak_bytes), format_bytes(most.capacity_bytes)
@@ -51,5 +56,6 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
             yield f"rank {first.rank} failed: {first.text}"
         return
     for index, fault in enumerate(rehearsal.faults):
-        if not any(struck_file(rehearsal.folder, index, r).exists() for r in victims(fault, rehearsal.shape)):
+        replicas = (None, *victims(fault, rehearsal.shape))
+        if not any(struck_file(rehearsal.folder, index, r).exists() for r in replicas):
             yield f"faults[{index}] ({kind_of(fault)}) never struck: train more steps, or change its onset"

@@ -14,19 +14,18 @@ import click
 
 from emulator.gpu.models import COMPUTE_BYTES, GIB, MIB, MODELS, parse_gpus
 from emulator.rehearsal import summary
-from emulator.rehearsal.faults import check_faults, draw_faults, victims
+from emulator.rehearsal.faults import OF_THE_GPU, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.program import check_command
 from emulator.rehearsal.report import take_reports
-from emulator.rehearsal.settings import Rehearsal
-from faultinject import AnyFault, JobShape, Schedule, ScheduleError, dump, load
+from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal
+from faultinject import AnyFault, JobShape, Schedule, ScheduleError, dump, kind_of, load
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError, one_line
 from .check import check_run
 
-MAX_PROCESSES = 256
 PATH, COUNT = click.Path(path_type=Path), click.IntRange(1)
 AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 
@@ -35,7 +34,7 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 @click.option("--mock-gpu", required=True, metavar="MODEL[:N]", help=f"GPUs of a host: {', '.join(MODELS)}.")
 @click.option("--ranks", type=COUNT, help="World size; of each replica with --replicas.  [default: N]")
 @click.option("--replicas", type=COUNT, help="Launch a fault-tolerant job, and check it at the end.")
-@click.option("--fold", is_flag=True, help="Run only rank 0 and the ranks that faults hit.")
+@click.option("--fold", is_flag=True, help="Run the program only at the ranks that need it.")
 @click.option(
     "--unfold", type=click.IntRange(0), multiple=True, metavar="RANK", help="With --fold: run it too."
 )
@@ -101,7 +100,8 @@ def _real_ranks(
 ) -> tuple[int, ...]:
     if unfold and not (fold and max(unfold) < shape.ranks_per_replica):
         raise ConfigError(f"--unfold {max(unfold)} needs --fold, and --ranks above {max(unfold)}")
-    hit = (position for fault in faults for position in victims(fault, shape).values())
+    of_gpus = (fault for fault in faults if kind_of(fault) in OF_THE_GPU)
+    hit = (position for fault in of_gpus for position in victims(fault, shape).values())
     real = sorted({0, *unfold, *hit}) if fold else range(shape.ranks_per_replica)
     if (processes := shape.replicas * len(real)) > MAX_PROCESSES:
         remedy = "let faults hit fewer positions" if fold else "give --fold"
@@ -143,5 +143,5 @@ def _carry_out(rehearsal: Rehearsal) -> int:
         status = click.get_current_context().invoke(check_run, folder=rehearsal.folder)
         if rehearsal.folded:
             settings = write_emulation(rehearsal, sizes)
-            click.echo(f"the protocol of all ranks: fthsdp emulate --config {settings}")
+            click.echo(f"for stalls in virtual time: fthsdp emulate --config {settings}")
     return status or (WRONG if problems else OK)

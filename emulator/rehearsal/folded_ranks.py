@@ -1,0 +1,127 @@
+"""Runs the protocol of the ranks of a replica that do not run the program.
+
+One rank of each class (``Rehearsal.seating``) has the runtime's driver, connections and a journal, and
+trains a ``SmallShard``. They are threads of one process without torch, a child of the replica's rank 0.
+Over a pipe it gets the settings, then the digest of the samples whenever the program has a gradient, and
+None when the program has left its loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import resource
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+
+from msgspec.structs import replace
+
+from ftruntime.driver import Settings
+from ftruntime.driver.process import AGAIN, OWN_FAULT
+from ftruntime.launch.parent_death import bound
+from ftruntime.observe import Observe, say
+
+from .settings import Rehearsal
+from .small_shard import BUCKET_BYTES, SmallShard
+from .striking import StrikingDriver
+
+DETECTION_S = 2.0  # for the protocol to notice that the child has ended, before rank 0 exits anyway
+FINISH_S = 60.0
+
+
+class FoldedLeader(StrikingDriver):
+    """The driver of rank 0. It starts the folded ranks, and ends with them."""
+
+    _loop_left = False
+
+    def start(self, until: int = 0) -> None:
+        own = {"FTHSDP_NOTICE_SECONDS": "0", "PYTHONPATH": os.pathsep.join(sys.path[1:])}
+        command = bound([sys.executable, "-P", "-m", __name__])
+        self._child = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, env=os.environ | own)
+        self._tell((self.rehearsal, self.settings))
+        threading.Thread(target=self._watch_child, name="ft-folded", daemon=True).start()
+        super().start(until)
+
+    def gradient_ready(self, corpus_digest: int) -> None:
+        self._tell(corpus_digest)
+
+    def pause(self, paused: bool, final: bool = False) -> None:
+        if final:
+            self._leave_loop()
+        super().pause(paused, final)
+
+    def stop(self, seconds: float = 5.0) -> None:
+        self._leave_loop()
+        self._child.wait(FINISH_S * self.rehearsal.timeout_factor)
+        super().stop(seconds)
+
+    def _leave_loop(self) -> None:
+        self._loop_left = True
+        self._tell(None)
+
+    def _tell(self, message: object) -> None:
+        assert self._child.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # see _watch_child
+            self._child.stdin.write(pickle.dumps(message))
+
+    def _watch_child(self) -> None:
+        status = self._child.wait()
+        time.sleep(DETECTION_S)
+        if status and not self._loop_left:
+            say(f"the folded ranks of replica {self.address[0]} have ended with status {status}")
+            os._exit(status if status > 0 else AGAIN)
+
+
+class FoldedRank(StrikingDriver):
+    """``digests`` has an item for each work of the program: all ranks of a replica get the same works."""
+
+    def __init__(self, rehearsal: Rehearsal, leader: Settings, position: int) -> None:
+        config = replace(leader.config, ftar=replace(leader.config.ftar, buckets=(BUCKET_BYTES,)))
+        journal = leader.journal and leader.journal.with_stem(f"{leader.replica}-{position}-{leader.life}")
+        settings = replace(leader, config=config, position=position, journal=journal, observe=Observe())
+        self._shard, self.digests = SmallShard(position, 1), SimpleQueue[int]()
+        super().__init__(settings, self._shard)
+        self.arm(rehearsal)
+        self.watchdog.paused = True  # it waits for the program, which has its own watchdog
+
+    def train(self) -> None:
+        """To the end of the job."""
+        try:
+            for work in self.worker.works():
+                work.corpus_digest = self.digests.get()
+                self._shard.write_gradient(work, 0)
+                work.ready(0)
+            self.stop()
+        except BaseException:
+            say(traceback.format_exc())
+            os._exit(OWN_FAULT)
+
+    def stand_still(self, seconds: float) -> None:
+        """The other ranks of this process go on."""
+        time.sleep(seconds)
+
+
+def main() -> None:
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # four for each rank and peer
+    rehearsal, leader = pickle.load(sys.stdin.buffer)
+    ranks = [FoldedRank(rehearsal, leader, p) for p in leader.positions if p not in rehearsal.real_ranks]
+    with ThreadPoolExecutor(len(ranks), "ft-train") as threads, contextlib.suppress(EOFError):
+        for rank in ranks:
+            rank.start()
+            threads.submit(rank.train)
+        while (digest := pickle.load(sys.stdin.buffer)) is not None:
+            for rank in ranks:
+                rank.digests.put(digest)
+        for rank in ranks:
+            rank.pause(True, final=True)
+
+
+if __name__ == "__main__":
+    main()

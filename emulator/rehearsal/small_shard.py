@@ -1,0 +1,51 @@
+"""A ``Trainee`` of a few numbers for each bucket, whose gradient follows from the step's samples."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ftruntime.driver import Work
+from ftruntime.protocol.plan import Plan
+
+ELEMENTS = 16  # for each bucket
+BUCKET_BYTES = 4 * ELEMENTS
+RATE = 0.1
+
+
+class SmallShard:
+    dtype = "float32"
+
+    def __init__(self, position: int, buckets: int) -> None:
+        self._position, self._count = position, buckets
+        self._numbers = np.zeros((buckets, ELEMENTS), np.float32)
+
+    def write_gradient(self, work: Work, bucket: int) -> None:
+        seed = zlib.crc32(repr((work.ranges, work.corpus_digest, self._position, bucket)).encode())
+        target = np.random.default_rng(seed).standard_normal(ELEMENTS, np.float32)
+        count = sum(samples.count for samples in work.ranges)
+        work.grads[bucket].view(np.float32)[:] = count * (self._numbers[bucket] - target)
+
+    def state(self) -> list[Any]:
+        return [self._numbers.reshape(-1).view(np.uint8).data]
+
+    def names(self) -> list[str]:
+        return ["miniature of the model"]
+
+    def _floats(self, sums: Sequence[Any]) -> Any:
+        return np.stack([block.view(np.float32) for block in sums[: self._count]])
+
+    def square_norm(self, sums: Sequence[Any]) -> float:
+        return float(np.square(self._floats(sums), dtype=np.float64).sum())
+
+    def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
+        self._numbers -= RATE * plan.lr_factor / plan.divisor * self._floats(sums)
+
+    def installed(self) -> None:
+        """Nothing is derived from the state."""
+
+    def warm_up(self) -> None:
+        """Its first step is as fast as any."""
