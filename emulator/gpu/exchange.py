@@ -21,6 +21,7 @@ from .machine import Unsupported
 
 REAL_RANKS = "FTHSDP_REAL_RANKS"  # the global ranks that have a process, as "0,8"; default: all
 FRAME_BYTES = 1024  # a longer message takes a second transfer
+MAX_STAGES = 64  # a larger group is not taken for a pipeline
 COLLECTIVE, POINT_TO_POINT = 0, 1  # tags
 Parts: TypeAlias = list[bytes | None]  # the content of tensors; None for one without values
 
@@ -85,9 +86,10 @@ class Exchange:
             f"rank {self._real[process]} calls {other.call} at {other.place}"
         )
 
-    def peer(self, member: int) -> int:
+    def peer(self, member: int, on_folded: Callable[[list[int]], object]) -> int:
         """The process of ``member``. Raises Unsupported if it is folded."""
         if (rank := self._ranks[member]) not in self._real:
+            on_folded(list(self._ranks) if len(self._ranks) <= MAX_STAGES else [rank])
             raise Unsupported(f"send or recv with the folded rank {rank}", f"add --unfold {rank}")
         return self.process_of[member]
 

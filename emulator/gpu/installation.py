@@ -14,6 +14,7 @@ from .compilers import patch_compilers
 from .cuda_module import patch_cuda, replace
 from .distributed import patch_distributed
 from .graphs import patch_graphs
+from .legacy_types import patch_legacy_types
 from .machine import Machine
 from .models import COMPUTE_BYTES, parse_gpus
 
@@ -43,6 +44,7 @@ def install(
     _installed.append((machine, operators.register(machine)))
     for patch in (patch_cuda, patch_graphs, patch_distributed, patch_compilers):
         patch(machine)
+    patch_legacy_types()
     random_fills = {name: partialmethod(_initialize, machine, name) for name in ("uniform_", "normal_")}
     replace(torch.nn.Parameter, **random_fills)
     return machine

@@ -78,6 +78,7 @@ class Capture:
 class Machine:
     """races:    each pair of places once
     on_finding:  called with a line about each race
+    on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
     flops:       of matrix products and convolutions, whether computed or skipped
     fault:       if set, it is called before each kernel, to raise an error or to hang
     """
@@ -95,6 +96,7 @@ class Machine:
         self.races: list[Race] = []
         self._race_places: set[frozenset[str]] = set()
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
+        self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.computed = self.skipped = self.flops = 0
         self.fault: Action | None = None
         handlers = Handlers(

@@ -247,7 +247,7 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """Buffered: it does not wait for the receiver. Tags are ignored, as by NCCL."""
-        process = self.exchange.peer(peer)
+        process = self.exchange.peer(peer, self._machine.on_folded_peer)
         own, work = self._enqueue(_call("send/recv", tensors), tensors, [], None)
 
         def send() -> None:
@@ -259,7 +259,7 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """The message is taken in ``wait``, after those of earlier calls."""
-        process = self.exchange.peer(peer)
+        process = self.exchange.peer(peer, self._machine.on_folded_peer)
         own, work = self._enqueue(_call("send/recv", tensors), [], tensors, None)
         expected, pending, stream = Message(own.call, own.place, []), self._receives[process], work.stream
 

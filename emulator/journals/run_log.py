@@ -70,7 +70,8 @@ def whole_log(folder: Path) -> list[Entry]:
     began, end = (entries[0][1], entries[-1][1]) if entries else (0.0, 0.0)
     for entry in entries:
         entry[1] -= began
-    last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash")), default=0.0)
+    # How long a replica takes to start again is not the runtime's to bound.
+    last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash", "start")), default=0.0)
     states = final_states(entries)
     meta = meta_of(read_config(folder))
     if folding := read_folding(folder):
@@ -100,9 +101,10 @@ def entries_of(folder: Path) -> list[Entry]:
 
 
 def final_states(entries: list[Entry]) -> list[Entry]:
-    """For each replica: its last life, the state of that, and whether it still ran when the log ends."""
+    """For each replica: its last life, the state of that, and whether it has finished or still runs."""
     lives = {e[2]: e[3] for e in entries if e[0] == "register"}
     left = {(e[2], e[3]) for e in entries if e[0] in ("exit", "crash")}
+    left -= {(e[2], e[3]) for e in entries if e[0] == "over"}
     return [
         [r, life, *state_of(entries, r, life), (r, life) not in left] for r, life in sorted(lives.items())
     ]

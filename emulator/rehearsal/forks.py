@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from multiprocessing.reduction import recv_handle, send_handle
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
 from ftruntime.launch.pidfd import pidfd
@@ -62,9 +62,9 @@ class Forked:
 
 
 class ForkServer:
-    """Each process runs ``main``, and exits with its result. All end with this process."""
+    """Each process runs ``main(argument)``, and exits with its result. All end with this process."""
 
-    def __init__(self, main: Callable[[], int]) -> None:
+    def __init__(self, main: Callable[[Any], int]) -> None:
         self._main, self._launcher = main, os.getpid()
         self._connection, other = Pipe()
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
@@ -76,9 +76,9 @@ class ForkServer:
             _exit_with(lambda: self._serve(other))
         other.close()
 
-    def start(self, environment: dict[str, str], stderr: int) -> Forked:
+    def start(self, argument: object, environment: dict[str, str], stderr: int) -> Forked:
         """Raises OSError."""
-        self._connection.send(environment)
+        self._connection.send((argument, environment))
         send_handle(self._connection, stderr, self._pid)
         try:
             return Forked(self._connection.recv())
@@ -96,17 +96,18 @@ class ForkServer:
             finalizer.atexit = False
         while True:
             try:
-                environment, stderr = connection.recv(), recv_handle(connection)
+                request, stderr = connection.recv(), recv_handle(connection)
             except EOFError:
                 return 0
             if (between := os.fork()) == 0:
                 between = os.getpid()
-                return 0 if os.fork() else self._run(connection, between, environment, stderr)
+                return 0 if os.fork() else self._run(connection, between, request, stderr)
             os.close(stderr)
             if os.waitpid(between, 0)[1]:
                 return 1
 
-    def _run(self, connection: Connection, parent: int, environment: dict[str, str], stderr: int) -> int:
+    def _run(self, connection: Connection, parent: int, request: tuple[Any, Any], stderr: int) -> int:
+        argument, environment = request
         while os.getppid() == parent:
             time.sleep(ADOPTION_POLL_S)
         self._detach()
@@ -117,7 +118,7 @@ class ForkServer:
         os.environ.clear()
         os.environ.update(environment)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        return self._main()
+        return self._main(argument)
 
     def _detach(self) -> None:
         """Ctrl-C reaches only the launcher, and its death ends this process."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -15,34 +16,68 @@ from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 from ftruntime.launch.meeting import MeetingPoint
 from ftruntime.launch.processes import ThisMachine, kill_all
+from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop
 
 from ..gpu.exchange import REAL_RANKS
 from ..gpu.models import parse_gpus
+from ..journals.run_log import FAULTS
 from .faults import struck_file
 from .forks import Forked, ForkServer
 from .program import preload
 from .rank import prepare, run_rank
-from .report import Failure, Finding, report
-from .settings import Rehearsal
+from .report import Failure, Finding, Unfold, read_reports, report, take_reports
+from .settings import MAX_PROCESSES, Rehearsal
 
 LOOPBACK = "127.0.0.1"
+MAX_STARTS = 4
+JOB_STATE = ("journals", "checkpoints", "lives", "store", "errors")  # folders that the launcher makes
 INTERRUPT_S = 5.0
 GRACE_S = 1.0  # after a rank has failed, for the one that caused it to say why
 # Left in a shell, these would make placeholders join a real job.
 OF_ANOTHER_JOB = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH INTERFACE EMULATE".split()
 
 
-def launch(rehearsal: Rehearsal) -> int:
-    """Returns the exit status. This process has mock GPUs afterwards. Raises ConfigError, BuildError."""
-    rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic(), launcher_pid=os.getpid())
-    for name in OF_ANOTHER_JOB:
-        os.environ.pop(f"FTHSDP_{name}", None)
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    machine = prepare(rehearsal)
-    preload(rehearsal.command)
-    with contextlib.closing(ForkServer(partial(run_rank, rehearsal, machine))) as server:
-        return _run_replicas(rehearsal, server) if rehearsal.replicas else _run_once(rehearsal, server)
+class Launch:
+    """``rehearsal`` is the one that runs now: it starts again if its program needs more ranks unfolded."""
+
+    def __init__(self, rehearsal: Rehearsal) -> None:
+        self.rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic(), launcher_pid=os.getpid())
+
+    def run(self) -> int:
+        """Returns the exit status. This process has mock GPUs afterwards. Raises ConfigError, BuildError."""
+        for name in OF_ANOTHER_JOB:
+            os.environ.pop(f"FTHSDP_{name}", None)
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        machine = prepare(self.rehearsal)
+        preload(self.rehearsal.command)
+        run = _run_replicas if self.rehearsal.replicas else _run_once
+        with contextlib.closing(ForkServer(partial(run_rank, machine=machine))) as server:
+            for starts_left in reversed(range(MAX_STARTS)):
+                status = run(self.rehearsal, server)
+                requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]
+                if not requests:
+                    break
+                self._unfold({rank for request in requests for rank in request.ranks}, starts_left)
+        return status
+
+    def _unfold(self, ranks: set[int], starts_left: int) -> None:
+        old = self.rehearsal
+        real = tuple(sorted({*old.real_ranks, *ranks}))
+        new = dataclasses.replace(old, real_ranks=real, started_s=time.monotonic())
+        if new.processes > MAX_PROCESSES or not starts_left:
+            raise ConfigError(
+                f"send and recv reach the folded rank {max(ranks - {*old.real_ranks})}: name all their peers "
+                f"with --unfold, for at most {MAX_PROCESSES} processes in all, or rehearse fewer ranks"
+            )
+        options = " ".join(f"--unfold {rank}" for rank in real[1:])
+        say(f"rehearsal: starting again with the peers of send and recv, as with {options}")
+        for name in JOB_STATE:
+            shutil.rmtree(old.folder / name, ignore_errors=True)
+        (old.folder / FAULTS).unlink(missing_ok=True)
+        take_reports(old.folder)
+        self.rehearsal = new
 
 
 def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
@@ -66,7 +101,7 @@ def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
         if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
             text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
             report(rehearsal.folder, Finding(f"{replica}/0", text))
-        return server.start(environment | _rank_variables(rehearsal, rank), stderr.fileno())
+        return server.start(rehearsal, environment | _rank_variables(rehearsal, rank), stderr.fileno())
 
     options = Options(
         command=rehearsal.command, replicas=rehearsal.replicas, ranks=len(rehearsal.real_ranks),
@@ -96,7 +131,7 @@ def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
     try:
         for rank in rehearsal.real_ranks:
             own = of_torchrun | _rank_variables(rehearsal, rank) if rehearsal.ranks > 1 else {}
-            processes[rank] = server.start({**os.environ, **own}, 2)
+            processes[rank] = server.start(rehearsal, {**os.environ, **own}, 2)
             ThisMachine(loop).watch(processes[rank], partial(exited, rank))
         loop.run()
     except KeyboardInterrupt:  # the ranks print where they were

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch.distributed.checkpoint import state_dict_saver
 
+from ftruntime.driver.process import FOR_GOOD
 from ftruntime.observe import say
 from ftruntime.train.trainer import Trainer
 
@@ -20,7 +21,7 @@ from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
 from .execution import RehearsedExecution
 from .program import run_program
-from .report import Failure, Finding, Usage, own_rank, report
+from .report import Failure, Finding, Unfold, Usage, own_rank, report
 from .settings import Rehearsal
 
 
@@ -36,15 +37,23 @@ def prepare(rehearsal: Rehearsal) -> Machine:
         say(f"rank {own_rank()}: {text}")
         report(rehearsal.folder, Finding(own_rank(), text))
 
-    machine.on_finding = found
+    def unfold(ranks: list[int]) -> None:
+        say(f"rank {own_rank()} stops: the peer of a send or recv is folded")
+        report(rehearsal.folder, Unfold(ranks))
+        os._exit(FOR_GOOD)
+
+    machine.on_finding, machine.on_folded_peer = found, unfold
     RehearsedExecution.rehearsal, RehearsedExecution.machine = rehearsal, machine
     Trainer.execution = RehearsedExecution
     if rehearsal.folded:
         save = refused("torch.distributed.checkpoint with --fold, which lacks the shards of folded ranks,")
         replace(state_dict_saver, _save_state_dict=save)
     for_child = multiprocessing.spawn.get_preparation_data
-    more = {"rehearsal": _PreparesWhenUnpickled(rehearsal)}
-    replace(multiprocessing.spawn, get_preparation_data=lambda name: for_child(name) | more)
+
+    def with_rehearsal(name: str) -> dict[str, Any]:
+        return for_child(name) | {"rehearsal": _PreparesWhenUnpickled(RehearsedExecution.rehearsal)}
+
+    replace(multiprocessing.spawn, get_preparation_data=with_rehearsal)
     return machine
 
 
@@ -54,6 +63,7 @@ def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
     def failed(text: str) -> None:
         report(rehearsal.folder, Failure(own_rank(), text))
 
+    RehearsedExecution.rehearsal = rehearsal  # ranks may have been unfolded since ``prepare``
     torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
     # Forks would share their seeds, and hide that the program sets none.
     np.random.seed()

@@ -42,7 +42,13 @@ class Sizes(msgspec.Struct, tag=True):
     miniature: bool
 
 
-Report: TypeAlias = Finding | Failure | Usage | Sizes
+class Unfold(msgspec.Struct, tag=True):
+    """The program sends to these ranks or receives from them, so they must run it too."""
+
+    ranks: list[int]
+
+
+Report: TypeAlias = Finding | Failure | Usage | Sizes | Unfold
 
 
 def own_rank() -> str:
@@ -59,8 +65,12 @@ def report(folder: Path, content: Report) -> None:
     append_line(folder / FILE, content)
 
 
-def take_reports(folder: Path) -> list[Report]:
+def read_reports(folder: Path) -> list[Report]:
     file = folder / FILE
-    content = file.read_bytes() if file.exists() else b""
-    file.unlink(missing_ok=True)
-    return msgspec.json.Decoder(Report).decode_lines(content)
+    return msgspec.json.Decoder(Report).decode_lines(file.read_bytes() if file.exists() else b"")
+
+
+def take_reports(folder: Path) -> list[Report]:
+    reports = read_reports(folder)
+    (folder / FILE).unlink(missing_ok=True)
+    return reports

@@ -126,12 +126,13 @@ def _folder(given: Path | None, keep: bool) -> Iterator[Path]:
 
 def _carry_out(rehearsal: Rehearsal) -> int:
     click.echo(f"loading mock GPUs ({rehearsal.gpus}); the first use compiles them", err=True)
-    from emulator.rehearsal.launch import launch  # imports torch
+    from emulator.rehearsal.launch import Launch  # imports torch
 
-    status = WRONG
+    status, launch = WRONG, Launch(rehearsal)
     try:
-        status = launch(rehearsal)
+        status = launch.run()
     finally:  # after Ctrl-C too
+        rehearsal = launch.rehearsal
         reports = take_reports(rehearsal.folder)
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         for line in (*summary.figures(rehearsal, reports), *problems):

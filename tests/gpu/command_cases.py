@@ -10,7 +10,9 @@ import re
 import tempfile
 from pathlib import Path
 
+from conformance.checker import check
 from emulator.config.settings import RunSettings
+from emulator.journals.run_log import whole_log
 from faultinject import load
 from fthsdp.cli import main
 
@@ -54,6 +56,7 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     rehearse(
         f"--replicas 2 --ranks 256 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 5",
         0, r"4 of 512 had a process \(position 0, 200\)", "in miniature", "replica 1, life 1: done",
+        r"the other 508 ran only the protocol", r"convergence +1 +0 +held",
         r"exactly_once +[1-9]\d* +0 +held", r"gradient +[1-9]\d* +0 +held",
         faults=[
             {"kind": "gpu_lost", "host": [1, 25], "step": 1, "phase": "forward"},
@@ -62,6 +65,30 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     )  # fmt: skip
     settings = RunSettings(**json.loads(Path("job/emulate.json").read_text()))
     assert (settings.ranks, settings.bucket_mib, len(load(settings.faults).faults)) == (512, 33, 2)
+
+
+def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
+    rehearse(
+        f"--replicas 2 --ranks 64 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 8",
+        0, "2 of 128 had a process", "the store ended", "crash strikes rank 1/50", "replica 1, life 1: done",
+        faults=[
+            {"kind": "partition", "link": [[0, 40], [1, 40]], "step": 1, "phase": "plan", "duration": 1},
+            {"kind": "store_lost_answer", "step": 2, "phase": "plan"},
+            {"kind": "store_restart", "step": 4, "phase": "plan", "duration": 0.1},
+            {"kind": "crash", "rank": [1, 50], "step": 6, "phase": "backward"},
+        ],
+    )  # fmt: skip
+    log = whole_log(Path("job"))
+    meta, healed_s = log[0][2], next(entry[1] for entry in log if entry[0] == "heal")
+    assert meta["ranks_per_replica"] == sum(meta["counts"]) == 64
+    assert sorted(e[4] for e in log if e[0] == "over" and e[2] == 1) == meta["positions"]
+    assert min(e[1] for e in log if e[0] == "applied" and e[13] == 3) > healed_s - 0.5  # all waited for 40
+    assert not check([e for e in log if not (e[0] == "computed" and e[4] == 33)]).ok
+
+
+def case_pipeline_stages_are_unfolded():
+    program = HERE / "pipeline_program.py"
+    rehearse(f"--replicas 1 --ranks 16 --fold -- {program}", 0, r"\(position 0, 8\)", "2 steps committed")
 
 
 def case_a_trainer_runs_folded_without_a_launcher():

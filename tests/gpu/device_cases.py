@@ -193,6 +193,31 @@ def case_pinned_memory_is_stale_until_the_host_waits():
     assert host.tolist() == [1, 1] and start.elapsed_time(end) > 0
 
 
+def case_legacy_tensor_types_make_and_recognise_cuda_tensors():
+    floats, longs = torch.cuda.FloatTensor([1, 2]), torch.cuda.LongTensor(2, 3, device=1)
+    assert (floats.tolist(), floats.type()) == ([1.0, 2.0], "torch.cuda.FloatTensor")
+    assert (longs.shape, longs.dtype, longs.device.index) == ((2, 3), torch.int64, 1)
+    assert [isinstance(t, torch.cuda.FloatTensor) for t in (floats, longs, floats.cpu())] == [
+        True,
+        False,
+        False,
+    ]
+    assert torch.cuda.FloatTensor(floats).data_ptr() == floats.data_ptr()
+    assert torch.cuda.ByteTensor().shape == (0,) and floats.new([3]).is_cuda
+    for given in (torch.cuda.HalfTensor, "torch.cuda.HalfTensor"):
+        assert isinstance(torch.ones(1).type(given), torch.cuda.HalfTensor)
+        torch.set_default_tensor_type(given)
+        assert isinstance(torch.ones(1), torch.cuda.HalfTensor)
+        torch.set_default_tensor_type(torch.FloatTensor)
+        assert torch.ones(1).type() == "torch.FloatTensor"
+
+
+def case_a_large_mask_of_placeholders_is_not_computed():
+    mask, before = torch.empty(4 * MIB, device="cuda").isfinite(), machine.computed
+    results = mask.all(), (~mask).any()
+    assert machine.computed == before and [bool(result) for result in results] == [True, False]
+
+
 if __name__ == "__main__":
     machine = install("h100:2")
     run_cases(globals())

@@ -6,7 +6,7 @@ import json
 import random
 import subprocess
 import sys
-from itertools import pairwise
+from itertools import pairwise, permutations
 from pathlib import Path
 
 import pytest
@@ -14,9 +14,14 @@ from click.testing import CliRunner
 
 from emulator.gpu.allocator import Allocator
 from emulator.gpu.models import GIB, MIB
-from emulator.rehearsal.faults import PHASE_POINTS, STEP_POINTS, check_faults, draw_faults
+from emulator.rehearsal.faults import PHASE_POINTS, STEP_POINTS, check_faults, draw_faults, struck_file
+from emulator.rehearsal.network import STORE, DelayLines, Network
+from emulator.rehearsal.settings import Rehearsal
 from faultinject import POINTS, JobShape, Phase
+from faultinject import vocabulary as v
 from fthsdp.cli import main
+from ftruntime.protocol.tree import parent
+from ftruntime.wire import Loop
 
 ROOT = Path(__file__).parents[2]
 
@@ -59,6 +64,54 @@ def test_random_faults_follow_their_seed_and_every_phase_has_a_point():
     assert draw_faults(20, 1, shape) == draw_faults(20, 1, shape) != draw_faults(20, 2, shape)
     check_faults(draw_faults(20, 1, shape))
     assert {POINTS[name].where for name in (*STEP_POINTS, *(PHASE_POINTS[p] for p in Phase))} == {"rank"}
+
+
+def rehearsal_of(faults, ranks, folder):
+    return Rehearsal((), "h100", None, MIB, None, 2, ranks, (0,), tuple(faults), folder)
+
+
+@pytest.mark.parametrize(("ranks", "fan_out"), [(2, 32), (100, 2), (8192, 32)])
+def test_the_ranks_that_run_the_protocol_form_a_tree_and_stand_for_all(ranks, fan_out, tmp_path):
+    faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks))
+    seating = rehearsal_of(faults, ranks, tmp_path).seating(fan_out)
+    assert sum(seating.sizes) == ranks and all(seating.alone(fault.rank[1]) for fault in faults)
+    heard = {child: position for position in seating.positions for child in seating.family(position)}
+    assert heard == {position: parent(position, fan_out) for position in seating.positions[1:]}
+
+
+@pytest.mark.parametrize(
+    ("fault", "delayed"),
+    [
+        (v.Partition(groups=((0,), (1, "store")), duration=99), "ac as bc bs ca cb sa sb"),
+        (v.Partition(groups=((1,), (0,)), one_way=True, duration=99), "ca cb"),
+        (v.Partition(building=1, one_way=True, duration=99), "ca cb cs"),
+        (v.LinkFlap(link=((0, 0), (1, 0)), duration=99), "ac ca"),
+        (v.MessageDelay(host=(0, 1), seconds=1, duration=99), "ba bc"),
+        (v.MessageLoss(replica=1, share=1, duration=99), "ca cb"),
+        (v.StoreSlow(factor=2, duration=99), "as bs cs sa sb sc"),
+        (v.StoreAway(duration=0), ""),
+    ],
+)
+def test_a_fault_delays_only_its_own_links_from_its_onset(fault, delayed, tmp_path):
+    parties = {"a": (0, 0), "b": (0, 8), "c": (1, 0), "s": STORE}
+    network = Network(rehearsal_of([fault], 16, tmp_path))
+
+    def late():
+        return " ".join(x + y for x, y in permutations(parties, 2) if network.delay_s(parties[x], parties[y]))
+
+    assert not late()
+    struck_file(tmp_path, 0).mkdir(parents=True)
+    assert late() == delayed
+
+
+def test_a_delayed_message_holds_up_its_own_link_only():
+    lines, arrived = DelayLines(loop := Loop()), []
+    lines.put("a", 0.01, lambda: arrived.append(1))
+    lines.put("a", 0, lambda: arrived.append(2))
+    lines.put("b", 0, lambda: arrived.append(3))
+    lines.put("a", 0, loop.stop)
+    loop.run()
+    assert arrived == [3, 1, 2] and lines.empty
 
 
 @pytest.mark.parametrize(
