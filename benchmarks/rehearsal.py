@@ -2,7 +2,9 @@
 
     python -m benchmarks.rehearsal llama moe 98k
 
-The torchtitan cases need torch 2.14. Arguments that are not cases go to ``fthsdp run``.
+The torchtitan cases need torch 2.14. Those of nanoGPT need a checkout of it in $NANOGPT, and ``trl`` that
+package. A case with faults passes only if every invariant was checked. Arguments that are not cases go to
+``fthsdp run``.
 """
 
 from __future__ import annotations
@@ -11,27 +13,38 @@ import contextlib
 import json
 import os
 import resource
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+import numpy as np
 import psutil
 
 from benchmarks.titan_assets import write_assets
+from conformance.checker import check
+from emulator.journals.run_log import whole_log
 
 ROOT = Path(__file__).resolve().parents[1]
 TITAN = (
-    "-m fthsdp.titan --training.steps=3 --training.disable_cuda_graphs --metrics.log_freq=1 "
+    "-m fthsdp.titan --training.steps=22 --training.disable_cuda_graphs --metrics.log_freq=1 "
     "--metrics.no-enable-tensorboard"
 )
-LLAMA = f"{TITAN} --module llama3 --config llama3_8b --training.steps=2"
+LLAMA = f"{TITAN} --module llama3 --config llama3_8b"
 MOE = f"{TITAN} --module deepseek_v3 --config deepseek_v3_debugmodel --parallelism.expert_parallel_degree=8"
-KILL = [{"kind": "crash", "rank": [1, 5], "step": 1, "phase": "backward"}]
-TWO_HOSTS = [
-    {"kind": "crash", "host": [3, 0], "step": 0, "phase": "backward"},
-    {"kind": "gpu_lost", "host": [7, 0], "step": 1, "phase": "forward"},
+NANOGPT = "--device=cuda --gradient_accumulation_steps=16 --eval_iters=1"
+TRL = (
+    "-m trl.scripts.sft --model_name_or_path distilbert/distilgpt2 --dataset_name assets/data --max_steps 3 "
+    "--output_dir out --logging_steps 1 --disable_tqdm"
+)
+# The invariant "resources" compares five undisturbed steps before the faults with five after recovery.
+KILL = [{"kind": "crash", "rank": [1, 5], "step": 6, "phase": "backward"}]
+AT_SCALE = [
+    {"kind": "crash", "host": [3, 625], "step": 6, "phase": "backward"},
+    {"kind": "gpu_lost", "host": [7, 0], "step": 6, "phase": "forward"},
+    {"kind": "store_restart", "step": 8, "phase": "commit", "duration": 2},
 ]
 CASES = {
     "llama": ("--replicas 2", LLAMA, KILL),
@@ -39,9 +52,13 @@ CASES = {
     "98k": (
         "--replicas 12 --ranks 8192 --fold",
         f"{LLAMA} --parallelism.data_parallel_replicate_degree=1024",
-        TWO_HOSTS,
+        AT_SCALE,
     ),
-    "transformers": ("", str(ROOT / "benchmarks/rehearsal_transformers.py"), []),
+    "nanogpt": ("--replicas 2", f"{ROOT}/benchmarks/rehearsal_nanogpt.py {NANOGPT} --max_iters=30", KILL),
+    "transformers": ("--replicas 2", f"{ROOT}/examples/lora.py --steps 30 --length 512 --batch 16", KILL),
+    "nanogpt-plain": ("--ranks 16", f"train.py {NANOGPT} --max_iters=3", []),
+    "transformers-plain": ("--ranks 16", f"{ROOT}/benchmarks/rehearsal_transformers.py", []),
+    "trl": ("--ranks 16", TRL, []),
 }
 
 
@@ -56,7 +73,8 @@ def memory_bytes(process: psutil.Process) -> int:
 
 def measure(name: str, arguments: list[str], folder: Path) -> bool:
     command = [sys.executable, "-c", "from fthsdp.cli import main; main()", *arguments]
-    environment = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HOME": str(folder), "PYTHONPATH": str(ROOT)}
+    path = os.pathsep.join(sys.path)
+    environment = {**os.environ, "HF_DATASETS_CACHE": str(folder / "datasets"), "PYTHONPATH": path}
     began, cpu, peak = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]), 0
     with subprocess.Popen(command, cwd=folder, env=environment) as job:
         while job.poll() is None:
@@ -69,17 +87,35 @@ def measure(name: str, arguments: list[str], folder: Path) -> bool:
     return job.returncode == 0
 
 
+def copy_nanogpt(folder: Path) -> None:
+    """With random tokens for its default dataset."""
+    if not (sources := list(Path(os.environ.get("NANOGPT", "nanoGPT")).glob("*.py"))):
+        sys.exit("set NANOGPT to a checkout of github.com/karpathy/nanoGPT")
+    for source in sources:
+        shutil.copy(source, folder)
+    (data := folder / "data/openwebtext").mkdir(parents=True)
+    for name in ("train.bin", "val.bin"):
+        np.random.default_rng(0).integers(50257, size=100_000, dtype=np.uint16).tofile(data / name)
+
+
+def all_checked(name: str, job: Path) -> bool:
+    unchecked = [key for key, found in check(whole_log(job)).invariants.items() if not found.checked]
+    print(f"== {name}: invariants that were not checked: {', '.join(unchecked) or 'none'}", flush=True)
+    return not unchecked
+
+
 def run_case(name: str, more: list[str], folder: Path) -> bool:
     options, program, faults = CASES[name]
     if faults:
         (folder / "faults.json").write_text(json.dumps({"schema": 1, "faults": faults}))
         options += " --faults faults.json --folder job"
+    if NANOGPT in program:
+        copy_nanogpt(folder)
+    elif program == TRL:
+        write_assets(folder / "assets")
     assets = write_assets(folder / "assets") if program.startswith(TITAN) else []
     arguments = ["run", "--mock-gpu", "h100:8", *options.split(), *more, "--", *program.split(), *assets]
-    passed = measure(name, arguments, folder)
-    if (settings := folder / "job/emulate.json").exists():
-        passed &= measure(f"{name}, emulated", ["emulate", "-q", "--config", str(settings)], folder)
-    return passed
+    return measure(name, arguments, folder) and (not faults or all_checked(name, folder / "job"))
 
 
 def main() -> int:

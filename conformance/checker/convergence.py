@@ -2,9 +2,9 @@
 
 "Reach" means that there is a lineage at which all ranks of each replica have been, after the last
 fault; replicas need not be there at the same instant, since a job that trains never stands still.
-"All" are those that the run calls healthy at its end. What was shared before the last fault does not
-count, unless nothing has moved since and it is still shared at the end. A run that ends before the
-bound has passed, and has not converged, says nothing either way.
+"All" are those that the run calls healthy at its end, or that have finished the job. What was shared
+before the last fault does not count, unless nothing has moved since and it is still shared at the end.
+A run that ends before the bound has passed, and has not converged, says nothing either way.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ class Convergence(Invariant):
         super().__init__(world)
         self._reached: dict[str, set[Member]] = {}
         self._met: dict[frozenset[Member], float] = {}
+        self._finished: dict[Member, tuple[int, str]] = {}  # with their last state
         self.due = False  # the run was long enough to tell
 
     def on_fault(self, e: Entry) -> None:
@@ -62,9 +63,15 @@ class Convergence(Invariant):
         if here >= well and len(self._met) < GROUPS:
             self._met.setdefault(frozenset(here), t)
 
+    def on_over(self, e: Entry, life: Life) -> None:
+        self._finished[life.key] = e[5], e[6]
+
+    def on_goes_on(self, e: Entry) -> None:
+        self._finished.clear()
+
     def on_end(self, e: Entry) -> None:
         world = self.world
-        healthy = {(r, k) for r, k, _, _, well in e[2] if well}
+        healthy = {(r, k) for r, k, _, _, well in e[2] if well or (r, k) in self._finished}
         if not world.faults.seen or not healthy:
             return
         fault = max(world.faults.last, world.last_fault or 0.0)
@@ -86,6 +93,6 @@ class Convergence(Invariant):
             self.fail(f"{message} {bound:g} s", e, members=tuple(sorted(healthy)))
 
     def _together(self, healthy: set[Member]) -> bool:
-        lives = [self.world.lives.get(key) for key in healthy]
-        states = {None if life is None else life.level for life in lives}
+        lives = self.world.lives
+        states = {lives[key].level if key in lives else self._finished.get(key) for key in healthy}
         return len(states) == 1 and None not in states

@@ -101,10 +101,9 @@ def entries_of(folder: Path) -> list[Entry]:
 
 
 def final_states(entries: list[Entry]) -> list[Entry]:
-    """For each replica: its last life, the state of that, and whether it has finished or still runs."""
+    """For each replica: its last life, the state of that, and whether it still ran when the log ends."""
     lives = {e[2]: e[3] for e in entries if e[0] == "register"}
     left = {(e[2], e[3]) for e in entries if e[0] in ("exit", "crash")}
-    left -= {(e[2], e[3]) for e in entries if e[0] == "over"}
     return [
         [r, life, *state_of(entries, r, life), (r, life) not in left] for r, life in sorted(lives.items())
     ]

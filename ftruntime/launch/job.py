@@ -116,6 +116,7 @@ class Job:
             for part in (self._pool, self._launcher, self._store, self._errors, self._reserved_port):
                 if part is not None:
                     part.close()
+            self._claim.close()
         return self._succeeded()
 
     def _succeeded(self) -> bool:

@@ -57,6 +57,15 @@ def test_a_replica_that_catches_up_in_time():
     assert check(log).invariants["convergence"].checked == 1
 
 
+def test_replicas_that_have_finished_the_job_are_judged_too():
+    for level_after, violated in ((10, 0), (22, 1)):
+        *log, (_, t, states, reason) = _slow_return(30, level_after)
+        log += [["over", t, r, life, 0, step, lineage] for r, life, step, lineage, _ in states]
+        log.append(["end", t, [[*state[:4], False] for state in states], reason])
+        found = check(log).invariants["convergence"]
+        assert (found.checked, found.violated) == (1, violated)
+
+
 def test_a_run_that_ends_before_the_bound_says_nothing():
     result = check(_slow_return(10))
     assert result.invariants["convergence"].checked == 0

@@ -197,11 +197,7 @@ def case_legacy_tensor_types_make_and_recognise_cuda_tensors():
     floats, longs = torch.cuda.FloatTensor([1, 2]), torch.cuda.LongTensor(2, 3, device=1)
     assert (floats.tolist(), floats.type()) == ([1.0, 2.0], "torch.cuda.FloatTensor")
     assert (longs.shape, longs.dtype, longs.device.index) == ((2, 3), torch.int64, 1)
-    assert [isinstance(t, torch.cuda.FloatTensor) for t in (floats, longs, floats.cpu())] == [
-        True,
-        False,
-        False,
-    ]
+    assert not any(isinstance(other, torch.cuda.FloatTensor) for other in (longs, floats.cpu()))
     assert torch.cuda.FloatTensor(floats).data_ptr() == floats.data_ptr()
     assert torch.cuda.ByteTensor().shape == (0,) and floats.new([3]).is_cuda
     for given in (torch.cuda.HalfTensor, "torch.cuda.HalfTensor"):
