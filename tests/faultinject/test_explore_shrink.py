@@ -1,0 +1,44 @@
+"""A replica shrinks and grows beside a whole one, in explored orders of events."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from faultinject.explore import Bounds, explore
+from faultinject.explore.search import Search, walk
+from ftruntime.protocol.leader import Leader
+from ftruntime.protocol.planner import Members
+
+CYCLE = Bounds(shrinks=1, pace="quickest-first", rounds=6, crashes=0, lost_answers=0, timers=0)
+
+
+@pytest.mark.slow
+def test_the_explored_rounds_cover_commits_of_the_shrunk_life_and_of_the_next():
+    search = Search(CYCLE)
+    assert search.run(None), search.violation.text()
+    heads = (search.job.registers.table[number].head for number in range(1, len(search.job.registers.table)))
+    heads = (head for head in heads if head.round <= 3 + CYCLE.rounds)  # later ones are of continuations
+    trained = ({str(member) for commit in head.chain for member in commit.contributors} for head in heads)
+    assert any({"1.2", "1.3"} <= lives for lives in trained)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", ["elastic", "constant"])
+def test_shrinking_among_other_faults_in_any_order(batch):
+    report = walk(Bounds(ranks=2, shrinks=2, rounds=12, restarts=1, batch=batch), 15, 0)
+    assert report.complete, report.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "mutant", "violated"),
+    [
+        (Members, "layouts", lambda self, among: {}, "deals 2 samples to 1.2, which is shrunk"),
+        (Members, "growing", lambda self, member: False, "no commit by all"),
+        (Leader, "_may_grow", lambda self, head: self._grow_after is not None, "exits to grow, but round"),
+    ],
+)
+def test_a_rule_that_is_removed_is_found(monkeypatch, owner, name, mutant, violated):
+    monkeypatch.setattr(owner, name, mutant)
+    assert violated in explore(msgspec.structs.replace(CYCLE, liveness_every=100)).violation.invariant
