@@ -84,17 +84,17 @@ def train(case: Case, folder: Path) -> None:
     for step in job.steps(case.steps):
         if not step.warm_up:
             steps.add(step.number)
-            _disturb(case, folder, job, len(steps))
+            disturb(case, folder, job, len(steps))
         for x, y, numbers in step:
             step.backward(loss_of(model, x, y))
             trained[step.number] += [] if step.warm_up else numbers[: step.batch_samples].tolist()
-        _keep_pace(case, folder, job, step)
+        keep_pace(case, folder, job, step)
     exported = get_state_dict(model, optimizer, options=StateDictOptions(full_state_dict=True))
     if job.me.position == 0:
         torch.save((*exported, job.is_main), folder / f"exported-{job.me.replica}.pt")
 
 
-def _disturb(case: Case, folder: Path, job: Trainer, steps: int) -> None:
+def disturb(case: Case, folder: Path, job: Trainer, steps: int) -> None:
     kill = case.kills.get((job.me.replica, job.me.life))
     if kill == (job.me.position, steps):
         os.kill(os.getpid(), signal.SIGKILL)
@@ -103,13 +103,13 @@ def _disturb(case: Case, folder: Path, job: Trainer, steps: int) -> None:
             file.unlink(missing_ok=True)
 
 
-def _keep_pace(case: Case, folder: Path, job: Trainer, step: Step) -> None:
+def keep_pace(case: Case, folder: Path, job: Trainer, step: Step) -> None:
     if step.warm_up:
         (folder / f"warm-replica-{job.me.replica}-{job.me.life}").touch()
     elif case.patient and job.last_update:
         repaired = job.me.missing and not any(folder.glob("lost-gpus/*"))
         if repaired or job.last_update.replicas < case.replicas:
-            time.sleep(0.5)
+            time.sleep(1)
         for lives in folder.glob("lives/*.lives"):
             while not (folder / f"warm-{lives.stem}-{int(lives.read_text()) - 1}").exists():
                 time.sleep(0.1)

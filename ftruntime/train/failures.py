@@ -21,6 +21,11 @@ from .standalone import launched
 BAD_INPUT: Final = 2
 
 
+class LayoutError(ConfigError):
+    """What a whole life has stored does not fit a shrunk one, or cannot be read. It may be of an earlier
+    launch, and about to be replaced, so this does not go into the rules."""
+
+
 class FailureReport:
     """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback.
 
@@ -50,6 +55,8 @@ class FailureReport:
         text = f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
         if isinstance(error, ConfigError) and self.shrink_rules is not None:
             say(f"this replica cannot train shrunk: {error}{_line_of_script(trace)}")
+            if isinstance(error, LayoutError):
+                raise SystemExit(BAD_INPUT)
             with contextlib.suppress(OSError):  # the launcher also gives up after two failed lives
                 write_rules(self.shrink_rules, ShrinkRules(refusal=str(error)))
             raise SystemExit(AGAIN)

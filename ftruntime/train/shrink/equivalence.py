@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from ftruntime.data.order import random_bits
 from ftruntime.driver.place import Place
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.failures import LayoutError
 from ftruntime.train.groups import WRAPPERS, Group, local
 from ftruntime.train.layout import ReplicaLayout
 from ftruntime.train.process import Script
@@ -51,7 +52,7 @@ def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> No
     """Raises ConfigError."""
     for what in {**whole, **shrunk}:
         if whole.get(what) != shrunk.get(what):
-            raise ConfigError(
+            raise LayoutError(
                 f"{what} is {shrunk.get(what, 'missing')} in a shrunk replica and "
                 f"{whole.get(what, 'missing')} in a whole one: do not derive it from the number of ranks"
             )

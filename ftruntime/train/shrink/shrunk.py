@@ -20,6 +20,7 @@ from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
 from ftruntime.train.environment import Environment
 from ftruntime.train.execution import Execution
+from ftruntime.train.failures import LayoutError
 from ftruntime.train.initial import INITIAL
 from ftruntime.train.process import RankProcess, Script
 from ftruntime.train.ranks import gathered
@@ -62,7 +63,7 @@ class ShrunkProcess(RankProcess):
     def _check_mesh(self) -> None:
         me, whole = self._me, self._whole
         if me.ranks + len(me.missing) != whole.ranks or me.missing[-1] >= whole.ranks:
-            raise ConfigError(
+            raise LayoutError(
                 f"FTHSDP_MISSING is {list(me.missing)} and WORLD_SIZE {me.ranks}: together they must be the "
                 f"{whole.ranks} positions of a replica"
             )
@@ -83,7 +84,7 @@ class ShrunkProcess(RankProcess):
         """See ``RankProcess.prepare``."""
         me, whole, self.trainee = self._me, self._whole, trainee
         if me.checkpoints is None:
-            raise ConfigError("FTHSDP_CHECKPOINTS is not set: a shrunk replica reads the initial state there")
+            raise LayoutError("FTHSDP_CHECKPOINTS is not set: a shrunk replica reads the initial state there")
         self.config = whole.at(self._positions[0]).config
         self._shrunk = ShrunkLayout(
             me.missing, me.ranks / whole.ranks, whole.batch * self._layout.batch_ranks
@@ -116,14 +117,14 @@ class ShrunkProcess(RankProcess):
             try:
                 state = shelf.read_position(position, INITIAL, sum(map(len, trainee.state())))
             except BadCheckpoint as error:
-                raise ConfigError(
+                raise LayoutError(
                     f"a shrunk replica needs the job's initial state: restore {error}"
                 ) from None
             self.trainee.place.load(trainee.state(), state)
             trainee.installed()
         for position, trainee in trainees.items():
             if digest_of(self.trainee.place, trainee.state()) != self._whole.digest(position):
-                raise ConfigError(
+                raise LayoutError(
                     f"the initial state of position {position} is not that of a whole replica: give the "
                     "Trainer the same optimizer, buffers and state= on any number of ranks"
                 )

@@ -10,8 +10,8 @@ import msgspec
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.formats import HEADER_BYTES, header, refusal_of_blocks
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
+from ftruntime.train.failures import LayoutError
 
 from .boxes import Sharding
 
@@ -88,7 +88,7 @@ def read_layout(folder: Path) -> WholeLayout:
     try:
         content = path.read_bytes()
         if why := refusal_of_blocks(content[:HEADER_BYTES], FORMAT):
-            raise ConfigError(f"{path}: {why}")
+            raise LayoutError(f"{path}: {why}")
         return msgspec.msgpack.decode(content[HEADER_BYTES:], type=WholeLayout)
     except (OSError, msgspec.MsgspecError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}): start a whole replica to write it") from None
+        raise LayoutError(f"{path} cannot be read ({error}): start a whole replica to write it") from None

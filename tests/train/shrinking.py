@@ -1,0 +1,104 @@
+"""Jobs whose replicas shrink: ``python -m tests.train.shrinking FOLDER NAME...`` runs and judges them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.testing import assert_close
+
+from benchmarks import shrink_jobs as jobs
+from benchmarks.layout_jobs import TIMEOUTS
+from benchmarks.shrink_jobs import Case
+from examples.shrink import Block
+from fthsdp import Trainer, replica_mesh
+
+from .scripts import loader, loss_of, network, two_optimizers
+
+
+def fsdp(folder):
+    """The leader's GPU is lost and returns. Shards are uneven, and the last pass of a step has a filler."""
+    jobs.run(Case("dp=-1", 20, 3, 2, kills={(1, 0): (0, 2)}, repair=2, patient=True), folder)
+    assert [ranks for ranks, _ in jobs.lives(folder)] == [3, 2, 3]
+    samples = jobs.samples_by_step(folder)
+    assert samples == [list(range(first, first + 12)) for first in range(0, 240, 12)]
+    assert jobs.difference(jobs.saved(folder), jobs.plain(samples)) < 1e-5
+    assert not {"equality", "shrinking"} & set(jobs.checked(folder)["not_exercised"])
+
+
+def tp(folder):
+    """The only replica is shrunk: it saves on a notice, reads that again, and exports its optimizer."""
+
+    def notice(case, folder, job, step):
+        if job.me.life == 1 and step.number:
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(1)
+
+    def script(case, folder):
+        jobs.keep_pace = notice
+        jobs.train(case, folder)
+
+    jobs.run(Case("tp=-1", 6, 3, 1, kills={(0, 0): (0, 1)}), folder, script)
+    (ranks, before), (ranks_after, after) = jobs.lives(folder, 0)
+    assert (ranks, ranks_after, before + after) == (2, 2, [1, 2, 3, 4, 5, 6])
+    model, optimizer, is_main = torch.load(folder / "exported-0.pt")
+    assert is_main and jobs.difference(model, jobs.plain(jobs.samples_by_step(folder))) < 1e-5
+    state = {
+        name: {k: torch.zeros_like(v) for k, v in each.items()} for name, each in optimizer["state"].items()
+    }
+    jobs.dcp.load({"optimizer": {"state": state}}, checkpoint_id=jobs.newest(folder / "checkpoints"))
+    assert_close((model, optimizer["state"]), (jobs.saved(folder), state), atol=0, rtol=0)
+
+
+def other_heads(folder):
+    """With a fixed number of heads at each rank, fewer ranks compute another function."""
+
+    def script(case, folder):
+        Block.split = lambda self, x: x.unflatten(-1, (2, -1)).transpose(1, 2)
+        jobs.train(case, folder)
+
+    jobs.run(Case("tp=-1", 2, 2, 1, kills={(0, 0): (1, 1)}), folder, script)
+    assert jobs.lives(folder, 0) == [(2, [1, 2])]
+    assert "starts with all ranks: the gradient of" in (folder / "output").read_text()
+
+
+def habits_script(case, folder):
+    model = network(nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 8), nn.Linear(8, 8))
+    model[4].weight = model[3].weight
+    torch.seed()
+    nn.init.normal_(model[0].weight).requires_grad_(False)
+    optimizers, own = two_optimizers(fully_shard(model, mesh=replica_mesh())), {"loss": torch.zeros(())}
+    job = Trainer(
+        model, optimizers, data=loader(), scheduler=torch.optim.lr_scheduler.StepLR(optimizers[0], 2, 0.9),
+        state={"own": own}, after_update=lambda update: own["loss"].add_(update.loss), max_norm=0.5,
+        config={"timeouts": TIMEOUTS, "compare_every": 1, **case.config}, audit=True,
+    )  # fmt: skip
+    for attempt, step in enumerate(job.steps(case.steps)):
+        jobs.disturb(case, folder, job, attempt)
+        with job.pause() if (job.me.life, attempt) == (1, 2) else contextlib.nullcontext():
+            for x, y in step:
+                step.backward(loss_of(model, x, y))
+    whole = {name: param.full_tensor() for name, param in model.named_parameters()}
+    torch.save(
+        (whole, dict(model.named_buffers()), own), folder / f"end-{job.me.replica}-{job.me.position}.pt"
+    )
+
+
+def habits(folder):
+    """No seed, buffers, frozen, tied and empty shards, two optimizers; a pause while shrunk."""
+    case = Case("", 6, 3, 2, kills={(1, 0): (0, 2)}, config={"min_replicas": 2})
+    jobs.run(case, folder, habits_script)
+    assert_close(torch.load(folder / "end-0-0.pt"), torch.load(folder / "end-1-1.pt"), atol=0, rtol=0)
+    assert not {"equality", "shrinking"} & set(jobs.checked(folder)["not_exercised"])
+
+
+if __name__ == "__main__":
+    for name in sys.argv[2:]:
+        globals()[name](Path(sys.argv[1]) / name)
