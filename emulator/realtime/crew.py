@@ -148,7 +148,8 @@ class HostCrew:
 @contextmanager
 def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
     """The workers of a run against real time; they write their logs beside ``log``. Raises WorkersError."""
-    from ftruntime.stores.tcp.serving import serve_at
+    from ftruntime.stores.tcp.guarded import GuardedStore
+    from ftruntime.wire import Endpoint
 
     from ..workers.crew import meant_for_one_thread
     from ..workers.ports import free_port
@@ -157,7 +158,8 @@ def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # that a store is gone at the end is no news
     port = settings.port or free_port()
     try:
-        store = serve_at(LOOPBACK, port, settings.worker_timeout)
+        store = GuardedStore(Endpoint(LOOPBACK, port), descendants=True)
+        store.serve(settings.worker_timeout)
     except OSError as error:
         raise WorkersError(
             f"port {LOOPBACK}:{port} cannot be had ({error.strerror or error}): choose another --port"
@@ -168,4 +170,4 @@ def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
             yield team
     finally:
         team.close()
-        del store
+        store.close()

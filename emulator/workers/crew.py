@@ -161,7 +161,7 @@ def crew(
     others: list[Any] = []
     if meeting is None:
         port = settings.port or free_port()
-        meeting = Meeting(LOOPBACK, port, 0, settings.workers, settings.worker_timeout)
+        meeting = Meeting(LOOPBACK, port, 0, settings.workers, settings.worker_timeout, spawned=True)
         others = _others(settings, faults, meeting, log)
     wire = None
     try:

@@ -12,15 +12,18 @@ import os
 import struct
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from ftruntime.protocol.errors import ConfigError
-from ftruntime.stores.tcp.serving import EVERYWHERE, serve_at
-from ftruntime.wire import resolve
+from ftruntime.stores.tcp.guarded import GuardedStore
+from ftruntime.stores.tcp.serving import serve_at
+from ftruntime.wire import Endpoint, UnknownHost, checked_token, local_address, resolve
+from ftruntime.wire.gate import Sponsor
+from ftruntime.wire.handshake import is_refusal
 
 from ..results.open_files import too_few
 from .errors import WorkersError
@@ -33,13 +36,17 @@ HEADER = struct.Struct("<I")
 
 
 class Meeting(NamedTuple):
-    """Where workers meet. ``seconds``: how long they wait for each other, at most, always."""
+    """Where workers meet. ``seconds``: how long they wait for each other, at most, always.
+
+    spawned:  worker 0 has started the others, so it knows them without a token
+    """
 
     address: str
     port: int
     rank: int
     workers: int
     seconds: float = 300.0
+    spawned: bool = False
 
 
 class Wire:
@@ -63,8 +70,13 @@ class Wire:
         self._lost_children = lost
         self._out = {rank: torch.zeros(FIRST, dtype=torch.uint8) for rank in self.others}
         self._in = {rank: torch.zeros(FIRST, dtype=torch.uint8) for rank in self.others}
-        self._store = _store(meeting)
-        _gather(self._store, meeting, lost, on_arrival)
+        with ExitStack() as opened:
+            self._store = _store(meeting, opened)
+            _gather(self._store, meeting, lost, on_arrival)
+            self._form_group(meeting)
+            self._opened = opened.pop_all()
+
+    def _form_group(self, meeting: Meeting) -> None:
         if meeting.address == LOOPBACK:  # else gloo would look up this machine's name
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         try:
@@ -158,17 +170,24 @@ class Wire:
         """Leave the group."""
         if dist.is_initialized():
             dist.destroy_process_group()
+        self._opened.close()
 
 
-def _store(meeting: Meeting) -> dist.Store:
+def _store(meeting: Meeting, opened: ExitStack) -> dist.Store:
     """Worker 0 serves it. Under torchrun its agent may serve one at the address: that one is taken."""
-    serves = meeting.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    where = f"{meeting.address}:{meeting.port}"
-    if serves:
-        return _served(meeting, where)
+    where, host = f"{meeting.address}:{meeting.port}", meeting.address
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+        given = "" if meeting.spawned else os.environ.get("FTHSDP_TOKEN", "")
+        host, token = _host(meeting), checked_token(given) if given else b""
+        if meeting.rank == 0:
+            return _served(meeting, host, token, opened)
+        if token:
+            sponsor = Sponsor(Endpoint(host, meeting.port), token, descendants=False, redial=True)
+            opened.callback(sponsor.close)
+            _await_sponsor(sponsor, meeting)
     try:
         return dist.TCPStore(
-            meeting.address,
+            host,
             meeting.port,
             is_master=False,
             timeout=datetime.timedelta(seconds=meeting.seconds),
@@ -182,18 +201,41 @@ def _store(meeting: Meeting) -> dist.Store:
         ) from None
 
 
-def _served(meeting: Meeting, where: str) -> dist.Store:
-    """At the address where the workers meet, and no other of this machine: unless it is a name that means the
-    machine itself here, as Debian's 127.0.1.1, and its address elsewhere."""
+def _await_sponsor(sponsor: Sponsor, meeting: Meeting) -> None:
+    until = time.monotonic() + meeting.seconds
+    while reason := sponsor.failure:
+        if is_refusal(reason) or time.monotonic() > until:
+            where = f"{meeting.address}:{meeting.port}"
+            raise WorkersError(f"worker {meeting.rank} does not reach worker 0 at {where}: {reason}")
+        time.sleep(LOOKS_EVERY_S)
+
+
+def _host(meeting: Meeting) -> str:
+    """A machine's own name may resolve to loopback there, as Debian's 127.0.1.1. Then gloo needs
+    GLOO_SOCKET_IFNAME to span machines, and the store uses that interface too. Raises ConfigError."""
     try:
         host = resolve(meeting.address, meeting.port).host
-        hidden = host.startswith("127.") and meeting.address not in (host, "localhost")
-        store: dist.Store = serve_at(EVERYWHERE if hidden else host, meeting.port, meeting.seconds)
+    except UnknownHost:
+        return meeting.address
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+    hidden = host.startswith("127.") and meeting.address not in (host, "localhost")
+    return local_address(interface) if hidden and interface else host
+
+
+def _served(meeting: Meeting, host: str, token: bytes, opened: ExitStack) -> dist.Store:
+    """Workers that others have started can be told from strangers only with a token."""
+    where = f"{meeting.address}:{meeting.port}"
+    try:
+        if meeting.spawned or token:
+            guarded = GuardedStore(Endpoint(host, meeting.port), token, descendants=meeting.spawned)
+            store: dist.Store = opened.enter_context(closing(guarded)).serve(meeting.seconds)
+        else:
+            store = serve_at(host, meeting.port, meeting.seconds)
         return store
-    except (OSError, ConfigError) as error:
+    except OSError as error:
         if line := too_few(error):
             raise WorkersError(line) from None
-        taken = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
+        taken = error.errno == errno.EADDRINUSE
         why = "in use" if taken else f"not to be had ({error})"
         raise WorkersError(f"port {where} is {why}: choose another --port") from None
 
@@ -216,6 +258,7 @@ def _gather(
             raise WorkersError(
                 f"of {meeting.workers} workers {names} did not come within {meeting.seconds:g} s: is each "
                 f"started, with the same --workers, and does it reach {meeting.address}:{meeting.port}?"
+                + ("" if meeting.spawned else " Between machines, set GLOO_SOCKET_IFNAME")
             )
         time.sleep(LOOKS_EVERY_S)
 

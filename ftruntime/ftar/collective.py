@@ -232,6 +232,7 @@ class Collective:
     def close(self) -> None:
         """End, and give everything back."""
         self._end_group()
+        self._meeting.close()
 
 
 def _set_timeout(group: Group, seconds: float) -> None:

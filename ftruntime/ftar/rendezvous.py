@@ -8,6 +8,7 @@ alike: to go on with the group that everybody has, or to make one. Who does not 
 from __future__ import annotations
 
 import re
+import secrets
 import time
 from collections.abc import Callable
 
@@ -15,8 +16,10 @@ from torch.distributed import Store
 
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
+from ftruntime.stores.tcp.guarded import GuardedStore
 from ftruntime.stores.tcp.line import DIAL_S, dial
-from ftruntime.stores.tcp.serving import serve_at
+from ftruntime.wire import Endpoint
+from ftruntime.wire.gate import Sponsor
 
 from .waiting import check_given_up, failure, first_line, rest
 
@@ -31,10 +34,13 @@ class Rendezvous:
     def __init__(self, me: MemberId, host: str) -> None:
         self._me = me
         self._cards: dict[MemberId, str] = {}
-        self._own = serve_at(host, seconds=DIAL_S)
+        secret = secrets.token_hex(16)  # cards go only to ranks that have proved the job's token
+        self._server = GuardedStore(Endpoint(host, 0), secret.encode(), descendants=False)
+        self._own = self._server.serve(DIAL_S)
+        self._sponsors: dict[MemberId, Sponsor] = {}
         self._stores: dict[MemberId, Store] = {me: self._own}
         self._last: Round = 0  # the newest round that met here
-        self.card = f"{host} {self._own.port}".encode()
+        self.card = f"{host} {self._own.port} {secret}".encode()
 
     def know(self, peer: MemberId, card: bytes) -> None:
         for before in [other for other in self._cards if other.replica == peer.replica and other < peer]:
@@ -45,10 +51,14 @@ class Rendezvous:
     def store(self, first: MemberId) -> Store:
         """The store of a round's first member. Raises Failure, which accuses it, if it cannot be reached."""
         if first not in self._stores:
-            host, port = self._cards[first].split(" ")
+            host, port, secret = self._cards[first].split(" ")
             try:
+                sponsor = Sponsor(Endpoint(host, int(port)), secret.encode(), descendants=False, redial=False)
+                self._sponsors[first] = sponsor  # kept, because NCCL opens further connections
+                sponsor.wait(REACH_S)
                 self._stores[first] = dial(host, int(port), REACH_S)
             except (OSError, RuntimeError) as error:
+                self.forget(first)
                 raise failure(
                     ErrorClass.PEER_LOST, f"{first}: {first_line(error)}", (first.replica,)
                 ) from None
@@ -58,6 +68,13 @@ class Rendezvous:
         """``peer`` is gone, or its store does not answer any more."""
         if peer != self._me:
             self._stores.pop(peer, None)
+        if peer in self._sponsors:
+            self._sponsors.pop(peer).close()
+
+    def close(self) -> None:
+        for peer in list(self._sponsors):
+            self.forget(peer)
+        self._server.close()
 
     def come(
         self,

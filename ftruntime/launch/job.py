@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import resource
 import secrets
 import signal
 import socket
@@ -36,7 +35,7 @@ from .meeting import MeetingPoint
 from .node_pool import NodePool
 from .parent_death import bound
 from .preflight import refuse_second
-from .processes import Process
+from .processes import Process, raise_file_limit
 from .store import KeptStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
@@ -69,6 +68,7 @@ class Job:
     def __init__(self, options: Options, start_rank: StartRank = start_python) -> None:
         external = where(options.store) if options.store else None
         _check(options)
+        raise_file_limit()  # for nodes, and for clients of the meeting points
         self._options, folder = options, options.folder
         self._address, self._notice_s = local_address(options.interface), notice_seconds()
         for name in ("journals", "checkpoints"):
@@ -121,7 +121,14 @@ class Job:
 
     def _succeeded(self) -> bool:
         """A script with a handler of its own may exit with 0 at an interruption."""
-        return self._states() == {ProcessState.DONE} and not self._was_interrupted
+        return (
+            self._states() == {ProcessState.DONE} and not self._was_interrupted and not self._never_joined()
+        )
+
+    def _never_joined(self) -> bool:
+        """A short job may end before this process hears from the store, so the folder is asked too."""
+        configured = (self._options.folder / "journals" / "job.json").exists()
+        return self._launcher.head is None and not configured
 
     # -- the store -----------------------------------------------------------------------------
 
@@ -160,8 +167,6 @@ class Job:
     # -- replicas ------------------------------------------------------------------------------
 
     def _listen_for_nodes(self, key: bytes, resumes: bool) -> NodePool:
-        most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # one for each node
         at = Endpoint(self._address, self._options.port)
         try:
             pool = NodePool(
@@ -230,6 +235,8 @@ class Job:
 
     def _explain_failures(self) -> None:
         """One line for all replicas that were given up for the same reason."""
+        if self._states() == {ProcessState.DONE} and self._never_joined():
+            say("nothing was trained: the script ended without a fthsdp.Trainer; see docs/train.md")
         away: dict[str, list[str]] = {}
         for replica in range(self._options.replicas):
             if self._launcher.state(replica) is ProcessState.AWAY:

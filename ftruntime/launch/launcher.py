@@ -33,13 +33,14 @@ from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import Failure, Report, say
 from ftruntime.protocol import store as s
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from .gpu_loss import GpuLoss, is_gpu_loss
 from .processes import KILL_S, Hosts, Process, ThisMachine, kill_all
-from .repeated_errors import RepeatedErrors
+from .repeated_errors import RepeatedErrors, with_step
 from .restart_policy import QUICK_S, RestartPolicy
 from .tell import tell_leader
 
@@ -121,6 +122,7 @@ class Launcher:
         self._error, self._hosts, self._hang_s = error, hosts or ThisMachine(loop), hang_seconds()
         self._replicas = {number: _Replica(number, self._lives_before(number), tries) for number in replicas}
         self._registered: dict[Replica, tuple[int, str]] = {}
+        self.head: Head | None = None
         self._calls = 0
         self.repeated = RepeatedErrors(tries)
         self.noticed = False  # no replica is started any more
@@ -287,6 +289,9 @@ class Launcher:
             if not incarnation:  # a whole life may do better
                 self._fail(replica, reason, at_once=False)
                 return
+        by_script = status > 0 and status not in (AGAIN, FOR_GOOD)
+        if by_script and self.head is not None and (incarnation or self.head.finished):
+            reason = with_step(reason, self.head.end.step)
         self._fail(replica, reason, at_once, FOR_GOOD in failed.values())
 
     def _record_lost_gpus(self, replica: _Replica, failed: dict[Position, int]) -> dict[Position, int]:
@@ -395,7 +400,7 @@ class Launcher:
 
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
-            self._registered = dict(enumerate(change.head.incarnations))
+            self.head, self._registered = change.head, dict(enumerate(change.head.incarnations))
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
 

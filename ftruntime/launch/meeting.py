@@ -1,6 +1,6 @@
 """The TCPStore through which the ranks of a replica form their process groups, served as torchrun does.
 
-Otherwise rank 0 would serve one on every interface. Torch is imported only when the first rank connects.
+Otherwise rank 0 would serve one to anybody, on every interface. Torch is imported when a rank connects.
 """
 
 from __future__ import annotations
@@ -8,32 +8,37 @@ from __future__ import annotations
 import threading
 
 from ftruntime.observe import say
-from ftruntime.stores.tcp.serving import listening, serve_on
-from ftruntime.wire import Endpoint, Loop, closed_in_children
-from ftruntime.wire.loop import READ
+from ftruntime.stores.tcp.guarded import GuardedStore
+from ftruntime.wire import Endpoint, Loop
 
 
 class MeetingPoint:
-    """For one life of one replica, at a free port of ``address``. Raises OSError."""
+    """For one life of one replica, at a free port of ``address``. Raises OSError.
 
-    def __init__(self, loop: Loop, address: str) -> None:
-        self._loop, self._socket = loop, closed_in_children(listening(address))
-        self._store: object = None
-        self.endpoint = Endpoint(address, self._socket.getsockname()[1])
-        loop.watch(self._socket, READ, self._first_connection)
+    It admits descendants of this process, and those of nodes that prove ``token``.
+    """
 
-    def _first_connection(self, mask: int) -> None:
+    def __init__(self, loop: Loop, address: str, token: bytes = b"") -> None:
+        self._may_start = True
+        self._store = GuardedStore(
+            Endpoint(address, 0), token, descendants=True, admitted=lambda: loop.call(self._start)
+        )
+        self.endpoint = self._store.endpoint
+        self._closed = False
+
+    def _start(self) -> None:
         """The import takes seconds, so it must not run on the loop."""
-        self._loop.forget(self._socket)
-        threading.Thread(target=self._serve, name="meeting", daemon=True).start()
+        if self._may_start:
+            self._may_start = False
+            threading.Thread(target=self._serve, name="meeting", daemon=True).start()
 
     def _serve(self) -> None:
         try:
-            self._store = serve_on(self._socket)
+            self._store.serve()
         except (ImportError, OSError) as error:
-            say(f"the ranks of a replica cannot meet: {error}")
+            if not self._closed:
+                say(f"the ranks of a replica cannot meet: {error}")
 
     def close(self) -> None:
-        self._loop.forget(self._socket)
-        self._socket.close()
-        self._store = None
+        self._may_start, self._closed = False, True
+        self._store.close()

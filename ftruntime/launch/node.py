@@ -20,6 +20,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
+from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
@@ -27,7 +28,7 @@ from .error_output import ErrorOutput
 from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, start_python
 from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
-from .processes import Process, ThisMachine, kill_all
+from .processes import Process, ThisMachine, kill_all, raise_file_limit
 
 SILENT_S: Final = 10.0  # without acknowledgement from the launcher's host, before it is dialled again
 REPEAT_S: Final = 10.0  # between messages about an unreachable launcher
@@ -51,6 +52,8 @@ class Node:
         start_rank: StartRank = start_python,
     ) -> None:
         check_script(command)
+        raise_file_limit()  # a meeting point takes three descriptors for each client
+        self._key = checked_token(token)
         self._loop, self._launcher, self._token, self._command = loop, launcher, token, command
         self._who, self._start_rank = PeerIdentity("node", job), start_rank
         self._address = local_address(interface) if interface else ""
@@ -61,6 +64,7 @@ class Node:
         self._contact_at = self._warn_at = loop.now()
         self._meeting: MeetingPoint | None = None  # of the present assignment
         self._next_meeting: MeetingPoint | None = None
+        self._sponsor: Sponsor | None = None  # of its ranks, at the meeting point of another node
         self._errors: ErrorOutput | None = None
         self._order: NodeOrder | None = None
         self._assignment: Assignment | None = None
@@ -84,15 +88,14 @@ class Node:
     def close(self) -> None:
         """Kill the ranks that are left."""
         kill_all(self._alive.values())
-        for opened in (self._errors, self._meeting, self._next_meeting, self._connection):
+        for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
             if opened is not None:
                 opened.close()
 
     # -- the launcher --------------------------------------------------------------------------
 
     def _dial(self) -> None:
-        key = checked_token(self._token)
-        Dial(self._loop, self._launcher, key, self._who, _decode, self._connected, self._disconnected)
+        Dial(self._loop, self._launcher, self._key, self._who, _decode, self._connected, self._disconnected)
 
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
         if who.kind != "launcher":
@@ -125,7 +128,7 @@ class Node:
     def _report(self) -> None:
         if self._connection is None:
             return
-        self._next_meeting = self._next_meeting or MeetingPoint(self._loop, self._address)
+        self._next_meeting = self._next_meeting or MeetingPoint(self._loop, self._address, self._key)
         pids = {position: process.pid for position, process in self._alive.items()}
         report = NodeReport(
             self.name, self._next_meeting.endpoint, self._assignment, pids, tuple(self._exits), self._leaving
@@ -163,10 +166,12 @@ class Node:
         return msgspec.structs.replace(order.job, store=str(Endpoint(self._launcher.host, order.store_port)))
 
     def _start(self, job: JobSpec, work: Assignment) -> None:
-        for earlier in (self._meeting, self._errors):
+        for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()
         self._meeting, self._next_meeting = self._next_meeting, None
+        if work.count and not work.serves_meeting:
+            self._sponsor = Sponsor(work.meeting, self._key, descendants=True, redial=True)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._start_rank)
         say(f"node {self.name} runs replica {work.replica}, life {work.life}, from rank {work.first}")
@@ -185,6 +190,8 @@ class Node:
         status = self._alive.pop(position).wait(SILENT_S)
         self._exits.append(RankExit(position, status, ranks.last_error(work.replica, position)))
         self._report()
+        if self._sponsor is not None and not self._alive:
+            self._sponsor.close()
         if self._leaving and not self._alive:
             self._loop.stop()
         elif self._order is not None and not self._alive:

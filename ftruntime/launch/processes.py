@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import subprocess
 import time
 from collections.abc import Callable, Iterable
@@ -62,6 +63,11 @@ class ThisMachine:
             exited()
 
         self._loop.watch(descriptor, READ, readable)
+
+
+def raise_file_limit() -> None:
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def kill_all(processes: Iterable[Process]) -> None:

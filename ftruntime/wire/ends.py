@@ -17,7 +17,7 @@ from .handshake import Failed, Handshake, Met, PeerIdentity, decode_handshake
 from .loop import READ, WRITE, Loop
 from .names import is_numeric, look_up
 
-BACKLOG: Final = 512
+BACKLOG: Final = 2048
 UNPROVED: Final = 256  # connections at a time that have not shown who they are
 TAKEN: Final = 32  # connections taken in before those that are there get their turn
 FULL: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -69,12 +69,15 @@ class Listener:
     def _accept(self, mask: int) -> None:
         for _ in range(TAKEN):
             try:
-                sock = self._sock.accept()[0]
+                sock, source = self._sock.accept()
             except OSError as error:
                 if error.errno in FULL:
                     self._rest()
                 return  # nobody more, or one that has gone already
-            self._admit(Connection(self._loop, sock, decode_handshake))
+            self._accepted(sock, source[:2])
+
+    def _accepted(self, sock: socket.socket, source: tuple[str, int]) -> None:
+        self._admit(Connection(self._loop, sock, decode_handshake))
 
     def _rest(self) -> None:
         """Who waits keeps waiting: the loop would hear of nothing else."""
@@ -110,6 +113,7 @@ class Dial:
 
     A name is looked up now, and each of its addresses is tried until somebody there proves who it is.
     source: the local address to dial from, which chooses the interface; "" lets the system choose
+    preamble: sent before the handshake, where a port serves two protocols
     """
 
     def __init__(
@@ -122,10 +126,11 @@ class Dial:
         met: Met,
         failed: Failed,
         source: str = "",
+        preamble: bytes = b"",
     ) -> None:
         self._loop, self._token, self._who, self._decode = loop, token, who, decode
         self._met, self._failed, self._source = met, failed, source
-        self._port = endpoint.port
+        self._port, self._preamble = endpoint.port, preamble
         self._sock: socket.socket | None = None
         self._left: list[str] = []  # addresses that were not tried yet
         self._share = DIAL_S  # for each of them
@@ -170,6 +175,9 @@ class Dial:
             return self._fail(os.strerror(status).lower())
         self._timer.cancel()
         self._loop.forget(self._sock)
+        if self._preamble:
+            with contextlib.suppress(OSError):  # the handshake reports it
+                self._sock.send(self._preamble)
         connection, self._sock = Connection(self._loop, self._sock, decode_handshake), None
         Handshake(connection, self._token, self._who, self._decode, self._met, self._fail).dial()
 

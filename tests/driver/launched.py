@@ -14,6 +14,7 @@ import psutil
 from ftruntime.observe.store_query import Connect, look
 from ftruntime.protocol import store as s
 from ftruntime.stores import StoreCallbacks, connect, where
+from ftruntime.stores.tcp.guarded import PRIVATE_NETWORK
 from ftruntime.wire import Loop, PeerIdentity
 from tests.stores.served import ROOT, TOKEN
 
@@ -25,7 +26,12 @@ def listening(process):
     """The address of each listening socket of ``process`` and its descendants, whatever library opened it."""
     top = psutil.Process(process.pid)
     sockets = [found for one in (top, *top.children(recursive=True)) for found in one.net_connections("inet")]
-    return [found.laddr.ip for found in sockets if found.status == psutil.CONN_LISTEN]
+    return without_private(found.laddr.ip for found in sockets if found.status == psutil.CONN_LISTEN)
+
+
+def without_private(addresses):
+    """Torch's servers behind gates are on loopback; tests/stores/test_guarded.py shows them to be closed."""
+    return [address for address in addresses if not address.startswith(PRIVATE_NETWORK)]
 
 
 class Launched:

@@ -11,7 +11,7 @@ import yaml
 
 from tests.stores.served import ROOT
 
-from .launched import FTHSDP, SCRIPT
+from .launched import FTHSDP, SCRIPT, without_private
 
 EXAMPLES = ROOT / "examples/cluster"
 NODES = 5  # one is a spare
@@ -70,7 +70,7 @@ class Host:
     def listening(self):
         """The addresses of all its listening sockets."""
         lines = subprocess.check_output([*self.enter, "ss", "-Hltn"], text=True).splitlines()
-        return {line.split()[3].rpartition(":")[0] for line in lines}
+        return set(without_private(line.split()[3].rpartition(":")[0] for line in lines))
 
     def crash(self, silently=False):
         """``silently``: its link goes first, so that no connection is reset."""

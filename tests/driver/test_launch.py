@@ -18,6 +18,9 @@ from ftruntime.wire import Endpoint, Loop
 from tests.stores.served import ROOT, TOKEN
 from tests.wire.pair import turn_until
 
+TRAIN = "from tests.driver.launched_rank import main; main()"
+UNTIL = ["--until=2", "--checkpoint-every=1"]
+
 
 def test_a_script_that_is_not_there_is_named_and_nothing_is_begun(tmp_path, capsys):
     folder = tmp_path / "run"
@@ -45,10 +48,29 @@ def test_a_script_that_fails_at_once_in_every_life_is_given_up_with_its_last_err
     )
 
 
+def _launch(folder, code):
+    options = ["--folder", str(folder), "--replicas=1", "--tries=2", "--rest=0.01"]
+    # Every life counts as a long one, as those of real jobs do.
+    start = "from ftruntime.launch import launcher, __main__ as m; launcher.QUICK_S = 0; exit(m.main())"
+    return [sys.executable, "-c", start, *options, "--", "-c", f"import sys; {code}", *UNTIL]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("pass", "nothing was trained: the script ended without a fthsdp.Trainer"),
+        (f"{TRAIN}; sys.exit(3)", "given up after 2 lives that failed at step 2: rank 0 exited with 3"),
+    ],
+)
+def test_a_script_without_training_or_with_a_failing_exit_fails_the_job(tmp_path, code, expected):
+    done = subprocess.run(_launch(tmp_path, code), capture_output=True, text=True, timeout=120, cwd=ROOT)
+    assert done.returncode == 1 and expected in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.slow
 def test_nobody_need_read_what_the_launcher_says(tmp_path):
-    script = tmp_path / "train.py"
-    script.write_text("import sys\nprint('training', file=sys.stderr)\n")
-    command = [sys.executable, "-m", "ftruntime.launch", "--folder", str(tmp_path / "run"), "--", str(script)]
+    command = _launch(tmp_path, f"print('training', file=sys.stderr); {TRAIN}")
     read, write = os.pipe()
     os.close(read)
     done = subprocess.run(command, stderr=write, timeout=120, env={**os.environ, "PYTHONPATH": str(ROOT)})
@@ -103,7 +125,7 @@ def test_all_processes_end_with_a_launcher_that_is_killed_and_it_can_be_started_
     assert psutil.wait_procs(below, 30)[1] == []
     again = _launched(folder, script)
     assert "replica 0, life 1: done" in again.communicate(timeout=120)[1]
-    assert again.returncode == 0
+    assert again.returncode == 1, "this script trains nothing"
 
 
 def test_two_launchers_do_not_share_a_folder(tmp_path, monkeypatch, capsys):

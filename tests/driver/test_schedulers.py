@@ -7,6 +7,8 @@ import contextlib
 import pytest
 import yaml
 
+from tests.stores.test_guarded import answers
+
 from .launched import Launched
 from .namespace import namespace
 from .schedulers import EXAMPLES, assert_saved, lose_a_host, made_hosts, start_pods
@@ -33,6 +35,8 @@ def test_the_pods_replace_a_lost_host_and_a_hung_rank_and_save_on_notice(tmp_pat
             launcher = start_pods(job, hosts[0], hosts)
             job.all_train()
             assert [host.listening() for host in hosts] == [{host.address} for host in hosts]
+            meeting = job.rank(0, 0).environ()
+            assert not answers(meeting["MASTER_ADDR"], meeting["MASTER_PORT"])
             lose_a_host(job, hosts)
             job.all_train(15)  # all ranks have timed some steps
             with job.restarting(1):

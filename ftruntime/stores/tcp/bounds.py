@@ -7,7 +7,6 @@ is to wait for a key, and even then its word is awaited. So the connections them
 from __future__ import annotations
 
 import ctypes
-import os
 import socket
 import struct
 import threading
@@ -15,8 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from ftruntime.wire.descriptors import internet_sockets
+
 AGAIN_S: Final = 0.1  # torch may have connected once more
-INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
 _c: Final = ctypes.CDLL(None)
 
 
@@ -46,12 +46,4 @@ def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
 
 def _connections(port: int) -> set[int]:
     """Descriptors of this process's connections to ``port`` of whatever host."""
-    return {number for number in map(int, os.listdir("/dev/fd")) if _port(number) == port}
-
-
-def _port(number: int) -> int:
-    """Of the other end; -1 if it has none."""
-    address, size = (ctypes.c_uint16 * 64)(), ctypes.c_uint32(128)
-    if _c.getpeername(number, address, ctypes.byref(size)) or address[0] not in INTERNET:
-        return -1
-    return socket.ntohs(address[1])
+    return {s.descriptor for s in internet_sockets() if s.remote and s.remote[1] == port}

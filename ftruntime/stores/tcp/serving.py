@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from ftruntime.wire.ends import family
 
-EVERYWHERE: Final = "0.0.0.0"
 BACKLOG: Final = 2048  # thousands of ranks may come at once
 
 
@@ -29,14 +28,14 @@ def serve_at(host: str, port: int = 0, seconds: float = 300.0) -> Any:
     """A TCPStore that listens at ``host`` alone; port 0: any free one, see its ``port``. Raises OSError.
 
     It asks nobody for a token: whoever reaches the address can read and write."""
-    return serve_on(listening(host, port), seconds)
+    return serve_on(listening(host, port), seconds, host)
 
 
-def serve_on(own: socket.socket, seconds: float = 300.0) -> Any:
-    """A TCPStore that takes over the listening socket ``own``, and who waits there. Raises OSError."""
+def serve_on(own: socket.socket, seconds: float, host: str) -> Any:
+    """A TCPStore that takes over the listening socket ``own``, reached at ``host``. Raises OSError."""
     from torch.distributed import TCPStore
 
-    host, port = own.getsockname()[:2]
+    port = own.getsockname()[1]
     try:
         return TCPStore(
             host, port, is_master=True, timeout=timedelta(seconds=seconds), wait_for_workers=False,

@@ -1,0 +1,60 @@
+"""The sockets of this process, including those that native libraries have opened."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import psutil
+
+SocketAddress = tuple[str, int]
+_HOST_BYTES: Final[dict[int, slice]] = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}
+_libc: Final = ctypes.CDLL(None)
+
+
+class OpenSocket(NamedTuple):
+    """``remote``: None if it is not connected."""
+
+    descriptor: int
+    local: SocketAddress
+    remote: SocketAddress | None
+
+
+def internet_sockets() -> Iterator[OpenSocket]:
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        if local := _address(_libc.getsockname, descriptor):
+            yield OpenSocket(descriptor, local, _address(_libc.getpeername, descriptor))
+
+
+def owns_connection(source: SocketAddress, port: int, descendants: bool) -> bool:
+    """Whether this process, or one of its ``descendants``, has connected from ``source`` to ``port``."""
+    if any(s.local == source and s.remote and s.remote[1] == port for s in internet_sockets()):
+        return True
+    if not descendants:
+        return False
+    pids = {child.pid for child in psutil.Process().children(recursive=True)}
+    return bool(pids) and any(
+        (_unmapped(found.laddr.ip), found.laddr.port) == source and found.raddr.port == port
+        for found in psutil.net_connections("tcp")
+        if found.pid in pids and found.laddr and found.raddr
+    )
+
+
+def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None:
+    """A Python socket around the descriptor could change its blocking mode, so libc is asked."""
+    buffer, size = ctypes.create_string_buffer(128), ctypes.c_uint32(128)
+    failed = query(descriptor, buffer, ctypes.byref(size))
+    raw = buffer.raw
+    family = int.from_bytes(raw[:2], sys.byteorder)
+    if failed or family not in _HOST_BYTES:
+        return None
+    return _unmapped(socket.inet_ntop(family, raw[_HOST_BYTES[family]])), int.from_bytes(raw[2:4])
+
+
+def _unmapped(host: str) -> str:
+    """Torch reaches IPv4 addresses through IPv6 sockets."""
+    return host.removeprefix("::ffff:")
