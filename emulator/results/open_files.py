@@ -12,7 +12,8 @@ import resource
 from ..config.settings import RunSettings
 
 OF_ONE = 24  # of one process alone: log, trace, schedule, libraries while they are loaded
-OF_A_WORKER = 4  # pipes and connections of one more worker, seen from the first
+OF_THE_GATE = 4  # before the store; it also triples what each connection to the store takes
+OF_A_WORKER = 6  # pipes and connections of one more worker, seen from the first
 OF_A_HOST = 8  # the same against real time: a gloo device for each connection
 MOST = 1 << 16  # that are tried: nobody who may open so many runs out of them
 
@@ -38,10 +39,10 @@ def needed(settings: RunSettings, first: bool = True) -> int:
     """
     workers = settings.workers
     if settings.clock == "wall":
-        return OF_ONE + OF_A_HOST * workers + (workers * (workers + 1) if first else 0)
+        return OF_ONE + OF_A_HOST * workers + (OF_THE_GATE + workers * (3 * workers - 1) if first else 0)
     if workers == 1:
         return OF_ONE
-    return OF_ONE + (OF_A_WORKER if first else 1) * workers
+    return OF_ONE + (OF_THE_GATE + OF_A_WORKER * workers if first else workers)
 
 
 def too_few(error: Exception) -> str:

@@ -34,6 +34,8 @@ from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.rank import Rank
 from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
+from ftruntime.wire.fork import disconnect_libraries_in_children
+from ftruntime.wire.interface import confine_libraries
 
 from .checkpoint_writer import CheckpointWriter
 from .chunks import Chunks
@@ -97,6 +99,7 @@ class Driver:
             shelf = PlainShelf(folder_of(settings.checkpoints, begins.lineage), settings.position)
         self.keeper = CheckpointWriter(self.loop, self.host, shelf, self.config.checkpoints_kept)
         self.books = EventJournal(settings, self.host, self.rank)
+        disconnect_libraries_in_children()
         self._token = checked_token(settings.token)
         self._at = own_address(settings.replica, settings.interface, settings.store)
         self.links = Links(
@@ -124,6 +127,7 @@ class Driver:
             return None
         from ftruntime.ftar.backends import chosen  # it needs torch, and some of it more
 
+        confine_libraries(self._at)
         make, patience = chosen(self.config, dtype, self._at, place.device), 2 * self.config.timeouts.chunk
         callbacks = SumCallbacks(self._reachable, lambda ended: self.handle(ended), self._local_error)
         return ExternalSums(

@@ -3,14 +3,20 @@
 A child inherits every socket of a rank: a worker of a DataLoader, or whatever else a script forks. When the
 rank dies, its connections would stay open for as long as the child lives, and its port would go on taking
 connections: the other replicas would wait for time-outs. So a child closes them first of all.
+
+Gloo and UCX do not tell which sockets are theirs. Those lack close-on-exec, which Python and
+most client libraries set, so a rank's children are disconnected from all internet sockets without it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import weakref
 from typing import Protocol, TypeVar
+
+from .descriptors import internet_sockets
 
 
 class Closeable(Protocol):
@@ -19,6 +25,9 @@ class Closeable(Protocol):
 
 Held = TypeVar("Held", bound=Closeable)
 _held: weakref.WeakSet[Closeable] = weakref.WeakSet()
+_remote_ports: set[int] = set()
+_served_ports: set[int] = set()
+_rank_pids: set[int] = set()
 
 
 def closed_in_children(held: Held) -> Held:
@@ -28,11 +37,36 @@ def closed_in_children(held: Held) -> Held:
     return held
 
 
+def disconnect_libraries_in_children() -> None:
+    """Called by a rank."""
+    _rank_pids.add(os.getpid())
+    if (port := os.environ.get("MASTER_PORT", "")).isdecimal():
+        disconnect_port_in_children(int(port))
+
+
+def disconnect_port_in_children(port: int, served_here: bool = False) -> None:
+    """Also connections to ``port``, for libraries that do set close-on-exec: gRPC and torch's TCPStore."""
+    _remote_ports.add(port)
+    if served_here:
+        _served_ports.add(port)
+
+
+def _disconnect_libraries() -> None:
+    """The numbers stay taken: a library that closes its socket later must not hit a file of the child."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as unconnected:
+        for found in internet_sockets():
+            known = found.local[1] in _served_ports or (found.remote and found.remote[1] in _remote_ports)
+            if known or os.get_inheritable(found.descriptor):
+                os.dup2(unconnected.fileno(), found.descriptor, inheritable=False)
+
+
 def _close_all() -> None:
     for held in list(_held):
         with contextlib.suppress(OSError, ValueError):
             held.close()
     _held.clear()
+    if os.getppid() in _rank_pids:
+        _disconnect_libraries()
 
 
 os.register_at_fork(after_in_child=_close_all)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
+from pathlib import Path
 
 import psutil
 
@@ -52,6 +54,16 @@ def local_address(wanted: str, towards: Endpoint | None = None) -> str:
 def interface_name(address: str) -> str:
     """The interface that has ``address``; "lo" for loopback addresses that none lists."""
     return next((name for name, own in _addresses().items() if address in own), "lo")
+
+
+def confine_libraries(address: str, devices: Path = Path("/sys/class")) -> None:
+    """Have gloo and UCX listen on the interface of ``address`` alone, unless the user has chosen for them.
+    UCX keeps all RDMA ports. It is left alone for an interface that it cannot use: an alias, or a bridge."""
+    name = interface_name(address)
+    ports = [f"{port.parents[1].name}:{port.name}" for port in sorted(devices.glob("infiniband/*/ports/*"))]
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
+    if (devices / "net" / name).exists() and not (devices / "net" / name / "bridge").exists():
+        os.environ.setdefault("UCX_NET_DEVICES", ",".join([*ports, name]))
 
 
 def _towards(endpoint: Endpoint | None) -> str:

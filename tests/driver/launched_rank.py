@@ -31,6 +31,13 @@ def fork_and_die(driver):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def fork_and_live(driver):
+    if os.fork() == 0:
+        (driver.settings.journal.parent / "forked").touch()
+        time.sleep(300)
+        os._exit(0)
+
+
 def fail(driver):
     raise ValueError(ERROR)
 
@@ -41,6 +48,7 @@ def stuck_call():
 
 EVENTS = {
     "fork": fork_and_die,
+    "child": fork_and_live,
     "error": fail,
     "delay": lambda driver: time.sleep(25),
     "hang_training": lambda driver: stuck_call(),
@@ -66,7 +74,7 @@ def main():
     config = JobConfig(
         replicas=me.replicas, ranks_per_replica=me.ranks, min_replicas=1, samples_per_step=4,
         job=os.environ["FTHSDP_JOB"], checkpoint_every=options.checkpoint_every,
-        ftar=Ftar(buckets=(4 * ELEMENTS,), chunk_bytes=1024),
+        ftar=Ftar(buckets=(4 * ELEMENTS,), chunk_bytes=1024, sums=me.sums or "ring"),
     )  # fmt: skip
     if (me.replica, me.position, me.life) == (0, 0, 0):
         (me.journals / "job.json").write_bytes(msgspec.json.encode(config))

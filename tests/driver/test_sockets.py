@@ -1,14 +1,22 @@
-"""Where an emulation listens. Training jobs are covered by test_notice.py and test_schedulers.py."""
+"""Where each kind of job listens, and which sockets a forked child keeps. See also test_schedulers.py."""
 
 from __future__ import annotations
 
+import contextlib
+import importlib.util
+import os
 import subprocess
 import time
 
 import psutil
 import pytest
 
-from .launched import FTHSDP, listening
+from ftruntime.wire.interface import confine_libraries
+from tests.stores.etcd import Etcd, needs_etcd
+
+from .launched import FTHSDP, SCRIPT, Launched, listening, without_private
+from .namespace import namespace
+from .schedulers import ip
 
 
 @pytest.mark.slow
@@ -24,3 +32,64 @@ def test_workers_of_an_emulation_listen_on_loopback_only(tmp_path):
         finally:
             for process in (*psutil.Process(run.pid).children(recursive=True), run):
                 process.kill()
+
+
+@contextlib.contextmanager
+def two_interfaces():
+    with namespace():
+        ip("link add asked type veth peer name other", "link set asked up", "link set other up")
+        ip("addr add 10.77.1.1/24 dev asked", "addr add 10.77.2.1/24 dev other")
+        yield
+
+
+@pytest.mark.slow
+@needs_etcd
+@pytest.mark.parametrize("sums", ["nccl", "ftar"])
+def test_libraries_listen_where_asked_and_a_forked_child_keeps_none_of_their_sockets(tmp_path, sums):
+    if sums == "ftar" and importlib.util.find_spec("nixl") is None:
+        pytest.skip("nixl is not installed")
+    # UCX finds interfaces in /sys, which must be that of the namespace.
+    setup = 'mount -t sysfs sysfs /sys && unset GLOO_SOCKET_IFNAME UCX_NET_DEVICES && exec "$@"'
+    with two_interfaces(), contextlib.closing(Etcd(tmp_path)) as etcd:
+        store = f"etcd://{etcd.endpoints[0]}"
+        with contextlib.closing(Launched(tmp_path, store, FTHSDP_SUMS=sums)) as job:
+            options = ["--interface=asked", f"--store={store}", f"--folder={tmp_path}"]
+            launcher = job.start(
+                "unshare", "-m", "sh", "-c", setup, "sh", *FTHSDP, "launch", *options, *SCRIPT
+            )
+            job.all_train()
+            rank = job.rank(1, 0)
+            assert set(listening(launcher)) == {"10.77.1.1"} and len(listening(rank)) > 1
+            (tmp_path / "child-1-0").touch()
+            job.until((tmp_path / "journals/forked").exists)
+            assert [child.net_connections("inet") for child in rank.children()] == [[]]
+            job.all_train()
+            assert job.incarnations == [1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("interface", "address"), [("", "127.0.1.1"), ("asked", "10.77.1.1")])
+def test_workers_whose_host_name_means_loopback_meet_on_one_interface(monkeypatch, interface, address):
+    from emulator.workers import wire
+
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", interface)
+    monkeypatch.setenv("FTHSDP_TOKEN", "the token of these workers")
+    monkeypatch.setattr("ftruntime.wire.interface.addresses", lambda host, port: ["127.0.1.1"])
+    first, second = (wire.Meeting("debian", 29500, rank, 2, 60) for rank in (0, 1))
+    with two_interfaces(), contextlib.ExitStack() as opened:
+        wire._store(first, opened).set("key", "value")
+        assert wire._store(second, opened).get("key") == b"value"
+        listeners = subprocess.check_output(["ss", "-Hltn"], text=True).splitlines()
+        assert without_private(line.split()[3] for line in listeners) == [f"{address}:29500"]
+        monkeypatch.setenv("FTHSDP_TOKEN", "the token of other workers")
+        with pytest.raises(wire.WorkersError, match="refuses the token"):
+            wire._store(second, opened)
+
+
+def test_ucx_keeps_its_rdma_ports_and_a_users_choice_stays(tmp_path, monkeypatch):
+    (tmp_path / "infiniband/mlx5_0/ports/1").mkdir(parents=True)
+    (tmp_path / "net/lo").mkdir(parents=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", {"GLOO_SOCKET_IFNAME": "ib0"})
+        confine_libraries("127.0.0.1", tmp_path)
+        assert os.environ == {"GLOO_SOCKET_IFNAME": "ib0", "UCX_NET_DEVICES": "mlx5_0:1,lo"}

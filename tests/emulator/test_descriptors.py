@@ -9,7 +9,7 @@ import pytest
 from emulator.config.settings import RunSettings
 from emulator.results.open_files import check_descriptors, needed, too_few
 
-MEASURED = {  # files that the first process and another had open at most, by clock and workers
+MEASURED = {  # files that the first process and another had open without the gate, by clock and workers
     ("virtual", 2): (26, 15), ("virtual", 4): (34, 17), ("virtual", 8): (50, 21),
     ("wall", 2): (39, 20), ("wall", 4): (69, 32), ("wall", 8): (154, 56),
 }  # fmt: skip
@@ -19,6 +19,7 @@ MEASURED = {  # files that the first process and another had open at most, by cl
 def test_at_least_what_was_measured_is_asked_for(clock, workers):
     settings = RunSettings(replicas=8, ranks_per_replica=8, clock=clock, workers=workers)
     first, other = MEASURED[clock, workers]
+    first += 4 + 2 * (workers - 1) * (workers if clock == "wall" else 1)  # the gate, and two for a client
     assert first <= needed(settings) <= first + 12
     assert other <= needed(settings, first=False) <= needed(settings)
 

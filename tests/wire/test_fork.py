@@ -10,6 +10,7 @@ import socket
 import pytest
 
 from ftruntime.wire import PeerIdentity
+from ftruntime.wire.fork import disconnect_libraries_in_children
 
 from .pair import DECODE, TOKEN, Pair
 
@@ -69,3 +70,19 @@ def test_a_parent_hears_on_after_it_forked():
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
+
+
+def test_a_child_of_a_rank_keeps_the_scripts_own_connections():
+    disconnect_libraries_in_children()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as own,
+    ):
+        if (child := os.fork()) == 0:
+            with contextlib.suppress(OSError):
+                own.send(b"!")
+            os._exit(0)
+        os.waitpid(child, 0)
+        own.close()
+        with server.accept()[0] as accepted:
+            assert accepted.recv(1) == b"!"

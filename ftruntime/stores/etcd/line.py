@@ -15,6 +15,7 @@ from aetcd import rpc
 
 from ftruntime.stores.seam import StoreUnavailable
 from ftruntime.wire import Endpoint
+from ftruntime.wire.fork import disconnect_port_in_children
 
 from .tls import credentials
 
@@ -43,6 +44,7 @@ class Line:
     def _dial(self) -> grpc.Channel:
         """Certificates are read again each time, as they may have been renewed. Raises ConfigError."""
         secret = credentials()
+        disconnect_port_in_children(self.at.port)
         if secret is None:
             return grpc.insecure_channel(str(self.at), OPTIONS)
         return grpc.secure_channel(str(self.at), secret, OPTIONS)

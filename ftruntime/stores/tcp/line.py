@@ -11,6 +11,7 @@ from typing import Any, Final
 from ftruntime.stores.seal import Seal
 from ftruntime.stores.seam import StoreUnavailable
 from ftruntime.wire import Endpoint
+from ftruntime.wire.fork import disconnect_port_in_children
 
 from .bounds import bounded
 
@@ -27,6 +28,7 @@ def dial(host: str, port: int, seconds: float) -> Any:
         (host, port), seconds
     ) as there:  # TCPStore would try, and complain, at length
         host = there.getpeername()[0]  # of several addresses the one that answers
+    disconnect_port_in_children(port)
     with bounded(port, DIAL_S, seconds):
         store = TCPStore(host, port, timeout=timedelta(seconds=DIAL_S), wait_for_workers=False)
     store.set_timeout(timedelta(seconds=seconds))

@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from ftruntime.wire.ends import family
+from ftruntime.wire.fork import disconnect_port_in_children
 
 BACKLOG: Final = 2048  # thousands of ranks may come at once
 
@@ -36,6 +37,7 @@ def serve_on(own: socket.socket, seconds: float, host: str) -> Any:
     from torch.distributed import TCPStore
 
     port = own.getsockname()[1]
+    disconnect_port_in_children(port, served_here=True)
     try:
         return TCPStore(
             host, port, is_master=True, timeout=timedelta(seconds=seconds), wait_for_workers=False,
