@@ -1,8 +1,8 @@
 """Emulated: what a constant batch costs, and how stragglers and faulty GPUs are found (docs/batch.md).
 
-    python benchmarks/batch.py [cost] [stragglers] [faulty] [day]
+    python benchmarks/batch.py [cost] [stragglers] [faulty] [flips] [day]
 
-Twelve replicas (four in the day) with steps of 20 virtual seconds and 32 microbatches. Every log is checked.
+Twelve replicas with steps of 20 virtual seconds and 32 microbatches. Every log is checked.
 """
 
 from __future__ import annotations
@@ -95,16 +95,29 @@ def faulty() -> None:
         print(f"{wrong} wrong, recompute_every {every}: {len(delays)} of 5 found, after {delays} steps")
 
 
+def flips() -> None:
+    """One flip in each of twelve steps: a run each, with other ranks and bits."""
+    plain_s = Run([], steps=12).timeline.now
+    for every in (1, 2, 4):
+        found = 0
+        for step in range(1, 13):
+            fault = CorruptGradient(rank=(step - 1, step % 2), step=step, bit=5 * step)
+            run = Run([fault], steps=step + 3, duplicate_every=every)
+            found += any("two passes" in reason for _, reason in run.exits)
+        added_s = Run([], steps=12, duplicate_every=every).timeline.now - plain_s
+        print(f"duplicate_every {every}: {found} of 12 found; {added_s / (12 * 20):.0%} more time")
+
+
 def day() -> None:
-    crashes = [Crash(rank=(n % 4, 0), at=3600.0 * n) for n in range(1, 24)]
+    crashes = [Crash(rank=(n % 12, 0), at=3600.0 * n) for n in range(1, 24)]
     job = {"batch": "constant", "stragglers": "ease", "recompute_every": 10, "jitter": 0.1}
-    run = Run(crashes, steps=4000, replicas=4, ranks_per_replica=1, **job)
+    run = Run(crashes, steps=4000, ranks_per_replica=1, duplicate_every=50, **job)
     alarms = len(run.findings) + len(run.exits) - len(crashes)
     print(f"{run.timeline.now / 3600:.1f} hours, 23 crashes, steps vary by 10 %: {alarms} false alarms")
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in (cost, stragglers, faulty, day)}
+    parts = {part.__name__: part for part in (cost, stragglers, faulty, flips, day)}
     if not set(sys.argv[1:]) <= parts.keys():
         sys.exit(f"choose of {', '.join(parts)}")
     for name in sys.argv[1:] or parts:

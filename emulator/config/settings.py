@@ -99,6 +99,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     batch: Literal["elastic", "constant"] = "elastic"
     microbatch: int = 1
     recompute_every: int = 0
+    duplicate_every: int = 0
     stragglers: Literal["ignore", "name", "ease", "replace"] = "ignore"
     checkpoint_every: int = 0
     divisor: Literal["contributors", "replicas"] = "contributors"

@@ -237,9 +237,23 @@ class FingerprintDevice:
         sums = b"".join(self.chunk_sum(bucket).to_bytes(8, "little") for bucket in self._by_bucket(grads))
         return sums, self._compute(ranges, now)[-1]
 
-    def _miscompute(self, grads: Any, ranges: Ranges) -> None:
+    def first_pass(self, ranges: Ranges, corpus: Corpus, adds: bool, now: float) -> tuple[list[int], float]:
+        """Of a step that is computed twice: checksums that the next launch must have, and when it begins."""
+        grads = self._gradients(corpus)
+        grads = self._added(self._grads, grads) if adds else grads
+        self._miscompute(grads, ranges, salt=GOLDEN)
+        return [self.chunk_sum(bucket) for bucket in self._by_bucket(grads)], self._compute(ranges, now)[-1]
+
+    def differing_bucket(self, expected: list[int]) -> int:
+        """The first of the last launch that has another checksum, or -1. Overflows count as repeatable."""
+        for index, bucket in enumerate(self._by_bucket(self._grads)):
+            if self.chunk_sum(bucket) != expected[index] and not self.not_finite:
+                return index
+        return -1
+
+    def _miscompute(self, grads: Any, ranges: Ranges, salt: int = 0) -> None:
         """What a lasting fault does to one backward pass."""
-        draw = mix(mix(self.shared.seed * GOLDEN + self.step) + ranges[0].count * ODD + self.replica)
+        draw = mix(mix(self.shared.seed * GOLDEN + self.step) + ranges[0].count * ODD + self.replica + salt)
         if draw < self.flip_probability * (MASK + 1):
             self._corrupt(grads)
 

@@ -16,7 +16,7 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.batch import sample_count
-from ftruntime.protocol.errors import ErrorClass, ErrorReport
+from ftruntime.protocol.errors import ErrorClass, ErrorReport, passes_differ
 from ftruntime.protocol.geometry import Geometry, geometry
 from ftruntime.protocol.ids import Address, Replica
 from ftruntime.protocol.plan import Plan
@@ -338,6 +338,11 @@ class Process(ProcessState):
         try:
             ranges = task.ranges[effect.kept :]
             samples = self.job.read(ranges)
+            expected: list[int] = []
+            if self.job.config.duplicates(plan.base.step) and not (
+                effect.reuse and self.device.can_reuse(ranges)
+            ):
+                expected, begin = self.device.first_pass(ranges, samples.corpus, effect.kept > 0, begin)
             if effect.kept:
                 launched = self.device.accumulate(ranges, samples.corpus, begin)
             else:
@@ -352,6 +357,9 @@ class Process(ProcessState):
         self._note_computed(plan, samples, launched.reused, now)
         if self.leads:
             self.job.hub_of_leaders.computing(self, plan.round, launched.ready[0], now)
+        if expected and (wrong := self.device.differing_bucket(expected)) >= 0:
+            self.job.kernel.at(launched.ready[wrong], self._miscomputed, passes_differ(plan.base.step, wrong))
+            return
         if self.job.config.stragglers != "ignore" and not (launched.reused or effect.kept):
             took = e.Computed(plan.base.step, sample_count(ranges), self.device.compute_s)
             self.job.kernel.at(launched.ready[-1], self.handler, took)
@@ -378,6 +386,10 @@ class Process(ProcessState):
             read = [samples.ranges, samples.corpus.digest]
             self.job.log(["computed", *head, device.lineage, device.digest(), *read, device.grads_for_log()])
         self.computing = plan.round
+
+    def _miscomputed(self, reason: str, now: float) -> None:
+        if self.alive:
+            self.die_of(reason, now)
 
     def _stick(self, _: object, now: float) -> None:
         self.stick(now)

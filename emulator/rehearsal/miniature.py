@@ -50,7 +50,7 @@ class Miniature(SmallShard):
         self._release()
         self._grads, self._sums = self._buckets(), self._buckets()
         full = Work(work.base, work.step, work.ranges, work.round, self._grads, ready)
-        full.plan, full.discarded = work.plan, work.discarded
+        full.plan, full.discarded, full.repeated = work.plan, work.discarded, work.repeated
         return full
 
     def _buckets(self) -> list[Tensor]:

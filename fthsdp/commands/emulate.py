@@ -67,6 +67,7 @@ DETAILS = (
     Option("spare_hosts", int, "Hosts that replace those with broken GPUs.", "none"),
     Option("repair_hours", float, "Until a GPU of --faults table is repaired.", "24 with spares or shrink"),
     Option("grow_gain", float, "Share of a replica that growing must gain.", "what pays for the restart"),
+    Option("duplicate_every", int, "Steps between two that each rank computes twice.", "none"),
     Option("recompute_every", int, "Steps between comparisons of a microbatch's gradients.", "none"),
     Option("checkpoint_every", int, "Steps between checkpoints.", "none"),
     Option("divisor", _choice("divisor"), "By what gradients are divided."),

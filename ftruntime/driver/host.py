@@ -26,6 +26,7 @@ from ftruntime.wire import Loop
 from .accumulation import Accumulation
 from .background_checks import BackgroundChecks, checksums, range_check
 from .copying import Copying
+from .duplication import Duplication
 from .memory import Bytes
 from .place import Place
 from .recomputation import Recomputation
@@ -101,10 +102,19 @@ class Host:
     # -- compute -------------------------------------------------------------------------------
 
     def launch(
-        self, plan: Plan, task: Task, reuse: bool, ready: Callable[[Work, int, Any], object], kept: int = 0
+        self,
+        plan: Plan,
+        task: Task,
+        reuse: bool,
+        ready: Callable[[Work, int, Any], object],
+        kept: int = 0,
+        differs: Callable[[int], object] | None = None,
     ) -> bool:
         """Have gradients computed, or take over those of the last launch (True): those that are there, and
-        work that still goes on. Those of the first ``kept`` ranges are taken over and added to."""
+        work that still goes on. Those of the first ``kept`` ranges are taken over and added to.
+
+        differs:  if given, they are computed twice, and it is told of a bucket whose results differ
+        """
         work = self.work
         if reuse and work is not None and (work.base, self.launched) == (self.lineage, task.ranges):
             work.round = plan.round
@@ -118,7 +128,12 @@ class Host:
         self._total = Accumulation(self._place, self._trainee.dtype, ready, self._total)
         self._blocks = self._take()
         grads = [block[:size] for block, size in zip(self._blocks, self._buckets, strict=True)]
-        self.work = Work(self.lineage, self.step, task.ranges[kept:], plan.round, grads, self._total)
+        ranges, report = task.ranges[kept:], self._total.__call__
+        if differs is not None:
+            passes = Duplication(self._place, self._total, differs)
+            self._compute_discarded(plan, ranges, passes.first, repeated=True)
+            report = passes.second
+        self.work = Work(self.lineage, self.step, ranges, plan.round, grads, report)
         self.work.plan = plan
         if self.reads_in_place and not self._place.near:
             self.work.replaceable, self._blocks = True, []  # a block that is replaced is freed
@@ -129,9 +144,14 @@ class Host:
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
         """Checksums of the gradients of ``ranges``, which are computed beside those of the present work."""
         ready = Recomputation(self._place, self._checks, lambda sums: self._loop.call(lambda: done(sums)))
+        self._compute_discarded(plan, ranges, ready, repeated=False)
+
+    def _compute_discarded(
+        self, plan: Plan, ranges: Ranges, ready: Callable[[Work, int, Any], object], repeated: bool
+    ) -> None:
         grads = [self._place.take(size) for size in self._buckets]
         work = Work(self.lineage, self.step, ranges, plan.round, grads, ready)
-        work.plan, work.discarded = plan, True
+        work.plan, work.discarded, work.repeated = plan, True, repeated
         self._worker.put(work)
 
     def _take(self) -> list[Any]:

@@ -23,6 +23,7 @@ class JointWork(Work):
         assert len({(p.base, p.ranges, p.discarded) for p in parts}) == 1, "positions compute the same"
         super().__init__(first.base, first.step, first.ranges, first.round, [], lambda *unused: None)
         self.parts, self.plan, self.discarded = parts, first.plan, first.discarded
+        self.repeated = first.repeated
         self.began_s = time.monotonic()
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.batch import sample_count
+from ftruntime.protocol.errors import ErrorClass, ErrorReport, passes_differ
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.task import Part, Task
 
@@ -47,7 +48,9 @@ class Rounds:
         self._bulk_pause.end()
         timed = self._rig.settings.config.stragglers != "ignore" and not effect.kept
         ready = partial(self._bucket_timed, set()) if timed else self._bucket_computed
-        reused = host.launch(plan, task, effect.reuse, ready, effect.kept)
+        step = plan.base.step
+        differs = partial(self._passes_differ, step) if self._rig.settings.config.duplicates(step) else None
+        reused = host.launch(plan, task, effect.reuse, ready, effect.kept, differs)
         if self._sums is None:
             self._open(plan.round, task, zeros=False)
         else:
@@ -61,6 +64,11 @@ class Rounds:
                 self._rig.books.reused(plan.round)
             for bucket in range(host.reported):
                 self._rig.soon(e.BucketReady(plan.round, bucket, host.is_finite(bucket)))
+
+    def _passes_differ(self, step: int, bucket: int) -> None:
+        """From the training thread."""
+        error = e.LocalError(ErrorReport(ErrorClass.LOCAL_FATAL, passes_differ(step, bucket)))
+        self._rig.loop.call(lambda: self._rig.handle(error))
 
     def _bucket_timed(self, done: set[int], work: Work, bucket: int, event: Any) -> None:
         """As ``_bucket_computed``. With the last bucket the protocol hears how long all of them took."""

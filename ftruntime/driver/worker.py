@@ -79,7 +79,8 @@ class Work:
     round:  for which it is wanted now: a round that is tried again takes it over
     plan:   that asked for it; None in a warm-up
     spoilt: buckets that are known not to be finite
-    discarded: its gradients are only compared with those of other replicas; it must leave no other trace
+    discarded: its gradients are only compared with others; it must leave no other trace
+    repeated: it is discarded, and the next work must give the same gradients
     replaceable: until a bucket is ready, its entry of ``grads`` may be replaced by other memory
     began_s: when the training thread took it up, on the monotonic clock
     waited_s: tells how long it waited for other ranks of the replica, once its gradients are there
@@ -101,7 +102,7 @@ class Work:
         self.spoilt: set[int] = set()
         self.discarded, self.began_s = False, 0.0
         self.waited_s: Callable[[], float] = lambda: 0.0
-        self.replaceable = False
+        self.replaceable = self.repeated = False
         self._report = ready
 
     def ready(self, bucket: int, event: Any = None) -> None:

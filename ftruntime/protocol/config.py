@@ -129,6 +129,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     slow_factor, slow_seconds:    a straggler exceeds the median replica's time for a step by both
     recompute_every:              steps between two in which all replicas compute the same microbatch and
                                   compare its gradients; 0 means never. Needs deterministic kernels
+    duplicate_every:              steps between two that each rank computes twice; it exits if the gradients
+                                  differ. 0 means never. Needs deterministic kernels
     served_rounds:                further rounds for which applied sums are kept for a catcher that lacks them
     origin:                       what the initial state has behind it, if it is another job's checkpoint
     """
@@ -166,6 +168,11 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     served_rounds: int = 0
     stream_ends: tuple[int, ...] = ()
     compare_every: int = 0
+    duplicate_every: int = 0
+
+    def duplicates(self, step: int) -> bool:
+        """Whether ``step`` is computed twice."""
+        return self.duplicate_every > 0 and step % self.duplicate_every == 0
 
     @property
     def compares(self) -> bool:
@@ -194,6 +201,7 @@ ADVISORY: tuple[str, ...] = ("stragglers", "slow_factor", "slow_seconds", "serve
 LATER: tuple[str, ...] = (
     *ADVISORY,
     "recompute_every",
+    "duplicate_every",
     "batch",
     "ftar.wire_dtype",
     "microbatch",
@@ -255,6 +263,7 @@ def _complaints(c: JobConfig) -> Iterator[str]:
         "compare_every",
         "max_skipped",
         "recompute_every",
+        "duplicate_every",
         "served_rounds",
     ):
         if getattr(c, name) < 0:

@@ -36,3 +36,11 @@ class ProtocolError(Exception):
 
 class ConfigError(ValueError):
     """A configuration that cannot work. The message names the values and the remedy."""
+
+
+def passes_differ(step: int, bucket: int) -> str:
+    """Why a rank exits under ``duplicate_every``."""
+    return (
+        f"at step {step}: silent corruption: two passes over the same samples differ in bucket {bucket}; "
+        "set duplicate_every to 0 if the step is not deterministic"
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import zlib
 
 from torch import nn
@@ -35,6 +36,7 @@ class Body:
         self.model, self.groups = self._computed()
         self._gradients = Gradients(self.model, self.groups, trainee.place, layout)
         self._waits: GatherWaits | None = None
+        self._for_second_pass: list[Batch] | None = None
         self._attempted = -1  # the step that the body last ran for
 
     def _computed(self) -> tuple[nn.Module, list[Group]]:
@@ -63,7 +65,7 @@ class Body:
             work.waited_s = self._waits.begin()
 
     def _step(self, work: Work, config: JobConfig, warm_up: bool) -> Step:
-        (batch,) = self._feed.batches(work.ranges, None if warm_up else work.plan)
+        (batch,) = self._read(work)
         if batch.damaged or not batch.samples:
             raise ConfigError(
                 f"step {work.step} is short of samples, which needs weights: give the source as data=, and "
@@ -73,6 +75,14 @@ class Body:
         part = zlib.crc32(repr(work.ranges).encode()) if config.batch == "constant" else 0
         seed_torch(self._trainee.device, int(work.base[:15], 16) ^ part ^ self._layout.seed_offset)
         return Step(work.step, batch.content, self._gradients.set_last, warm_up)
+
+    def _read(self, work: Work) -> list[Batch]:
+        """Two passes share one read. The first gets a copy, since the script may change its batches."""
+        kept, self._for_second_pass = self._for_second_pass, None
+        if work.repeated:
+            self._for_second_pass = self._batches(work.ranges, work.plan)
+            return copy.deepcopy(self._for_second_pass)
+        return kept or self._batches(work.ranges, None if work.discarded else work.plan)
 
     def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
         return self._feed.batches(ranges, plan)
@@ -84,7 +94,7 @@ class Body:
 
     def _weighted_step(self, work: Work, config: JobConfig, warm_up: bool) -> Step:
         """A microbatch is seeded by its first sample: it gets the same numbers whoever trains it."""
-        batches, device = self._batches(work.ranges, None if warm_up else work.plan), self._trainee.device
+        batches, device = self._read(work), self._trainee.device
         size, keys = self._feed.batch * self._layout.batch_ranks, self._seed_keys(work.ranges)
 
         def seed(index: int) -> None:

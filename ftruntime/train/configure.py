@@ -45,9 +45,10 @@ def job_config(
     config = load(
         {**DEFAULTS, "replicas": me.replicas, "ranks_per_replica": me.ranks, **settings, "ftar": ftar}
     )
-    if config.recompute_every and not (trainee.place.near or torch.are_deterministic_algorithms_enabled()):
+    name = "recompute_every" if config.recompute_every else "duplicate_every"
+    if getattr(config, name) and not (trainee.place.near or torch.are_deterministic_algorithms_enabled()):
         raise ConfigError(
-            f"recompute_every is {config.recompute_every}, but equal samples may give other bits on "
+            f"{name} is {getattr(config, name)}, but equal samples may give other bits on "
             f"{trainee.place.device}: call torch.use_deterministic_algorithms(True), or set it to 0"
         )
     return msgspec.structs.replace(config, catch_up=catch_up(trainee, config.catch_up))

@@ -42,6 +42,7 @@ def train(driver, toy, until, pause=0.0, each_step=lambda driver: None):
         for bucket, block in enumerate(work.grads):
             block.view(np.float32)[:] = np.inf if overflows else toy.gradient(bucket, tokens)
             block[0] ^= asked(driver, "miscompute", once=False)
+            block[-1] ^= not work.discarded and asked(driver, "miscompute_once")
             work.ready(bucket)
     driver.stop()
 

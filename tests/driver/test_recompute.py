@@ -1,4 +1,4 @@
-"""One real process of three replicas computes a wrong bit in every gradient, from a right state."""
+"""One real process of three replicas computes a wrong bit in every gradient, and then another one once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def config():
     """A tap of one chunk at a time is still under way when its round is applied."""
     more = {"recompute_every": 1, "served_rounds": 8, "catch_up": CatchUp(tap_chunks=1)}
-    return msgspec.structs.replace(CONFIG, ranks_per_replica=1, **more)
+    return msgspec.structs.replace(CONFIG, ranks_per_replica=1, duplicate_every=1, **more)
 
 
 def test_it_exits_before_it_does_harm_and_returns_by_sums_that_were_kept_for_it(cluster):
@@ -29,6 +29,11 @@ def test_it_exits_before_it_does_harm_and_returns_by_sums_that_were_kept_for_it(
     cluster.everyone(4)
     assert "rank 1/0 differs in the recomputed gradient of bucket 0" in said.read_text()
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 1, 0]
+    cluster.fault("faulty_gpu", 2, 0)
+    (cluster.folder / "miscompute_once-2-0").touch()
+    cluster.until(lambda: cluster.launcher.life(2) == 1)
+    cluster.everyone(4)
+    assert "two passes over the same samples differ" in (cluster.folder / "2-0-0.err").read_text()
     result, log = cluster.verdict()
     assert result.ok, result.failures
     digests = replay(log, cluster.config)

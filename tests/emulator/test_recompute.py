@@ -51,3 +51,26 @@ def test_it_costs_one_microbatch_and_a_retry_does_not_repeat_it():
     crash = [Crash(rank=(1, 1), step=4, phase=Phase.FTAR)]
     with_it, without = (run(crash, recompute_every=every, steps=11).emulation.now for every in (4, 0))
     assert with_it - without == pytest.approx(3 * 20 / 8, abs=0.1)
+
+
+@pytest.mark.parametrize("fold", [False, True])
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_a_single_flip_in_a_duplicated_step_is_never_committed(replicas, fold):
+    ran = run(
+        [CorruptGradient(rank=(1, 1), at=70.0)], duplicate_every=1, replicas=replicas, fold=fold, steps=8
+    )
+    (exit,) = ran.of("exit")
+    assert "two passes over the same samples differ in bucket 0" in exit[4]
+    assert ran.result.failures == [] and tainted_steps(ran) == []
+
+
+@pytest.mark.parametrize("fidelity", ["fingerprint", pytest.param("tensor", marks=pytest.mark.slow)])
+def test_samples_that_a_retry_adds_are_duplicated_without_a_false_alarm(fidelity):
+    crash = [Crash(rank=(1, 1), step=2, phase=Phase.FTAR)]
+    ran = run(crash, duplicate_every=1, batch="constant", fidelity=fidelity, steps=5)
+    assert ran.result.failures == [] and len(ran.of("exit")) == 1
+
+
+def test_duplication_costs_one_step_each_time():
+    with_it, without = (run([], duplicate_every=every, steps=7).emulation.now for every in (4, 0))
+    assert with_it - without == pytest.approx(2 * 20, abs=0.5)

@@ -23,6 +23,7 @@ def train(folder, slow):
     rank = "{FTHSDP_REPLICA}-{RANK}".format(**os.environ)
     model = fully_shard(network(nn.Dropout(0.2)), mesh=replica_mesh())
     config = {"timeouts": TIMEOUTS, "min_replicas": 2, "recompute_every": 5 if slow else 0}
+    config["duplicate_every"] = 0 if slow else 3
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     job = Trainer(model, optimizer, data=loader(1024), accumulation=3, batch="constant", config=config)
     for step in job.steps(12):

@@ -11,6 +11,9 @@ import torch
 from fthsdp import Trainer
 from ftruntime.driver import Work
 from ftruntime.driver.accumulation import Accumulation
+from ftruntime.driver.background_checks import checksums
+from ftruntime.driver.duplication import Duplication
+from ftruntime.driver.place import OnHost
 from ftruntime.protocol.errors import ConfigError
 
 from .running import ROOT
@@ -25,6 +28,7 @@ def test_a_slow_rank_is_named_and_eased_and_the_model_is_that_of_an_undisturbed_
     output = (tmp_path / "slow" / "output").read_text()
     assert "straggler: rank 1/1 computes" in output
     assert "corruption" not in output, "recomputed gradients agree, dropout included"
+    assert "corruption" not in (tmp_path / "even" / "output").read_text(), "and so do duplicated ones"
     (_, expected), (microbatches, params) = (
         torch.load(tmp_path / run / "1-0.pt") for run in ("even", "slow")
     )
@@ -49,3 +53,18 @@ def test_on_a_device_recomputing_needs_deterministic_kernels(device, monkeypatch
     model, config = torch.nn.Linear(2, 3), {"recompute_every": 9}
     with pytest.raises(ConfigError, match=r"recompute_every is 9, .*use_deterministic_algorithms"):
         Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4, config=config)
+
+
+@pytest.mark.parametrize("on_host", [True, False])
+def test_every_flipped_bit_of_a_gradient_shows_in_a_duplicate_and_in_its_checksum(device, on_host):  # noqa: F811
+    right = torch.tensor([1.5, 0.0, torch.nan, -3.0, torch.inf]).view(torch.uint8)
+    place, ready, differing = OnHost() if on_host else device, [], []
+    variants = [right.clone() for _ in range(1 + 8 * len(right))]
+    for bit, variant in enumerate(variants[1:]):
+        variant[bit // 8] ^= 1 << bit % 8
+        assert checksums([variant.numpy()]) != checksums([right.numpy()])
+    for variant in variants:
+        passes = Duplication(place, lambda work, bucket, event: ready.append(bucket), differing.append)
+        for grad, callback in ((right, passes.first), (variant, passes.second)):
+            Work("", 0, (), 0, [grad.numpy() if on_host else grad], callback).ready(0, place.mark())
+    assert (len(ready), len(differing)) == (1, 160)
