@@ -37,7 +37,7 @@ MOE = f"{TITAN} --module deepseek_v3 --config deepseek_v3_debugmodel --paralleli
 NANOGPT = "--device=cuda --gradient_accumulation_steps=16 --eval_iters=1"
 TRL = (
     "-m trl.scripts.sft --model_name_or_path distilbert/distilgpt2 --dataset_name assets/data --max_steps 3 "
-    "--output_dir out --logging_steps 1 --disable_tqdm"
+    "--output_dir out --logging_steps 1 --disable_tqdm true"
 )
 # The invariant "resources" compares five undisturbed steps before the faults with five after recovery.
 KILL = [{"kind": "crash", "rank": [1, 5], "step": 6, "phase": "backward"}]

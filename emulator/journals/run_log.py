@@ -27,6 +27,7 @@ CONFIG = "job.json"  # in the folder of journals
 FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
 FAULTS = "faults.jsonl"
 FOLDING = "folding.json"  # in the folder of journals, if the job is folded
+INJECTED = "injected"  # the cause of a crash that the rank has noted itself
 SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
 
 
@@ -87,7 +88,7 @@ def _apply_folding(entries: list[Entry], folding: Folding) -> None:
         if entry[0] == "resources":
             count = counts[entry[4]]
             entry[6:] = count, {name: count * value for name, value in entry[7].items()}
-        elif entry[0] == "crash":
+        elif entry[0] == "crash" and entry[5] != INJECTED:
             entry[4] = folding.launched[entry[4]]
 
 

@@ -27,6 +27,8 @@ from ftruntime.driver.process import AGAIN, OWN_FAULT
 from ftruntime.launch.parent_death import bound
 from ftruntime.observe import Observe, say
 
+from ..journals.run_log import FAULTS, INJECTED
+from .report import append_line
 from .settings import Rehearsal
 from .small_shard import BUCKET_BYTES, SmallShard
 from .striking import StrikingDriver
@@ -101,6 +103,14 @@ class FoldedRank(StrikingDriver):
         except BaseException:
             say(traceback.format_exc())
             os._exit(OWN_FAULT)
+
+    def crash(self) -> None:
+        """With all ranks of this process. The launcher does not watch it, so the crash is noted here."""
+        me = self.rank.member.me
+        if me.incarnation:
+            entry = ["crash", time.monotonic(), me.replica, me.incarnation, self.address[1], INJECTED]
+            append_line(self.rehearsal.folder / FAULTS, entry)
+        super().crash()
 
     def stand_still(self, seconds: float) -> None:
         """The other ranks of this process go on."""

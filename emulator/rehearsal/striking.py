@@ -82,10 +82,13 @@ class StrikingDriver(PointedDriver):
             self.stand_still(fault.duration)
             self._note_fault("heal", noted)
         elif kind == "crash":
-            os.kill(os.getpid(), signal.SIGKILL)
+            self.crash()
         else:
             assert self._fail_device is not None, "a rank whose GPU fails runs the program"
             self._fail_device(kind)
+
+    def crash(self) -> None:
+        os.kill(os.getpid(), signal.SIGKILL)
 
     def stand_still(self, seconds: float) -> None:
         """This call keeps the interpreter lock, so every thread of Python stands still."""

@@ -82,12 +82,14 @@ def groups_of(model: nn.Module) -> list[Group]:
             raise ConfigError(
                 f"parameter {name} belongs to no FSDP module: call fully_shard on the whole model"
             )
-    return _padded([*(_fsdp(group) for group in sharded if group.params), *_plain(list(rest.values()))])
+    groups = [*(_fsdp(group) for group in sharded if group.params), *_plain(list(rest.values()))]
+    return _padded(groups, device_of(model))
 
 
-def _padded(groups: list[Group]) -> list[Group]:
+def _padded(groups: list[Group], device: torch.device) -> list[Group]:
     """With empty buckets at the end, so that all pipeline stages have equally many, as logs assume."""
-    most = torch.tensor(len(groups), device="cpu")
+    only_nccl = dist.is_initialized() and "cpu" not in dist.get_backend_config()
+    most = torch.tensor(len(groups), device=device if only_nccl else "cpu")
     if dist.is_initialized():
         dist.all_reduce(most, dist.ReduceOp.MAX)
     if not most:

@@ -81,6 +81,7 @@ def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     log = whole_log(Path("job"))
     meta, healed_s = log[0][2], next(entry[1] for entry in log if entry[0] == "heal")
     assert meta["ranks_per_replica"] == sum(meta["counts"]) == 64
+    assert [entry[2:5] for entry in log if entry[0] == "crash"] == [[1, 1, 50]]
     assert sorted(e[4] for e in log if e[0] == "over" and e[2] == 1) == meta["positions"]
     assert min(e[1] for e in log if e[0] == "applied" and e[13] == 3) > healed_s - 0.5  # all waited for 40
     assert not check([e for e in log if not (e[0] == "computed" and e[4] == 33)]).ok

@@ -7,6 +7,7 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
 from fthsdp import RandomBatches, Trainer, local_device, replica_mesh
 
+torch.distributed.init_process_group("nccl")  # it takes no tensors of the host
 mesh = replica_mesh(pp=2, dp=-1)
 index, model = mesh["pp"].get_local_rank(), nn.Sequential()
 model.add_module(f"layer{index}", nn.Linear(8, 8))
