@@ -48,9 +48,20 @@ def communicator(me: MemberId, options: dict[str, Any]) -> Any:
 
     torch.set_num_threads(1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for who ends this process
+    if options.get("remote"):
+        as_on_another_host()
     engine = engine_on(options["device"], options["slots"], options["chunk"], "float32")
     patience = Patience(options["patience"], BOUND_S, retries=1)
     return on_nixl(engine, me, options["loop"] == "native", patience=patience)
+
+
+def as_on_another_host() -> None:
+    """Nobody can see this process end or write to it directly. A dead writer's memory is free at once."""
+    from ftruntime.ftar import cards, grants
+
+    os.environ.setdefault("UCX_TLS", "^sm")
+    cards.Process.is_local = lambda self: False
+    grants.DRAIN_S = 0.0
 
 
 class Sums:
@@ -229,6 +240,7 @@ def main(words: list[str] | None = None) -> None:
     parser.add_argument("--patience", type=float, default=0.25, metavar="S", help="with a silent neighbour")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="of slots and kernels")
     parser.add_argument("--loop", choices=("native", "python"), default="native", help="the polling loop")
+    parser.add_argument("--remote", action="store_true", help="as between hosts: no shared memory or PIDs")
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args(words)
     if given.members < 3:
@@ -236,7 +248,7 @@ def main(words: list[str] | None = None) -> None:
     size = int(given.mib * MIB) // 16 * 16
     options = {
         "members": given.members, "size": size, "slots": 4, "loop": given.loop,
-        "device": given.device, "patience": given.patience,
+        "device": given.device, "patience": given.patience, "remote": given.remote,
         "chunk": min(MIB, size // given.members // 16 * 16),
     }  # fmt: skip
     rows = run(options, given.deaths)

@@ -25,7 +25,7 @@ from ftruntime.seams import Failure, Summing
 from .cards import MemberCard, Process, read_card
 from .engine import Engine
 from .exchange import Exchange, Patience, RoundSpec, is_cut
-from .grants import Grants, Writer
+from .grants import CUT_DRAIN_S, Grants, Writer
 from .launcher import Launcher
 from .native_exchange import NativeExchange
 from .native_loop import SIGNALS_VERSION, NativeLoop, Outcome
@@ -91,7 +91,8 @@ class Communicator:
         self._begun: Round = 0  # messages of later rounds are kept in ``_early``
         self._late_writes: dict[int, LateWrite] = {}
         self._late_rounds: dict[Round, MemberId] = {}  # the native loop still writes, and to whom
-        self._unsettled: set[tuple[MemberId, Round]] = set()  # own writes that may still land
+        # Own writes that may still land; of those that were cut, when their receiver first asked.
+        self._unsettled: dict[tuple[MemberId, Round], float | None] = {}
         self._failed = False  # the round before
         self.ignored: Counter[str] = Counter()  # of all rounds, as ``Exchange.ignored``
 
@@ -119,9 +120,10 @@ class Communicator:
 
     def _reach(self, peer: MemberId) -> None:
         """Connect, also if ``peer`` was reported gone. Raises WireError."""
+        self._gone.add(peer)  # if this fails it is tried again, or the peer's death would never be seen (!)
+        self.wire.meet(peer, self._cards[peer].wire)
         self._gone.discard(peer)
         self._dead.discard(peer)
-        self.wire.meet(peer, self._cards[peer].wire)
 
     def sum_buffers(self, sizes: Sequence[int]) -> list[torch.Tensor] | None:
         """As ``OffersSumBuffers``. Any thread may call."""
@@ -272,7 +274,7 @@ class Communicator:
                 self.loop.disconnect(peer)
         self._gone &= self._cards.keys()
         self._dead &= self._cards.keys()
-        self._unsettled = {entry for entry in self._unsettled if entry[0] in self._cards}
+        self._unsettled = {key: at for key, at in self._unsettled.items() if key[0] in self._cards}
 
     def _part(self, peer: MemberId) -> None:
         """End the connection, which does not end what ``peer`` writes here."""
@@ -312,7 +314,7 @@ class Communicator:
         if isinstance(word, Quiet):
             self.grants.release(Writer(peer, round))
         elif isinstance(word, Probe) and round < self._round:  # it asks for its slots of that round
-            if (peer, round) not in self._unsettled:
+            if (peer, round) not in self._unsettled or self._has_drained(peer, round):
                 self._say_quiet(peer, round)
         elif round > self._begun:
             self._early.append(heard)
@@ -320,8 +322,17 @@ class Communicator:
             return False
         return True
 
+    def _has_drained(self, peer: MemberId, round: Round) -> bool:
+        """The end of a write that was cut is never reported. Time counts from the receiver's first question,
+        which shows that both processes run and that the network delivers again."""
+        if round in self._late_rounds or any(write.round == round for write in self._late_writes.values()):
+            return False
+        if (asked_at := self._unsettled[peer, round]) is None:
+            asked_at = self._unsettled[peer, round] = self._clock()
+        return self._clock() - asked_at >= CUT_DRAIN_S
+
     def _say_quiet(self, peer: MemberId, round: Round) -> None:
-        self._unsettled.discard((peer, round))
+        self._unsettled.pop((peer, round), None)
         self.wire.tell(peer, Quiet(round, self.me.incarnation))
 
     def _settle_late_write(self, end: Done | Failed) -> None:
@@ -352,7 +363,7 @@ class Communicator:
             self.grants.release(Writer(exchange.left, exchange.round))
             self._say_quiet(exchange.right, exchange.round)
         else:
-            self._unsettled.add((exchange.right, exchange.round))
+            self._unsettled[exchange.right, exchange.round] = None
             self._late_rounds[exchange.round] = exchange.right
             self._settle_late_rounds()
         self._launcher.end()
@@ -366,7 +377,7 @@ class Communicator:
                     exchange.forget(sight)
             idle = rest(idle)
         if exchange.writes or exchange.cut:
-            self._unsettled.add((right, round))
+            self._unsettled[right, round] = None
         if exchange.right_is_lost:
             self._part(right)  # what is under way may arrive at any time
         elif exchange.writes:

@@ -7,6 +7,9 @@ granted        free      the writer has no write of that round under way
                reserved  the next round cannot wait for that; spare ones are used
 reserved       spare     the writer has no such write under way, or is dead;
                              on another host: has been dead for ``DRAIN_S``
+
+A writer that stands still for good never gives its slots back, and only a new process is safe from it. So a
+rank exits when ``RESERVED_BYTES`` are reserved.
 """
 
 from __future__ import annotations
@@ -16,11 +19,16 @@ from typing import Final, NamedTuple
 
 import torch
 
+from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 
 from .engine import Engine
+from .waiting import failure
 
 DRAIN_S: Final = 60.0  # a network may still deliver bytes of a peer that was reported dead
+CUT_DRAIN_S: Final = 1200.0  # for writes on a connection that a live peer gave up: longer than TCP retransmits
+RESERVED_BYTES: Final = 2 << 30
+RESERVED_SETS: Final = 4  # may be reserved whatever their size
 
 
 class Writer(NamedTuple):
@@ -51,8 +59,12 @@ class Grants:
             self.release(dead)
 
     def revoke(self) -> None:
-        """Leave the slots in use to their writer, and receive with others."""
+        """Leave the slots in use to their writer, and receive with others. Raises Failure."""
         assert self.current is not None, "the slots are free"
+        if len(self.reserved) >= max(RESERVED_SETS, RESERVED_BYTES // self._engine.received.nbytes):
+            peers = ", ".join(map(str, sorted({writer.peer for writer in self.reserved})))
+            reason = f"{len(self.reserved)} sets of slots are reserved for late writes of {peers}"
+            raise failure(ErrorClass.LOCAL_FATAL, f"{reason}: end those processes, or check their links")
         fresh = self.spare.pop(0) if self.spare else self._engine.more_slots()
         self.reserved[self.current], self.current = self._engine.other_slots(fresh), None
         self.revoked += 1

@@ -15,7 +15,7 @@ from ftruntime.ftar import communicator as communicators
 from ftruntime.ftar.cards import Process
 from ftruntime.ftar.grants import DRAIN_S, Writer
 from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.wire import Done, Failed, Gone, Heard, Quiet
+from ftruntime.ftar.wire import Done, Failed, Gone, Heard, Quiet, WireError
 from ftruntime.ftar.wire_errors import CLASSES, error_class
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
@@ -366,3 +366,33 @@ def test_slots_come_back_from_a_process_that_died_unnoticed(ring, loop, same_hos
             right.grants._clock = lambda later_s=later_s: time.monotonic() + later_s
             members.check(members.reduce(round, SIZES, members=(MemberId(0, 1), right.me)))
             assert (Writer(absent, 1) in right.grants.reserved) == (round == 4)
+
+
+def test_slots_come_back_from_a_writer_that_could_not_be_met_again(ring):
+    """As on nixl, where nothing is sent to a peer without a connection, so nothing fails either."""
+    members, absent = ring(3, quiet=5.0), MemberId(1, 1)
+    right = leave_slots_to(members, absent)
+    meet = right.wire.meet
+
+    def refuse(peer, card):
+        if peer == absent:
+            raise WireError("unreachable: no route")
+        meet(peer, card)
+
+    right.wire.meet = refuse
+    right._keep(Gone(absent, "NIXL_ERR_BACKEND"))
+    with pytest.raises(Failure):
+        right.meet(absent, members.all[absent].card)
+    members.add(MemberId(1, 2))
+    members.check(members.reduce(3, SIZES, members=tuple(me for me in members.ids if me != absent)))
+    assert not right.grants.reserved
+
+
+def test_reserved_slots_are_bounded(ring, monkeypatch):
+    one = ring(2).all[MemberId(0, 1)]
+    monkeypatch.setattr("ftruntime.ftar.grants.RESERVED_BYTES", 6 * one.engine.received.nbytes)
+    with pytest.raises(Failure, match="6 sets of slots are reserved") as raised:
+        for round in range(1, 20):
+            one.grants.grant(Writer(MemberId(1, round), round), ())
+            one.grants.revoke()
+    assert raised.value.report.error_class is ErrorClass.LOCAL_FATAL and one.sets_of_slots == 7

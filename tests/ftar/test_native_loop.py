@@ -14,6 +14,8 @@ import pytest
 import torch
 
 from ftruntime.ftar import Failure, NativeLoop, Patience, backends, native_loop
+from ftruntime.ftar.flags import FIELDS
+from ftruntime.ftar.grants import CUT_DRAIN_S
 from ftruntime.ftar.native_exchange import NativeExchange
 from ftruntime.ftar.processor import Processor
 from ftruntime.ftar.sum_buffers import MAX_BUFFERS, SumBuffers
@@ -123,7 +125,7 @@ def test_a_late_write_lands_in_memory_that_nobody_uses(writes):
         assert not right.grants.reserved
 
 
-def test_a_failed_write_costs_its_round_and_its_slots_are_never_given_back():
+def test_a_failed_write_costs_its_round_and_its_slots_return_when_the_network_has_drained():
     with ring(3) as members:
         members.budgets[B].value = -1
         assert members.reduce(1, SIZES)[B].report.accused == (C.replica,)
@@ -131,6 +133,10 @@ def test_a_failed_write_costs_its_round_and_its_slots_are_never_given_back():
         for round in (2, 3, 4):
             members.check(members.reduce(round, SIZES, seed=round))
         assert (B, 1) in members.all[C].grants.reserved, "its bytes may still arrive"
+        members.all[B]._clock = lambda: time.monotonic() + CUT_DRAIN_S
+        for round in (5, 6, 7):
+            members.check(members.reduce(round, SIZES, seed=round))
+        assert not members.all[C].grants.reserved and not members.all[B]._unsettled
 
 
 def test_a_member_that_hangs_is_named_also_by_who_is_not_its_neighbour():
@@ -202,3 +208,19 @@ def test_turns_are_timed_only_on_request():
         assert members.all[A].loop.costs()[:2] == (0, 0)
         members.reduce(2, SIZES)
         assert min(members.all[A].loop.costs()) > 0
+
+
+@pytest.mark.parametrize("count", [2, 5])
+def test_memory_traffic_is_what_the_docs_say(count):
+    """Counted from the kernel's queue and the writes. A has registered sums, B has not."""
+    chunk = 1 << 16
+    for me, wire, whole, less in ((B, "float32", 10, 8), (A, "float32", 7, 5), (A, "bfloat16", 6, 4)):
+        with ring(count, chunk_bytes=chunk, wire_dtype=wire) as members:
+            members.reduce(1, [count * chunk])
+            engine, writes = members.all[me].engine, UNLIMITED - members.budgets[me].value
+            queue, item = engine._memory[0].reshape(-1, FIELDS)[: engine.first[-1]], engine.wire_item(0)
+        kernel = sum(
+            elements * (item * ((received >= 0) + (sent >= 0)) + 4 * ((own >= 0) + (kept >= 0)))
+            for received, own, sent, kept, elements, *_ in queue.tolist()
+        )
+        assert kernel + 2 * writes * chunk // 4 * item == (whole * count - less) * chunk
