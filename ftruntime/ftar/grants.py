@@ -26,7 +26,9 @@ from .engine import Engine
 from .waiting import failure
 
 DRAIN_S: Final = 60.0  # a network may still deliver bytes of a peer that was reported dead
-CUT_DRAIN_S: Final = 1200.0  # for writes on a connection that a live peer gave up: longer than TCP retransmits
+CUT_DRAIN_S: Final = (
+    1200.0  # for writes on a connection that a live peer gave up: longer than TCP retransmits
+)
 RESERVED_BYTES: Final = 2 << 30
 RESERVED_SETS: Final = 4  # may be reserved whatever their size
 

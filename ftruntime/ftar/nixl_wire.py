@@ -402,6 +402,8 @@ def _nixl() -> Any:
     """The ``nixl`` package loads its build for the CUDA version of the installed torch."""
     for library in ("NIXL", "UCX"):
         os.environ.setdefault(f"{library}_LOG_LEVEL", "FATAL")  # what goes wrong is reported here
+    # A blocking connect to a host that has vanished would hang every member for minutes (!).
+    os.environ.setdefault("UCX_TCP_CONN_NB", "y")
     try:
         nixl = importlib.import_module("nixl")
     except ImportError as error:

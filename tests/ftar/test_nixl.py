@@ -1,9 +1,16 @@
 """Ranks as processes on nixl: real one-sided writes. Kernels are interpreted. Deaths are in
 tests/benchmarks/test_ftar_recovery.py."""
 
-import pytest
+import contextlib
+from pathlib import Path
 
+import pytest
+import torch
+
+from ftruntime.ftar.nixl_wire import NixlWire
 from ftruntime.ftar.wire_errors import CLASSES
+from ftruntime.protocol.ids import MemberId
+from tests.driver.namespace import namespace
 
 from .ranks import BOUND_S, Ranks
 
@@ -40,3 +47,15 @@ def test_every_status_that_nixl_has_is_known():
     known = {status for statuses in CLASSES.values() for status in statuses}
     ours = {"NIXL_ERR_NOT_POSTED"}  # cannot be: a transfer that was not posted is never asked after
     assert {name for name in dir(bindings) if name.startswith("NIXL_ERR_")} <= known | ours
+
+
+@pytest.mark.slow
+def test_meeting_a_host_that_has_vanished_does_not_wait_for_a_connection(monkeypatch):
+    """A blocking connect would time out and raise here; with the system's defaults, after minutes."""
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    with namespace() as network, contextlib.ExitStack() as stack:
+        Path("/proc/sys/net/ipv4/tcp_syn_retries").write_text("1")  # of this namespace
+        one, other = (NixlWire(MemberId(r, 1), *torch.zeros(2, 4, 64, dtype=torch.uint8)) for r in range(2))
+        stack.callback(one.close), stack.callback(other.close), stack.callback(network.heal)
+        network.cut("127.0.0.1", ["127.0.0.1"])
+        one.meet(other.me, other.card)
