@@ -3,6 +3,7 @@
     python benchmarks/vs_torchft.py --torchft-python PATH      writes benchmarks/vs_torchft.md
     python benchmarks/vs_torchft.py --torchft-python PATH --defaults
     python benchmarks/vs_torchft.py --torchft-python PATH --quick --only kill --json
+    python benchmarks/vs_torchft.py --only fetch               without torchft: our side alone
 
 Three replicas of one rank train in each system, one process a rank: ours with its real driver, store and
 launcher, torchft with its Manager and lighthouse. Both have 2 s of patience; ``--defaults`` measures them
@@ -16,6 +17,7 @@ import argparse
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -56,11 +58,16 @@ VOTES = 64  # clients up to which a whole round with all votes is measured
 NOTES = HERE / "vs_torchft_notes.md"
 
 
+def systems(python: str) -> dict[str, type[Ours] | type[TorchFT]]:
+    """``python`` has torchft; empty: there is none."""
+    return SYSTEMS if python else {"ours": Ours}
+
+
 def stalls(name: str, options: argparse.Namespace) -> Iterator[Figure]:
     """One case on both systems, with little patience, and with their defaults where those are wanted."""
     title, case, trials = STALLS[name]
     for tuned in (True, False) if options.defaults else (True,):
-        for system, kind in SYSTEMS.items():
+        for system, kind in systems(options.torchft_python).items():
             figure = Figure(title, system, tuned)
             count = trials if tuned and not options.quick else 1
             try:
@@ -79,7 +86,7 @@ def _maker(kind: type[Ours] | type[TorchFT], python: str) -> c.Make:
 
 
 def exactly_once(python: str) -> Iterator[Figure]:
-    for system, kind in SYSTEMS.items():
+    for system, kind in systems(python).items():
         figure = Figure("two of three fail between all-reduce and vote", system, False)
         try:
             figure.text = c.split_vote(_maker(kind, python))
@@ -99,13 +106,14 @@ def overheads(python: str, quick: bool) -> Iterator[Figure]:
     """In turns, since the machine is never twice the same; each when nobody else is busy, if that comes."""
     for replicas in (2, 4):
         title = f"a step of {replicas} replicas that computes nothing"
-        steps = {system: Figure(title, system, False) for system in SYSTEMS}
+        steps = {system: Figure(title, system, False) for system in systems(python)}
         work = {
-            system: Figure(f"{title}: processor time, all processes", system, False) for system in SYSTEMS
+            system: Figure(f"{title}: processor time, all processes", system, False)
+            for system in systems(python)
         }
         for _ in range(1 if quick else 3):
             quiet(1 if quick else 3)
-            for system, kind in SYSTEMS.items():
+            for system, kind in systems(python).items():
                 try:
                     median, worked = c.overhead(_maker(kind, python), replicas, 1 if quick else 2)
                 except Lost as error:
@@ -144,6 +152,8 @@ def quorums(python: str, quick: bool) -> Iterator[Figure]:
         yield Figure(title, "ours", False, commits)
         if whole:
             yield Figure(f"{title}, with a vote of each", "ours", False, whole)
+        if not python:
+            continue
         figure = Figure(title, "torchft", False)
         try:
             figure.seconds = q.torchft(python, count, rounds)
@@ -216,21 +226,26 @@ def page(figures: list[Figure], options: argparse.Namespace) -> str:
 
 
 def arguments() -> argparse.Namespace:
-    """The command line; a torchft that cannot be imported is refused at once."""
+    """The command line; a named interpreter without torchft is refused at once."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     names = [*STALLS, ONCE, OVERHEAD, FTAR, QUORUM]
     parser.add_argument("--only", action="append", choices=names, help="may be given again; writes no page")
-    parser.add_argument("--torchft-python", default=sys.executable, metavar="PATH", help="that has torchft")
+    parser.add_argument("--torchft-python", metavar="PATH", help="that has torchft")
     parser.add_argument("--defaults", action="store_true", help="also with the default time-outs")
     parser.add_argument("--quick", action="store_true", help="few trials, no waiting; writes no page")
     parser.add_argument("--json", action="store_true", help="one JSON object instead of tables")
     options = parser.parse_args()
-    if subprocess.run([options.torchft_python, "-c", "import torchft"], capture_output=True).returncode:
-        parser.error(
-            f"{options.torchft_python} has no torchft: pip install torchft-nightly, or --torchft-python PATH"
-        )
+    python = options.torchft_python or sys.executable
+    probe = [python, "-c", "import torchft"]
+    if not shutil.which(python) or subprocess.run(probe, capture_output=True).returncode:
+        missing = f"{python} has no torchft: pip install torchft-nightly, or --torchft-python PATH"
+        if options.torchft_python:
+            parser.error(missing)
+        print(f"{missing}; measuring our side alone, and writing no page", file=sys.stderr)
+        python = ""
+    options.torchft_python = python
     return options
 
 
@@ -260,7 +275,7 @@ def main() -> None:
         Console().print(Markdown(tables(figures)))
     if not whole:
         sys.exit(130)
-    if not options.quick and not options.only:
+    if options.torchft_python and not options.quick and not options.only:
         (HERE / "vs_torchft.md").write_text(page(figures, options), encoding="utf-8")
 
 
