@@ -15,7 +15,7 @@ from functools import partial
 
 import numpy as np
 import torch
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from emulator.gpu import install
 from emulator.gpu.machine import host_view
@@ -28,6 +28,7 @@ from ftruntime.ftar.stream import Cuda
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.train.accelerator import OnDevice
+from ftruntime.train.gradients import Gradients
 from tests.gpu.cases import run_cases
 from tests.train import scripts
 
@@ -131,6 +132,36 @@ def case_fsdp_gradients_are_summed_where_they_are_and_train_like_the_cpu():
     for trained, expected in zip(model.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(trained.to_local().cpu(), expected)
     assert address in made[0].engine._stream.gradients and made[0]._buffers._buffers and not machine.races
+
+
+def train_in_bfloat16(seed):
+    """FSDP frees a bfloat16 buffer right after the hook, and the next layer's has the same size."""
+    machine.streams = Streams(seed)
+    backends.BACKENDS["ftar"] = lambda me, options: member(me, Net())
+    backends.require_supported = lambda index: None
+    mesh, model = replica_mesh(), torch.nn.Sequential(*(torch.nn.Linear(16, 16) for _ in range(4))).cuda()
+    for module in (*model, model):
+        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    for step in Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data=scripts.loader()).steps(2):
+        for _ in step:
+            step.backward(model(torch.ones(2, 16, device=GPU)).float().square().mean())
+
+
+def case_the_hook_keeps_fsdps_buffer_until_it_is_read():
+    train_in_bfloat16(seed=4)
+    assert not machine.races
+
+
+def case_without_the_hooks_reference_the_race_is_reported():
+    reduced = Gradients._reduced
+
+    def forgetful(self, bucket, flat):
+        reduced(self, bucket, flat)
+        self._being_read[bucket] = None
+
+    Gradients._reduced, machine.on_finding = forgetful, lambda line: None
+    train_in_bfloat16(seed=4)
+    assert machine.races
 
 
 if __name__ == "__main__":
