@@ -1,7 +1,7 @@
-"""Other processes for conformance tests: fresh interpreters that run functions which are sent to them.
+"""Other processes for conformance tests, which run functions that are sent to them.
 
-They are started, not forked, since a library may have threads here. One that has done its work is kept for
-the next test: most of what a process costs is its imports.
+They come from a fork server, since a library may have threads in this process. One that has done its work is
+kept for the next test.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import signal
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,8 +22,8 @@ from typing import IO, Any, Final
 import pytest
 
 from .broken import Broken
+from .fork_server import Fork, server_for
 
-START: Final = "import sys; from conformance.processes import serve; serve(int(sys.argv[1]))"
 START_S: Final = 60.0  # until a process is there, on a machine that is busy
 LINES: Final = 12  # of what a process that failed has written
 
@@ -58,18 +58,26 @@ def packed(function: Callable[..., Any], arguments: Sequence[Any], module: Modul
 
 
 class Process:
-    """An interpreter with ``environment`` beside the own one, in ``folder``."""
+    """An interpreter with ``environment`` beside the own one, in ``folder``.
 
-    def __init__(self, environment: dict[str, str] | None = None, folder: str | None = None) -> None:
+    preload:  modules that are imported once for all processes; never those of a back end under test
+    """
+
+    def __init__(
+        self,
+        environment: dict[str, str] | None = None,
+        folder: str | None = None,
+        preload: Sequence[str] = (),
+    ) -> None:
         near, far = socket.socketpair()
-        paths = os.pathsep.join(os.path.abspath(path) for path in sys.path)  # whatever pytest was told to add
+        path = [os.path.abspath(entry) for entry in sys.path]  # whatever pytest was told to add
+        variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path), **(environment or {})}
+        request = Fork(serve, variables, os.path.abspath(folder or "."), path, preload)
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by close()
+        self._server = server_for(request)
+        self._status: int | None = None
         with far:
-            self._process = subprocess.Popen(
-                [sys.executable, "-c", START, str(far.fileno())],
-                env={**os.environ, "PYTHONPATH": paths, **(environment or {})}, cwd=folder,
-                stdin=subprocess.DEVNULL, stdout=self._errors, stderr=self._errors, pass_fds=[far.fileno()],
-            )  # fmt: skip
+            self._pid = self._server.fork(request, far.fileno(), self._errors.fileno())
         self._connection = Connection(near.detach())
 
     def start(self, work: bytes) -> None:
@@ -99,22 +107,23 @@ class Process:
         return self.result(START_S + seconds)
 
     def send_signal(self, number: int) -> None:
-        self._process.send_signal(number)
+        if self._status is None:
+            self._status = self._server.signal(self._pid, number)
 
     def _last_output(self) -> str:
         self.kill()
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").splitlines()
-        return "\n".join([f"a process ended with status {self._process.returncode}", *lines[-LINES:]])
+        return "\n".join([f"a process ended with status {self._status}", *lines[-LINES:]])
 
     @property
     def lives(self) -> bool:
-        return self._process.poll() is None
+        self.send_signal(0)
+        return self._status is None
 
     def kill(self) -> None:
         """SIGKILL: nothing that it holds is written down."""
-        self._process.kill()
-        self._process.wait()
+        self.send_signal(signal.SIGKILL)
 
     def close(self) -> None:
         """End the process and give everything back."""
@@ -127,28 +136,31 @@ class Pool:
     """Processes that are used again by later tests."""
 
     def __init__(self) -> None:
-        self._idle: list[Process] = []
+        self._idle: dict[int, Process] = {}  # by hash seed
 
     @contextlib.contextmanager
-    def some(self, count: int) -> Iterator[list[Process]]:
-        """``count`` processes. Those that are not idle at the end are ended."""
-        taken = [self._idle.pop() if self._idle else Process() for _ in range(count)]
+    def some(self, count: int, preload: Sequence[str] = ()) -> Iterator[list[Process]]:
+        """``count`` processes with different hash seeds. Those that are not idle at the end are ended."""
+        taken = [
+            self._idle.pop(seed, None) or Process({"PYTHONHASHSEED": str(seed)}, preload=preload)
+            for seed in range(1, count + 1)
+        ]
         try:
             yield taken
         except BaseException:
             for process in taken:
                 process.close()
             raise
-        for process in taken:
-            if process.lives:
-                self._idle.append(process)
+        for seed, process in enumerate(taken, 1):
+            if process.lives and seed not in self._idle:
+                self._idle[seed] = process
             else:
                 process.close()
 
     def close(self) -> None:
         """End all that are idle."""
         while self._idle:
-            self._idle.pop().close()
+            self._idle.popitem()[1].close()
 
 
 def serve(descriptor: int) -> None:

@@ -26,6 +26,10 @@ SHOWN: Final = 12  # rounds in a history
 PROGRESS: Final = 8  # the guarantee
 
 
+class RoundFailed(Broken):
+    """A member failed a round, or was accused, although it came. A timeout that is too short does that."""
+
+
 class _Caller:
     """A thread that makes calls in order. Unlike an executor's, it lets the process end if a call hangs."""
 
@@ -53,9 +57,12 @@ class Ring:
     """``members`` back ends that have met. ``join`` makes one for a member and the type of its gradients,
     which are on ``device``. ``ids`` has the latest life of each replica."""
 
-    def __init__(self, join: Join, members: int, dtype: str, device: str = "cpu") -> None:
+    def __init__(
+        self, join: Join, members: int, dtype: str, device: str = "cpu", timeout_s: float = 0.0
+    ) -> None:
+        self.timeout_s = timeout_s  # of the back ends, in a test that waits for it
         self.dtype, self._device = getattr(torch, dtype), device
-        self._join, self._dtype_name = join, dtype
+        self.join, self._dtype_name = join, dtype
         self.ids = tuple(MemberId(replica, 1) for replica in range(members))
         self.round = 0
         self.all: dict[MemberId, AllReduce] = {}
@@ -89,7 +96,7 @@ class Ring:
         new = MemberId(replica, old.incarnation + 1)
         self.note(f"{old} ends and returns as {new}")
         self._remove(old)
-        self._add(new, join or self._join)
+        self._add(new, join or self.join)
         self.ids = tuple(new if me == old else me for me in self.ids)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
@@ -168,7 +175,9 @@ class Ring:
         for me, sums in found.items():
             if isinstance(sums, ErrorReport):
                 came = f"{me} failed: {cut(sums.reason)}"
-                raise Broken("a round to which all members come ends well", came, self.history(), PROGRESS)
+                raise RoundFailed(
+                    "a round to which all members come ends well", came, self.history(), PROGRESS
+                )
             for bucket, (one, other) in enumerate(zip(sums, expected, strict=True)):
                 if len(wrong := (one.view(torch.uint8) != other.view(torch.uint8)).nonzero()):
                     at = int(wrong[0]) // one.element_size()

@@ -4,16 +4,18 @@
         capabilities = frozenset({"bfloat16"})
         sums = "mine"  # as in FTHSDP_SUMS
 
-Instead of ``sums`` a class may have a fixture ``join`` that gives ``lambda me, dtype: Mine(me, dtype)``. All
-members are then threads of one process, and the tests that need a job's factory are reported as not run.
+Instead of ``sums`` a class may have a fixture ``join`` that gives ``lambda me, dtype, timeout_s: Mine(...)``;
+the last parameter is optional. No job can load such a back end, and no other process: tests are left out, so
+it cannot be certified.
 """
 
 from __future__ import annotations
 
+import inspect
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import ExitStack, closing
 from functools import partial
@@ -27,17 +29,18 @@ from hypothesis import strategies as st
 from conformance.broken import Broken, Misuse, hold
 from conformance.examples import for_all
 from conformance.processes import Pool
-from conformance.suite import NOT_RUN, Conformance, needs
+from conformance.suite import Conformance, needs
 from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError, ErrorClass, ErrorReport
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce
 
 from .remote import RemoteMember
-from .ring import BOUND_S, STALE, Join, Outcomes, Ring, total
+from .ring import BOUND_S, STALE, Join, Outcomes, Ring, RoundFailed, total
 
 LENGTHS: Final = ((1,), (0, 3), (7, 64, 1), (1000,), (333, 2))
 DELAY_S: Final = 0.2  # in which a back end that does not wait would go on
+LONGER: Final = (1, 3, 9)  # multiples of ``timeout_s`` with which a test of failures is tried
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 GRADIENT: Final = 6  # the guarantee
 
@@ -55,7 +58,8 @@ class AllReduceConformance(Conformance):
     members:    how many there are
     examples:   how many sequences of rounds are drawn
     device:     on which gradients are
-    timeout_s:  ``timeouts.chunk`` in the settings that the back end is given
+    timeout_s:  ``timeouts.chunk`` in tests that may have to wait for it
+    patience_s: ``timeouts.chunk`` in all others, so that a busy machine fails no round
     """
 
     SEAMS: ClassVar = (AllReduce,)
@@ -68,20 +72,19 @@ class AllReduceConformance(Conformance):
     members: ClassVar[int] = 3
     examples: ClassVar[int] = 10
     device: ClassVar[str] = "cpu"
-    timeout_s: ClassVar[float] = 5.0
+    timeout_s: ClassVar[float] = 2.0
+    patience_s: ClassVar[float] = 60.0
 
     @pytest.fixture
     def join(self) -> Join:
         """Makes the back end of one member, as a job does."""
         if not self.sums:
             raise Misuse("set `sums` to the back end's name, as in FTHSDP_SUMS, or give a fixture 'join'")
-        ftar, timeouts = Ftar(sums=self.sums, chunk_bytes=4096, slots=4), Timeouts(chunk=self.timeout_s)
-        config = JobConfig(replicas=self.members, ranks_per_replica=1, ftar=ftar, timeouts=timeouts)
-        return partial(_as_a_job, config, self.device)
+        return partial(_as_a_job, self.sums, self.members, self.device, timeout_s=self.patience_s)
 
     @pytest.fixture
     def ring(self, join: Join) -> Iterator[Ring]:
-        with closing(Ring(join, self.members, "float32", self.device)) as ring:
+        with closing(self._ring(join)) as ring:
             yield ring
 
     @property
@@ -90,7 +93,25 @@ class AllReduceConformance(Conformance):
 
     def _needs_factory(self) -> None:
         if not self.sums:
-            pytest.skip(f"{NOT_RUN}`sums` does not name the back end as a job would load it")
+            pytest.skip("only a fixture 'join' is given: set `sums` to the name by which a job loads it")
+
+    def _ring(self, join: Callable[..., AllReduce], dtype: str = "float32", timeout_s: float = 0.0) -> Ring:
+        if _takes_timeout(join):
+            join = partial(join, timeout_s=timeout_s or max(self.patience_s, self.timeout_s))
+        return Ring(join, self.members, dtype, self.device, timeout_s)
+
+    def _with_short_timeout(self, join: Join, test: Callable[[Ring], None]) -> None:
+        """On a busy machine a correct back end runs into a short timeout. So a failed round counts only if
+        it also fails with longer ones. Anything else, such as a wrong sum, counts at once."""
+        factors = LONGER if _takes_timeout(join) else LONGER[:1]
+        for factor in factors:
+            with closing(self._ring(join, timeout_s=factor * self.timeout_s)) as ring:
+                try:
+                    return test(ring)
+                except Broken as broken:
+                    if factor == factors[-1] or not isinstance(broken, RoundFailed):
+                        broken.history = broken.history or tuple(ring.history())
+                        raise
 
     # -- sums ------------------------------------------------------------------------------------
 
@@ -100,12 +121,12 @@ class AllReduceConformance(Conformance):
 
     @needs("bfloat16")
     def test_g6_bfloat16(self, join: Join) -> None:
-        with closing(Ring(join, self.members, "bfloat16", self.device)) as ring:
+        with closing(self._ring(join, "bfloat16")) as ring:
             ring.check(self._everyone, (9, 100))
 
     @needs("float16")
     def test_g6_float16(self, join: Join) -> None:
-        with closing(Ring(join, self.members, "float16", self.device)) as ring:
+        with closing(self._ring(join, "float16")) as ring:
             ring.check(self._everyone, (9, 100))
 
     @pytest.mark.randomised
@@ -176,7 +197,7 @@ class AllReduceConformance(Conformance):
         sound = [ring]
 
         def check(rounds: list[tuple[list[int], tuple[int, ...]]]) -> None:
-            used = sound.pop() if sound else Ring(join, self.members, "float32", self.device)
+            used = sound.pop() if sound else self._ring(join)
             with ExitStack() as stack:
                 stack.callback(used.close)
                 for present, lengths in rounds:
@@ -210,9 +231,13 @@ class AllReduceConformance(Conformance):
             ring.restart(replica)
             ring.check(self._everyone, (100,))
 
-    def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, ring: Ring) -> None:
+    def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, join: Join) -> None:
         """As one is that trains the microbatches of a missing replica."""
-        self._needs_factory()
+        if not _takes_timeout(join):
+            self._needs_factory()
+        self._with_short_timeout(join, self._late)
+
+    def _late(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         grads = ring.whole(self._everyone, (100,))
         requests, late = ring.requests(grads, patience_s=BOUND_S), ring.ids[1]
@@ -220,12 +245,15 @@ class AllReduceConformance(Conformance):
         requests[late] = requests[late]._replace(events=events)
         ring.note(f"the gradient of {late} takes longer than timeouts.chunk, but not Summing.patience_s")
         started = ring.start(requests)
-        wait(started.values(), 1.2 * self.timeout_s, FIRST_COMPLETED)
+        wait(started.values(), 1.2 * ring.timeout_s, FIRST_COMPLETED)
         events.append(None)
         ring.expect(ring.finish(started), total(grads))
 
-    def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, ring: Ring) -> None:
+    def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, join: Join) -> None:
         """Someone else has failed it. What was under way must not get into the next sums."""
+        self._with_short_timeout(join, self._given_up)
+
+    def _given_up(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         deadline, asked = time.monotonic() + DELAY_S, threading.Event()
 
@@ -238,8 +266,11 @@ class AllReduceConformance(Conformance):
         ring.check([0, self.members - 1], (64,))
         ring.check(self._everyone, (50, 3))
 
-    def test_g9_nothing_is_written_after_a_round_has_failed(self, ring: Ring) -> None:
+    def test_g9_nothing_is_written_after_a_round_has_failed(self, join: Join) -> None:
         """The buffers hold something else by the time at which a late member sends its part."""
+        self._with_short_timeout(join, self._written_late)
+
+    def _written_late(self, ring: Ring) -> None:
         ring.check([0, 1], (100,))
         requests, (early, late) = ring.requests(ring.whole([0, 1], (100,))), ring.ids[:2]
         events: list[None] = []
@@ -258,20 +289,25 @@ class AllReduceConformance(Conformance):
         ring.check([0, 1], (100,))
 
     @needs("names")
-    def test_g10_who_does_not_come_is_named(self, ring: Ring) -> None:
+    def test_g10_who_does_not_come_is_named(self, join: Join) -> None:
+        self._with_short_timeout(join, self._absent)
+
+    def _absent(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         for report in _all_failed(ring.reduce(ring.whole(self._everyone, (100,)), absent=[ring.ids[1]])):
-            named = (report.error_class, report.accused) == (ErrorClass.PEER_LOST, (1,))
-            hold(named, "PEER_LOST, accusing (1,)", f"{report.error_class.name}, accusing {report.accused}")
+            if (report.error_class, report.accused) != (ErrorClass.PEER_LOST, (1,)):
+                came = f"{report.error_class.name}, accusing {report.accused}"
+                raise RoundFailed("PEER_LOST, accusing (1,)", came)
         ring.check(self._everyone, (100,))
 
-    def test_g10_the_others_go_on_when_a_process_is_killed(
-        self, ring: Ring, join: Join, other_processes: Pool
-    ) -> None:
+    def test_g10_the_others_go_on_when_a_process_is_killed(self, join: Join, other_processes: Pool) -> None:
         """It is the first member, on which back ends like to depend, and it dies between two buckets."""
         self._needs_factory()
-        with other_processes.some(1) as (process,):
-            ring.restart(0, partial(RemoteMember, process, join))
+        self._with_short_timeout(join, partial(self._killed, other_processes))
+
+    def _killed(self, other_processes: Pool, ring: Ring) -> None:
+        with other_processes.some(1, [__name__]) as (process,):
+            ring.restart(0, partial(RemoteMember, process, ring.join))
             victim, lost = ring.ids[0], threading.Event()
             ring.note(f"{victim} runs in another process")
             ring.check(self._everyone, (1000, 7))
@@ -301,9 +337,15 @@ class AllReduceConformance(Conformance):
         hold(after <= before + self.members, f"about {before} open descriptors", f"{after}, 16 rounds later")
 
 
-def _as_a_job(config: JobConfig, device: str, me: MemberId, dtype: str) -> AllReduce:
+def _takes_timeout(join: Join) -> bool:
+    return "timeout_s" in inspect.signature(join).parameters
+
+
+def _as_a_job(sums: str, members: int, device: str, me: MemberId, dtype: str, timeout_s: float) -> AllReduce:
     from ftruntime.ftar.backends import chosen
 
+    ftar, timeouts = Ftar(sums=sums, chunk_bytes=4096, slots=4), Timeouts(chunk=timeout_s)
+    config = JobConfig(replicas=members, ranks_per_replica=1, ftar=ftar, timeouts=timeouts)
     try:
         return chosen(config, dtype, "127.0.0.1", device)(me)
     except ConfigError as error:

@@ -6,6 +6,7 @@ import os
 import pkgutil
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any, Final
 
 from conformance.broken import Broken, Misuse
@@ -32,8 +33,22 @@ def read_all(make: Callable[[], Any] | str, wanted: Sequence[SampleId]) -> list[
     return [sample(source, *one) for one in wanted]
 
 
-def hold_same_elsewhere(work: bytes, wanted: Sequence[SampleId], expected: list[bytes], folder: str) -> None:
+def hold_same_elsewhere(
+    work: bytes, wanted: Sequence[SampleId], expected: list[bytes], folder: str, preload: Sequence[str] = ()
+) -> None:
     """``work`` reads ``wanted``. Raise Broken unless that gives ``expected`` at a quite different rank."""
+    found, history = read_elsewhere(work, expected, folder, preload)
+    for at, before, now in zip(wanted, expected, found, strict=True):
+        if before != now:
+            raise changed(at, before, now, history)
+
+
+def read_elsewhere(
+    work: bytes, expected: list[Any], folder: str, preload: Sequence[str]
+) -> tuple[list[Any], list[str]]:
+    """What ``work`` gives at a quite different rank and, unless that is ``expected``, a history that names
+    the setting on which it depends. Raises Broken if it fails there."""
+    read = partial(_read, work, preload)
     hash_seed = "3" if os.environ.get("PYTHONHASHSEED") == "2" else "2"
     differences = [
         {"PYTHONHASHSEED": hash_seed},
@@ -46,11 +61,11 @@ def hold_same_elsewhere(work: bytes, wanted: Sequence[SampleId], expected: list[
         },
         {FOLDER: folder},
     ]
-    found = _read(work, {name: value for one in differences for name, value in one.items()})
+    found = read({name: value for one in differences for name, value in one.items()})
     if found == expected:
-        return
-    baseline = _read(work, {})
-    cause = next((one for one in [{}, *differences] if _read(work, one) != baseline), {})
+        return expected, []
+    baseline = read({})
+    cause = next((one for one in [{}, *differences] if read(one) != baseline), {})
     settings = " ".join(f"{name}={value}" for name, value in cause.items())
     history = [
         "this process reads it",
@@ -58,12 +73,14 @@ def hold_same_elsewhere(work: bytes, wanted: Sequence[SampleId], expected: list[
     ]
     if isinstance(found, str):
         raise Broken("every process can open and read the source", found, history)
-    raise next(changed(at, a, b, history) for at, a, b in zip(wanted, expected, found, strict=True) if a != b)
+    return found, history
 
 
-def _read(work: bytes, environment: dict[str, str]) -> list[bytes] | str:
+def _read(work: bytes, preload: Sequence[str], environment: dict[str, str]) -> list[Any] | str:
     """The samples, or what went wrong."""
-    with closing(Process({"PYTHONHASHSEED": "1", **environment}, environment.get(FOLDER))) as process:
+    with closing(
+        Process({"PYTHONHASHSEED": "1", **environment}, environment.get(FOLDER), preload)
+    ) as process:
         try:
             return list(results([process], [work], READ_S)[0])
         except Broken as broken:

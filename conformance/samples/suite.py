@@ -117,7 +117,9 @@ class SampleSourceConformance(Conformance):
             work = packed(read_all, (self.maker or make, wanted), sys.modules.get(type(self).__module__))
         except Unsendable as error:
             raise Misuse(f"'make' cannot be pickled ({error}): set maker = 'MODULE:NAME'") from None
-        hold_same_elsewhere(work, wanted, read_all(make, wanted), str(folder))
+        needs_torch = isinstance(as_source(make()), DatasetSource)
+        preload = [__name__, "ftruntime.train.feeds"] if needs_torch else [__name__]
+        hold_same_elsewhere(work, wanted, read_all(make, wanted), str(folder), preload)
 
 
 def _spread() -> list[SampleId]:

@@ -131,14 +131,20 @@ class Member:
         """Ask again whenever there is no answer for a second, as after a connection that broke unseen."""
         calls: list[int] = []
         while not any(call in self.answers for call in calls):
-            hold(
-                len(calls) * AGAIN_S < self._patience_s,
-                f"an answer to a member that asks again within {self._patience_s:g} s",
-                f"none to {len(calls)} times {line(request)}",
-            )
+            if len(calls) * AGAIN_S >= self._patience_s:
+                raise self._unanswered(request, len(calls))
             calls.append(self.send(request))
             self.wait(AGAIN_S, lambda: any(call in self.answers for call in calls))
         return next(self.answers[call][0] for call in calls if call in self.answers)
+
+    def _unanswered(self, request: s.Request, times: int) -> Exception:
+        """A store that refuses its very first write would cost every further test the same wait."""
+        reason = self.client.reason
+        written = any(call in who.answers and not isinstance(one, s.Read) for who, call, one in self._asked)
+        if reason and self.client.up and not written:
+            return Misuse(f"the store is connected but refuses requests: {reason}")
+        came = f"none to {times} times {line(request)}" + (f"; the client says {reason}" if reason else "")
+        return Broken(f"an answer to a member that asks again within {self._patience_s:g} s", came)
 
     def read(self) -> s.View:
         """What the store shows now."""

@@ -30,7 +30,7 @@ import pytest
 
 from conformance.broken import Broken, Misuse, cut, difference, hold
 from conformance.processes import Pool, Unsendable, packed, results
-from conformance.suite import NOT_RUN, Conformance, needs
+from conformance.suite import NOT_RUN, RUN_AGAIN, Conformance, needs
 from ftruntime.observe import Report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
@@ -90,8 +90,7 @@ class ConsensusStoreConformance(Conformance):
         try:
             return packed(work, (served.connect, served.endpoint, self.patience_s, *more), module)
         except Unsendable as error:
-            whose = NOT_RUN if "relayed" in self.capabilities else ""
-            pytest.skip(f"{whose}Served.connect cannot be sent to another process: {error}")
+            pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
         """Other processes see nothing of what this one wrote."""
@@ -174,11 +173,12 @@ class ConsensusStoreConformance(Conformance):
         """If it was carried out, "no answer" is true, and "refused" would make its author do it again."""
         watcher, member, lost = place.member(), place.member(relay.endpoint), 0
         before = None
-        for after in range(4):  # a client may need several answers for one request
-            head = following(before, after)
-            relay.mute(after)
+        for attempt in range(16):
+            head = following(before, attempt)
+            relay.mute(attempt % 4)  # a client may need several answers for one request
             call = member.send(cas(before, head))
-            member.wait(AGAIN_S, partial(operator.contains, watcher.changes, s.HeadChanged(head)))
+            seconds = min(AGAIN_S * (1 + attempt // 4), self.patience_s)
+            member.wait(seconds, partial(operator.contains, watcher.changes, s.HeadChanged(head)))
             relay.renew()
             stands, answers = member.read().head, member.answers.get(call, [])
             hold(stands in (before, head), f"{describe.head(head)}, or the one before", describe.head(stands))
@@ -189,8 +189,9 @@ class ConsensusStoreConformance(Conformance):
             )
             lost += stands == head and not answers
             before = stands
-        if not lost:
-            pytest.skip(f"{NOT_RUN}no swap was carried out while its answer was held back")
+            if lost and attempt >= 3:
+                return
+        pytest.skip(f"{NOT_RUN}no swap was carried out while its answer was held back{RUN_AGAIN}")
 
     @pytest.mark.randomised
     def test_g3_whatever_is_asked_it_does_what_the_register_does(self, place: Place) -> None:
@@ -201,7 +202,7 @@ class ConsensusStoreConformance(Conformance):
     ) -> None:
         """Each of them writes a record, too, and the last one of each must be there."""
         first = heads(1)[0]
-        with other_processes.some(2) as processes:
+        with other_processes.some(2, [__name__]) as processes:
             # Sent before there is anything in the store: one that is in this memory would travel along.
             works = [self._packed(swap, place, me) for me in range(2)]
             member = place.member()
@@ -267,7 +268,7 @@ class ConsensusStoreConformance(Conformance):
             if longest < 1.0:
                 break
         else:  # nobody is to blame for the end of a lease that was not renewed in time
-            pytest.skip(f"{NOT_RUN}this machine is too busy to renew a lease of 2 s each second")
+            pytest.skip(f"{NOT_RUN}this machine is too busy to renew a lease of 2 s each second{RUN_AGAIN}")
         ended = s.LeaseChanged(MemberId(0, life), False) in watcher.changes
         hold(not ended, "a lease of 2 s that is renewed each second does not end", "it has ended")
 
@@ -296,7 +297,7 @@ class ConsensusStoreConformance(Conformance):
         """A client that polls on a thread has a long backlog only if its whole process stands still."""
         work, member = self._packed(begin_watch, place), place.member()
         member.ask(s.Put(record(0, 1, 1)))
-        with other_processes.some(1) as (watcher,):
+        with other_processes.some(1, [__name__]) as (watcher,):
             if not results([watcher], [work], self.patience_s)[0].records:
                 self._is_alone()
             resume = threading.Timer(PAUSE_S, watcher.send_signal, [signal.SIGCONT])
@@ -384,7 +385,7 @@ class ConsensusStoreConformance(Conformance):
             return
         if "relayed" in self.capabilities:
             raise Misuse("durable is declared, and Served has no restart that kills and starts the store")
-        with other_processes.some(2) as (writer, reader):
+        with other_processes.some(2, [__name__]) as (writer, reader):
             (promised,) = results([writer], [self._packed(write, place)], self.patience_s)
             writer.kill()
             (came,) = results([reader], [self._packed(look, place)], self.patience_s)

@@ -12,26 +12,31 @@ from ftruntime.ftar.kernels import INTERPRETED
 from ftruntime.ftar.memory_wire import MemoryWire, Net
 from ftruntime.ftar.processor import Processor
 
-PATIENCE_S = 1.5
-PATIENCE = Patience(chunk=PATIENCE_S, kernel=100.0, retries=1)
 EVERYTHING = frozenset({"bfloat16", "float16", "names"})
 
 
-def communicator(me, dtype, wire, native=False):
+def patience(timeout_s):
+    return Patience(chunk=timeout_s, kernel=100.0, retries=1)
+
+
+def communicator(me, dtype, timeout_s, wire, native=False):
     engine = Engine(Processor(), 4, 256, dtype, blocks=1)
     loop = NativeLoop.on_nixl(me, engine.device) if native else None
-    return Communicator(engine, wire(me, engine.sent, engine.received), me, loop=loop, patience=PATIENCE)
+    return Communicator(
+        engine, wire(me, engine.sent, engine.received), me, loop=loop, patience=patience(timeout_s)
+    )
 
 
 @pytest.mark.quick
 class TestFtarInMemory(AllReduceConformance):
     capabilities = EVERYTHING
+    timeout_s = 1.0
 
     @pytest.fixture
     def join(self):
         nets = {}
-        return lambda me, dtype: communicator(
-            me, dtype, lambda *slots: MemoryWire(nets.setdefault(dtype, Net()), *slots)
+        return lambda me, dtype, timeout_s: communicator(
+            me, dtype, timeout_s, lambda *slots: MemoryWire(nets.setdefault(dtype, Net()), *slots)
         )
 
 
@@ -39,13 +44,14 @@ class TestFtarInMemory(AllReduceConformance):
 class TestFtarOnNixl(AllReduceConformance):
     native = False
     capabilities = EVERYTHING
+    timeout_s = 1.0
 
     @pytest.fixture
     def join(self):
         pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
         from ftruntime.ftar.nixl_wire import NixlWire
 
-        return lambda me, dtype: communicator(me, dtype, NixlWire, self.native)
+        return lambda me, dtype, timeout_s: communicator(me, dtype, timeout_s, NixlWire, self.native)
 
 
 @pytest.mark.slow
@@ -79,11 +85,11 @@ class TestFtarOnGpu(AllReduceConformance):
         from ftruntime.ftar.nixl_wire import NixlWire
         from ftruntime.ftar.stream import Cuda
 
-        def made(me, dtype):
+        def made(me, dtype, timeout_s):
             engine = Engine(Cuda(torch.device("cuda")), 4, 256, dtype, device="cuda")
             wire = NixlWire(me, engine.sent, engine.received)
             return Communicator(
-                engine, wire, me, loop=NativeLoop.on_nixl(me, engine.device), patience=PATIENCE
+                engine, wire, me, loop=NativeLoop.on_nixl(me, engine.device), patience=patience(timeout_s)
             )
 
         return made
@@ -99,9 +105,9 @@ class TestNccl(AllReduceConformance):
 
     @pytest.fixture
     def join(self):
-        def made(me, dtype):
+        def made(me, dtype, timeout_s):
             torch.cuda.set_device(me.replica)
-            return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=PATIENCE_S)
+            return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)
 
         return made
 
