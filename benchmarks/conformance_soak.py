@@ -42,6 +42,7 @@ FILES = [
     "tests/data/test_sources.py", "tests/ftar/test_conformance.py::TestFtarOfAJob",
     "tests/ftar/test_conformance.py::TestGloo", "tests/ftar/test_wires.py",
     "tests/emulator/test_device_conformance.py", "tests/train/test_shelf_conformance.py",
+    "tests/conformance/test_loaders.py",
 ]  # fmt: skip
 PRELOAD = ("ftruntime.train.feeds", "ftruntime.train.shelf", "torch._dynamo")  # fixtures import them late
 

@@ -7,6 +7,7 @@ behind; and says at the end which guarantees were held. ``conformance.suite`` te
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any, Final
@@ -19,10 +20,11 @@ from .recorder import Recorder, excuse, reason_of
 from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 
 # Imported after this, so that a failed assertion shows its values.
-NAMES: Final = ("allreduce", "devices", "runtime", "samples", "snapshots", "stores", "wires")
+NAMES: Final = ("allreduce", "devices", "loaders", "runtime", "samples", "snapshots", "stores", "wires")
 SUITES: Final = [f"conformance.{name}" for name in NAMES]
 pytest.register_assert_rewrite(*SUITES)
 BOUND_S: Final = 120  # no conformance test takes longer, whatever the back end does
+_COLLECTED = pytest.StashKey[Counter[type[Conformance]]]()
 _THREADS = pytest.StashKey[Any]()
 
 
@@ -59,6 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
             folder.mkdir(parents=True, exist_ok=True)  # now, and not when all tests have run
         except OSError as error:
             raise pytest.UsageError(f"--conformance-report {folder}: {error.strerror}") from None
+    config.stash[_COLLECTED] = Counter()
     config.pluginmanager.register(Recorder(config), "conformance-recorder")
     if name := config.getoption("backend"):
         try:
@@ -83,7 +86,18 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: objec
     return found
 
 
-def _suite(item: pytest.Item) -> type[Conformance] | None:
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Count the tests of each back end before any is deselected: a certificate needs them all."""
+    report = yield
+    if (suite := _suite(collector)) is not None:
+        collector.config.stash[_COLLECTED][suite] = len(report.result)
+    return report
+
+
+def _suite(item: pytest.Item | pytest.Collector) -> type[Conformance] | None:
     found = getattr(item, "cls", None)
     return found if isinstance(found, type) and issubclass(found, Conformance) else None
 
@@ -171,5 +185,7 @@ def pytest_runtest_makereport(
         if certified and report.skipped and not hasattr(report, "wasxfail"):
             if excuse(report) is None or reason_of(report).endswith(RUN_AGAIN):
                 report.outcome, report.longrepr = "failed", f"--certified: {reason_of(report)}"
+        report.conformance_scope = suite.SCOPE  # type: ignore[attr-defined]
+        report.conformance_tests = item.config.stash[_COLLECTED][suite]  # type: ignore[attr-defined]
         report.conformance = suite.describe()  # type: ignore[attr-defined]
     return report

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
 
@@ -24,6 +25,8 @@ class Recorder:
         self._config = config
         self._backends: dict[str, Backend] = {}
         self._checks: dict[str, Check] = {}
+        self._scopes: dict[str, str] = {}
+        self._tests: dict[str, int] = {}  # that each back end has, selected or not
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Of a test's three reports, keep that of the test itself, and any that says that something is
@@ -33,9 +36,31 @@ class Recorder:
             return
         backend = Backend(**described)
         self._backends[backend.name] = backend
+        self._scopes[backend.name] = getattr(report, "conformance_scope", "")
+        self._tests[backend.name] = getattr(report, "conformance_tests", 0)
+        if report.passed and report.when != "call":  # the test itself may be interrupted
+            return
         known = self._checks.get(report.nodeid)
-        if known is None or (known.outcome == "passed" and not report.passed) or report.when == "call":
+        if known is None or known.outcome == "passed" or report.when == "call":
             self._checks[report.nodeid] = _check(report, backend)
+
+    def _unmet(self, name: str) -> str:
+        """What keeps a back end from being certified; "" if nothing does."""
+        checks = [check for check in self._checks.values() if check.backend == name]
+        counted = _counted([check for check in checks if check.outcome not in ("passed", "does not apply")])
+        absent = self._tests[name] - len(checks)
+        return ", ".join(filter(None, [counted, f"{absent} deselected or not reached" if absent > 0 else ""]))
+
+    def _verdicts(self) -> list[str]:
+        """A line for each back end that is to be certified, or whose suite has a limited scope."""
+        lines = []
+        for name, scope in self._scopes.items():
+            parts = [scope] if scope else []
+            if self._config.getoption("certified"):
+                parts.insert(0, f"not certified ({unmet})" if (unmet := self._unmet(name)) else "certified")
+            if parts:
+                lines.append(f"{name.rpartition(':')[2]}: {', '.join(parts)}")
+        return lines
 
     @property
     def results(self) -> Results:
@@ -53,9 +78,11 @@ class Recorder:
             checks = [check for check in self._checks.values() if check.guarantee == number]
             if checks:
                 terminalreporter.write_line(f"{number:3} {name:16} {_counted(checks)}")
+        for line in (verdicts := self._verdicts()):
+            terminalreporter.write_line(line)
         if folder := self._config.getoption("conformance_report"):
             try:
-                terminalreporter.write_line(f"report: {write(self.results, folder)}")
+                terminalreporter.write_line(f"report: {write(self.results, folder, verdicts)}")
             except (OSError, ImportError) as error:
                 terminalreporter.write_line(f"no report in {folder}: {error}", red=True)
 
@@ -98,7 +125,7 @@ def _counted(checks: list[Check]) -> str:
     return ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
 
 
-def write(results: Results, folder: Path) -> Path:
+def write(results: Results, folder: Path, verdicts: Sequence[str] = ()) -> Path:
     """``report.json`` and ``index.html`` in ``folder``; returns the page's path."""
     import jinja2
 
@@ -108,6 +135,7 @@ def write(results: Results, folder: Path) -> Path:
     template = environment.from_string(Path(__file__).with_name("page.html").read_text(encoding="utf-8"))
     page = folder / "index.html"
     page.write_text(
-        template.render(results=results, guarantees=GUARANTEES, verdict=verdict), encoding="utf-8"
+        template.render(results=results, guarantees=GUARANTEES, verdict=verdict, verdicts=verdicts),
+        encoding="utf-8",
     )
     return page

@@ -58,6 +58,7 @@ class Conformance:
 
     CAPABILITIES: ClassVar[Mapping[str, str]] = {}
     INAPPLICABLE: ClassVar[frozenset[str]] = frozenset()
+    SCOPE: ClassVar[str] = ""  # printed with the verdict, if Trainer cannot be given such a back end
     SEAMS: ClassVar[tuple[type, ...]] = ()
     capabilities: ClassVar[frozenset[str]] = frozenset()
     does_not_apply: ClassVar[Mapping[str, str]] = {}

@@ -53,6 +53,7 @@ class DeviceConformance(Conformance):
     """
 
     SEAMS: ClassVar = (Bench, Device)
+    SCOPE: ClassVar = "for the emulator only: Trainer does not take a device back end"
     CAPABILITIES: ClassVar = {
         "retains": "gradients are not kept for a retry, which computes them again",
         "limited": "its memory cannot be made to run out, so nobody knows what is left of it then",

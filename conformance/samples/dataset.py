@@ -17,7 +17,7 @@ def as_source(data: Any) -> SampleSource:
         if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
             return DatasetSource(data)
         if hasattr(data, "__iter__"):
-            raise Misuse(f"{type(data).__name__} is iterable: give a map-style dataset or a sample source")
+            raise Misuse(f"{type(data).__name__} is iterable: inherit conformance.loaders.LoaderConformance")
     source: SampleSource = data
     return source
 

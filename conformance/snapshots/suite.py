@@ -76,6 +76,7 @@ class SnapshotStoreConformance(Conformance):
     """Inherit from it, and give the fixture ``kept``: an empty place, and states to keep there."""
 
     SEAMS: ClassVar = (Shelf,)
+    SCOPE: ClassVar = "for Driver(shelf=...) only: Trainer does not take a checkpoint store"
     CAPABILITIES: ClassVar = {}
 
     def test_g11_states_come_back_to_the_bit_to_every_replica(self, kept: Kept) -> None:

@@ -31,3 +31,12 @@ def test_what_is_not_declared_is_skipped_with_its_reason_but_not_when_certified(
     assert "relayed is not declared: it is not reached through one TCP endpoint" in printed
     assert check.outcome == "not declared"
     assert "3 single_lineage   1 failed" in run(tmp_path, *only, "--certified")[0]
+
+
+def test_what_no_job_can_load_is_not_certified_or_says_so(tmp_path):
+    good = [f"tests/conformance/broken_{kind}.py::TestGood" for kind in ("sums", "shelves", "devices")]
+    printed, _ = run(tmp_path, *good, "--certified", "-k", "not broken_sums or process_is_killed")
+    assert "--certified: only a fixture 'join' is given: set `sums`" in printed
+    for text in (printed, (tmp_path / "index.html").read_text()):
+        assert "TestGood: not certified (1 failed" in text
+        assert "TestGood: certified, for Driver(shelf=...) only" in text and "for the emulator only" in text

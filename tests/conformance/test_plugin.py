@@ -55,9 +55,11 @@ def test_a_good_back_end_passes_and_a_broken_one_fails_where_it_is_broken(tmp_pa
 
 @pytest.mark.slow
 def test_certified_lets_nothing_be_left_out():
-    assert run("--certified", DIGESTS).returncode == 0
+    ran = run("--certified", DIGESTS)
+    assert ran.returncode == 0 and "TestDigests: certified" in ran.stdout
     ran = run("--certified", f"{SHUFFLED}::test_g5_another_process_reads_the_same")
     assert ran.returncode == 1 and "--certified: importable is not declared" in ran.stdout
+    assert "TestShuffled: not certified (1 failed, 7 deselected or not reached)" in ran.stdout
 
 
 @pytest.mark.slow

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 
 import pytest
 
 from conformance.allreduce import AllReduceConformance
-from conformance.broken import Broken
+from conformance.broken import Broken, Misuse
 from conformance.devices import DeviceConformance
+from conformance.loaders import LoaderConformance
 from conformance.runtime import RuntimeConformance
 from conformance.samples import SampleSourceConformance
 from conformance.snapshots import SnapshotStoreConformance
@@ -25,6 +27,7 @@ SUITES = [
     AllReduceConformance,
     ConsensusStoreConformance,
     DeviceConformance,
+    LoaderConformance,
     RuntimeConformance,
     SampleSourceConformance,
     SnapshotStoreConformance,
@@ -75,3 +78,29 @@ def test_a_store_may_lose_an_answer_but_not_every_one(monkeypatch):
         member.ask(store.Put(record(0, 1)))
     with pytest.raises(Broken, match=r"none to \d times read"):
         member.ask(store.Read(True))
+
+
+def test_a_store_that_refuses_its_first_write_ends_the_run_with_its_reason(monkeypatch):
+    monkeypatch.setattr("conformance.stores.member.AGAIN_S", 0.02)
+    member = Place(MemoryStore().served, patience_s=0.1).member()
+    member.client.ask, member.client.reason = lambda call, request: None, "no such table: news"
+    with pytest.raises(Misuse, match="refuses requests: no such table: news"):
+        member.ask(store.Put(record(0, 1)))
+
+
+@pytest.mark.slow
+def test_an_all_reduce_does_not_fail_because_a_connection_was_slow(monkeypatch):
+    """Gloo's members dial inside a round, where a name lookup or a busy machine may hold one up."""
+    from ftruntime.ftar import rendezvous
+    from ftruntime.ftar.collective import Collective, Gloo
+
+    dial, delays, timeouts = rendezvous.dial, iter([1.2]), set()
+    monkeypatch.setattr(rendezvous, "dial", lambda *given: time.sleep(next(delays, 0)) or dial(*given))
+
+    def join(me, dtype, timeout_s):
+        timeouts.add(timeout_s)
+        return Collective(me, Gloo(), dtype, host="127.0.0.1", patience=timeout_s)
+
+    suite = type("Quick", (AllReduceConformance,), {"timeout_s": 0.75})()
+    suite.test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(join)
+    assert min(timeouts) == 0.75

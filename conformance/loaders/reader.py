@@ -1,0 +1,101 @@
+"""Reads shards of iterable data with the trainer's own reader, from any epoch or saved state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from conformance.broken import Broken, Misuse, cut
+from conformance.samples.remote import resolved
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds import SampleError, Sharded, feed_of
+from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
+from ftruntime.train.feeds.content import fingerprint
+from ftruntime.train.feeds.iterated import IteratedFeed
+from ftruntime.train.feeds.shard_reader import ShardReader
+from ftruntime.train.feeds.shards import shard_of
+
+EPOCHS: Final = (0, 7)  # in which reading begins
+
+
+def as_sharded(make: Any) -> Sharded:
+    """What the trainer makes of ``make()``. Raises Misuse unless it takes that as iterable data."""
+    if not callable(make):
+        raise Misuse(f"the fixture 'make' gives a {type(make).__name__}: give a function that builds it")
+    data = make()
+    try:
+        feed = feed_of(data)
+    except ConfigError as error:
+        raise Misuse(str(error)) from None
+    if not isinstance(feed, IteratedFeed):
+        raise Misuse(f"this {type(data).__name__} is read by index: use conformance.samples on its dataset")
+    return data if isinstance(data, Sharded) else Sharded(partial(shard_of, data), feed.batch)
+
+
+class EveryPosition(Bookmarks):
+    """Keeps a bookmark for every batch, in memory."""
+
+    def __init__(self) -> None:
+        super().__init__(None, 1)
+        self.marks: dict[int, Bookmark] = {}
+
+    def due(self, number: int) -> bool:
+        return True
+
+    def save(self, mark: Bookmark) -> None:
+        self.marks[mark.number] = mark
+
+
+class Reader(ShardReader):
+    """Its batch 0 is the first of ``epoch``. ``history`` says what it has done, for failures."""
+
+    def __init__(
+        self, data: Sharded, shard: int, shards: int, epoch: int = 0, bookmarks: Bookmarks | None = None
+    ) -> None:
+        make = partial(data.make, shard, shards)
+        super().__init__(f"shard {shard} of {shards}", make, bookmarks or Bookmarks(None, 1), kept=2)
+        self._rewind(0, epoch)
+        self.history = [f"{self._name} is opened in epoch {epoch}"]
+
+    def get(self, number: int) -> tuple[Any, int]:
+        try:
+            return super().get(number)
+        except (ConfigError, SampleError) as error:
+            raise Broken(f"batch {number} of {self._name}", cut(str(error)), self.history) from error
+
+    def digests(self, count: int) -> list[str]:
+        return [fingerprint(self.get(number)[0]) for number in range(count)]
+
+    def one_epoch(self, limit: int) -> Iterator[Any]:
+        """The batches of its first epoch, ``limit`` at most."""
+        first = self._epoch
+        for number in range(limit):
+            content, epoch = self.get(number)
+            if epoch != first:
+                return
+            yield content
+
+    def resume(self, mark: Bookmark) -> bool:
+        """Load the state into a new loader. Whether the trainer would accept it."""
+        self.history.append(f"a new loader loads the state that was saved before batch {mark.number}")
+        return self._restore(mark)
+
+    def expect(self, numbers: range, digests: Sequence[str]) -> None:
+        """Raise Broken unless the batches ``numbers`` have their ``digests``."""
+        for number in numbers:
+            content = self.get(number)[0]
+            if (came := fingerprint(content)) != digests[number]:
+                what = f"what was batch {digests.index(came)}" if came in digests else cut(content, 100)
+                history = [*self.history, f"it reads batches {numbers[0]} to {number}"]
+                raise Broken(f"batch {number} of {self._name} is always the same", what, history)
+
+
+def read_all(make: Callable[[], Any] | str, shards: int, count: int) -> list[tuple[str, str]]:
+    """(which batch, its digest) of the first and the last shard."""
+    data = as_sharded(resolved(make) if isinstance(make, str) else make)
+    return [
+        (f"batch {number} of shard {shard}, counted from epoch {epoch},", digest)
+        for shard, epoch in zip((0, shards - 1), EPOCHS, strict=True)
+        for number, digest in enumerate(Reader(data, shard, shards, epoch).digests(count))
+    ]
