@@ -33,8 +33,8 @@ class DatasetSource:
         from ftruntime.train.feeds.content import fingerprint, seeded  # other sources need no torch
 
         epoch, item = divmod(index * STREAMS + stream, len(self._dataset))
-        with seeded(epoch):
-            if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
+        if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
+            with seeded(epoch):
                 self._dataset.set_epoch(epoch)
         self._epoch = epoch
         with seeded(epoch, item):
