@@ -48,7 +48,7 @@ AT_SCALE = [
 ]
 CASES = {
     "llama": ("--replicas 2", LLAMA, KILL),
-    "moe": ("--replicas 2", MOE, KILL),
+    "moe": ("--replicas 2 --compute-mib 0.1", MOE, KILL),
     "98k": (
         "--replicas 12 --ranks 8192 --fold",
         f"{LLAMA} --parallelism.data_parallel_replicate_degree=1024",

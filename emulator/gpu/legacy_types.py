@@ -31,6 +31,7 @@ class LegacyType(type):
 
 
 def patch_legacy_types() -> None:
+    """The types, and ``torch.set_default_tensor_type`` for them."""
     types: dict[str, LegacyType] = {}
     for kind in KINDS:
         # ``Tensor.type`` reads the qualified name of the class.
