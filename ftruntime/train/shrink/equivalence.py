@@ -81,7 +81,7 @@ def probed(
 
     Vectors are left out: the gradient of a bias before a softmax or a normalisation is only rounding.
     """
-    values = torch.zeros(len(shards), PROBED, device="cpu")
+    values = next(shard for shard in shards if shard is not None).new_zeros(len(shards), PROBED)
     for number, (shard, sharding) in enumerate(zip(shards, shardings, strict=True)):
         if shard is None or shard.ndim < 2 or not shard.numel():
             continue
@@ -89,7 +89,7 @@ def probed(
         for at in range(PROBED):
             index = tuple(random_bits(at, d) % size - starts[d] for d, size in enumerate(sharding.shape))
             if all(0 <= i < size for i, size in zip(index, shard.shape, strict=True)):
-                values[number, at] = shard[index].item() / sharding.copies(layout.ranks)
+                values[number, at] = shard[index] / sharding.copies(layout.ranks)
     if layout.ranks > 1:
         dist.all_reduce(values)
     return values.tolist()

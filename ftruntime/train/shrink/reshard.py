@@ -50,7 +50,7 @@ class Reshard:
                     peer = source.process_of[holder]
                     requests[peer].append((tensor, holder, box))
                     self._receives[tensor].append(_Transfer(peer, tensor, rank, box.within(wanted)))
-        for peer, content in enumerate(_exchanged([msgspec.msgpack.encode(each) for each in requests])):
+        for peer, content in enumerate(_exchanged(list(map(msgspec.msgpack.encode, requests)), device)):
             for tensor, holder, box in msgspec.msgpack.decode(content, type=list[tuple[int, int, Box]]):
                 held = source.shardings[tensor].box(holder)
                 self._sends[tensor].append(_Transfer(peer, tensor, holder, box.within(held)))
@@ -102,9 +102,10 @@ def _all_to_all(sent: Tensor, sent_sizes: list[int], sizes: list[int]) -> Tensor
     return received
 
 
-def _exchanged(messages: list[bytes]) -> list[bytes]:
-    """One message for each process; returns one from each."""
+def _exchanged(messages: list[bytes], device: torch.device) -> list[bytes]:
+    """One message for each process; returns one from each. The group may take only tensors on ``device``."""
     lengths, ones = list(map(len, messages)), [1] * len(messages)
-    sizes = _all_to_all(torch.tensor(lengths, device="cpu"), ones, ones).tolist()
-    received = _all_to_all(torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8), lengths, sizes)
+    sizes = _all_to_all(torch.tensor(lengths, device=device), ones, ones).tolist()
+    sent = torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).to(device)
+    received = _all_to_all(sent, lengths, sizes).cpu()
     return [part.numpy().tobytes() for part in received.split_with_sizes(sizes)]
