@@ -9,6 +9,7 @@ are made anew for each batch of runs. With --whole a run is every test, on fixtu
 Tests are collected once, and batches run in forks of that process, several at once so that waits overlap.
 The back end that has had the least CPU time goes next. Each result is appended to FOLDER/results.jsonl:
 the same command continues after Ctrl-C. A run that has failed is not repeated, and its output is kept.
+Runs without a verdict, as when a store has lost an answer, are replaced by up to a tenth more seeds.
 """
 
 from __future__ import annotations
@@ -80,8 +81,7 @@ class Batch:
             item.ihook.pytest_runtest_protocol(item=item, nextitem=None)
             if not self._good:
                 return False
-        for seed in seeds:
-            record(*self._key, seed, "passed")
+        record(*self._key, seeds[-1], "passed")
         return True
 
     def pytest_pyfunc_call(self, pyfuncitem: pytest.Function) -> bool:
@@ -91,6 +91,8 @@ class Batch:
             pyfuncitem.obj(**arguments)
             if "place" in arguments:
                 arguments["place"].close()
+            if pyfuncitem is self._items[-1] and seed != self._seeds[-1]:  # the last awaits the teardown
+                record(*self._key, seed, "passed")
         return True
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -139,8 +141,11 @@ class Soak:
 
     def _open_seeds(self) -> dict[str, list[int]]:
         options, runs = self._options, read_runs(self._options.folder)
-        wanted = set(range(options.first_seed, options.first_seed + options.runs))
-        left = {name: wanted - runs[name, self._kind].keys() for name in self._items}
+        left = {}
+        for name in self._items:
+            done = runs[name, self._kind]
+            spare = min(Counter(done.values())["no verdict"], options.runs // 10)
+            left[name] = set(range(options.first_seed, options.first_seed + options.runs + spare)) - set(done)
         for name, seeds, _ in self._running.values():
             left[name] -= set(seeds)
         return {name: sorted(seeds) for name, seeds in left.items() if seeds}
