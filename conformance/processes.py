@@ -142,7 +142,9 @@ class Pool:
     def some(self, count: int, preload: Sequence[str] = ()) -> Iterator[list[Process]]:
         """``count`` processes with different hash seeds. Those that are not idle at the end are ended."""
         taken = [
-            self._idle.pop(seed, None) or Process({"PYTHONHASHSEED": str(seed)}, preload=preload)
+            self._idle.pop(seed)
+            if seed in self._idle
+            else Process({"PYTHONHASHSEED": str(seed)}, preload=preload)
             for seed in range(1, count + 1)
         ]
         try:
