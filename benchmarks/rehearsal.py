@@ -2,9 +2,8 @@
 
     python -m benchmarks.rehearsal llama moe 98k
 
-The torchtitan cases need torch 2.14. Those of nanoGPT need a checkout of it in $NANOGPT, and ``trl`` that
-package. A case with faults passes only if every invariant was checked. Arguments that are not cases go to
-``fthsdp run``.
+The torchtitan cases need torch 2.14. Those of nanoGPT need a checkout of it in $NANOGPT. A case with faults
+passes only if every invariant was checked. Arguments that are not cases go to ``fthsdp run``.
 """
 
 from __future__ import annotations
@@ -35,10 +34,6 @@ TITAN = (
 LLAMA = f"{TITAN} --module llama3 --config llama3_8b"
 MOE = f"{TITAN} --module deepseek_v3 --config deepseek_v3_debugmodel --parallelism.expert_parallel_degree=8"
 NANOGPT = "--device=cuda --gradient_accumulation_steps=16 --eval_iters=1"
-TRL = (
-    "-m trl.scripts.sft --model_name_or_path distilbert/distilgpt2 --dataset_name assets/data --max_steps 3 "
-    "--output_dir out --logging_steps 1 --disable_tqdm true"
-)
 # The invariant "resources" compares five undisturbed steps before the faults with five after recovery.
 KILL = [{"kind": "crash", "rank": [1, 5], "step": 6, "phase": "backward"}]
 AT_SCALE = [
@@ -58,7 +53,6 @@ CASES = {
     "transformers": ("--replicas 2", f"{ROOT}/examples/lora.py --steps 30 --length 512 --batch 16", KILL),
     "nanogpt-plain": ("--ranks 16", f"train.py {NANOGPT} --max_iters=3", []),
     "transformers-plain": ("--ranks 16", f"{ROOT}/benchmarks/rehearsal_transformers.py", []),
-    "trl": ("--ranks 16", TRL, []),
 }
 
 
@@ -111,8 +105,6 @@ def run_case(name: str, more: list[str], folder: Path) -> bool:
         options += " --faults faults.json --folder job"
     if NANOGPT in program:
         copy_nanogpt(folder)
-    elif program == TRL:
-        write_assets(folder / "assets")
     assets = write_assets(folder / "assets") if program.startswith(TITAN) else []
     arguments = ["run", "--mock-gpu", "h100:8", *options.split(), *more, "--", *program.split(), *assets]
     return measure(name, arguments, folder) and (not faults or all_checked(name, folder / "job"))

@@ -53,6 +53,7 @@ class RehearsedExecution(Execution):
         return has_values and sum(self.config.ftar.buckets) <= self.machine.compute_bytes
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
+        """One that carries out faults. At rank 0 of a folded replica it also starts the folded ranks."""
         settings, kind = replace(settings, config=self._protocol_config(settings.config)), StrikingDriver
         if self.rehearsal.folded:
             seating = self.rehearsal.seating(settings.config.fan_out)

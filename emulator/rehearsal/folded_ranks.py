@@ -118,6 +118,7 @@ class FoldedRank(StrikingDriver):
 
 
 def main() -> None:
+    """The child process: runs all folded ranks of one replica until the job is over."""
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # four for each rank and peer
     rehearsal, leader = pickle.load(sys.stdin.buffer)
