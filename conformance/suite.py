@@ -38,7 +38,7 @@ from .checker.run import ALL
 from .checker.shrinking import Shrinking
 from .processes import Pool
 
-GUARANTEES: Final = dict(enumerate((invariant.name for invariant in (*ALL, ConstantBatch, Shrinking)), 1))
+GUARANTEES: Final = dict(enumerate([*(one.name for one in ALL), ConstantBatch.name, Shrinking.name], 1))
 RUN_AGAIN: Final = ": run the test again"  # ends the reason of a skip that a certificate cannot rest on
 NOT_RUN: Final = "not run: "  # how the reason of a skip begins for which the machine is to blame
 DOES_NOT_APPLY: Final = "does not apply: "  # and one for what the back end cannot have, being what it is
