@@ -84,6 +84,7 @@ class RehearsedExecution(Execution):
         return replace(config, timeouts=timeouts, stragglers="ignore")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
+        """At full size. Raises ConfigError if the first shows that no step can end in time."""
         for work in ordered:
             flops = self.machine.flops
             if self._miniature is None or work.plan is None:
