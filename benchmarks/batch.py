@@ -96,12 +96,12 @@ def faulty() -> None:
 
 
 def flips() -> None:
-    """One flip in each of twelve steps: a run each, with other ranks and bits."""
+    """One flip in each of twelve steps: a run each, with other ranks."""
     plain_s = Run([], steps=12).timeline.now
     for every in (1, 2, 4):
         found = 0
         for step in range(1, 13):
-            fault = CorruptGradient(rank=(step - 1, step % 2), step=step, bit=5 * step)
+            fault = CorruptGradient(rank=(step - 1, step % 2), step=step)
             run = Run([fault], steps=step + 3, duplicate_every=every)
             found += any("two passes" in reason for _, reason in run.exits)
         added_s = Run([], steps=12, duplicate_every=every).timeline.now - plain_s

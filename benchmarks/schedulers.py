@@ -4,7 +4,7 @@
 
 slurm        a real slurmctld, and a slurmd on each of five hosts made of network namespaces
 kubernetes   the commands of the pods on such hosts, without Kubernetes; the launcher also moves
-ray          a real Ray with one host, on the loopback of a namespace; a worker of Ray is killed
+ray          a real Ray on such hosts; the lost host returns as the spare, and a second one is lost
 
 The examples are shrunk to two replicas of two nodes and one spare, and train a small model without GPUs.
 """
@@ -44,6 +44,14 @@ SlurmdPidFile={folder}/%n.pid
 SlurmdTimeout=30
 NodeName=host[0-4] CPUs=1
 PartitionName=all Nodes=ALL Default=YES
+"""
+# With this on, Ray's processes look for their address on the route to a public name server. They are told
+# theirs, so only the command that joins a cluster has it on, and that takes the route to the head.
+RAY_CLUSTER = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
+RAY_START = f"""import os, ray.scripts.scripts
+os.environ["{RAY_CLUSTER}"] = "0"
+ray._private.services.get_node_ip_address.__defaults__ = ("10.77.0.1:6379",)
+ray.scripts.scripts.main()
 """
 
 
@@ -113,29 +121,31 @@ def kubernetes(site: Launched, hosts: list[Host]) -> Launched:
 
 
 def ray(site: Launched, hosts: list[Host]) -> Launched:
-    # With this file Ray asks no cloud's metadata service, and with these variables it stays on loopback.
+    # With this file Ray asks no cloud's metadata service.
     (site.folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
-    variables = {
-        "HOME": str(site.folder),
-        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-        "RAY_USAGE_STATS_ENABLED": "0",
-    }
-    variables |= {"RAY_ADDRESS": "127.0.0.1:6379", "RAY_AUTH_TOKEN": os.urandom(32).hex()}
-    head = [
-        "--head",
-        "--block",
-        f"--num-cpus={NODES}",
-        "--include-dashboard=false",
-        "--object-store-memory=80000000",
-    ]
-    site.start(sys.executable, "-u", "-m", "ray.scripts.scripts", "start", *head, **variables)
-    site.until(lambda: "Ray runtime started" in site.output)
+    (site.folder / "output.txt").touch()
+    head = f"{hosts[0].address}:6379"
+    variables = {"HOME": str(site.folder), RAY_CLUSTER: "0", "RAY_USAGE_STATS_ENABLED": "0"}
+    variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(32).hex()}
+
+    def start(host: Host, *role: str) -> None:
+        started = site.output.count("Ray runtime started")
+        site.start(
+            *host.enter, sys.executable, "-u", "-c", RAY_START, "start", *role, "--block", "--num-cpus=1",
+            f"--node-ip-address={host.address}", "--object-store-memory=80000000",
+            **{**variables, RAY_CLUSTER: "0" if "--head" in role else "1"},
+        )  # fmt: skip
+        site.until(lambda: site.output.count("Ray runtime started") > started)
+
+    start(hosts[0], "--head", "--include-dashboard=false")
+    for host in hosts[1:]:
+        start(host, f"--address={head}")
     shape = ["--replicas=2", "--ranks=2", "--ranks-per-node=1", "--cpu", f"--folder={site.folder}/run"]
-    driver = site.start(sys.executable, EXAMPLES / "train_ray.py", *shape, *SCRIPT, **variables)
-    job = watched(site, "127.0.0.1")
-    for replica in (0, 1):  # the second needs the node that Ray has started again
-        with job.restarting(replica):
-            site.rank(replica, 1).parent().parent().kill()
+    command = [sys.executable, EXAMPLES / "train_ray.py", *shape, *SCRIPT]
+    driver = site.start(*hosts[0].enter, *command, RAY_ADDRESS=head, **variables)
+    job = watched(site, hosts[0].address)
+    start(lose_a_host(job, hosts), f"--address={head}")  # repaired: Ray runs the lost task there
+    lose_a_host(job, hosts)
     driver.terminate()
     job.exit_status(driver)
     return job

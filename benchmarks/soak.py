@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
+from ftruntime.observe.store_query import Unreachable
 from ftruntime.wire import Endpoint
 from tests.driver.launched import FTHSDP, SCRIPT, Launched
 from tests.stores.etcd import Etcd
@@ -44,6 +45,7 @@ class Soak:
         self.job.patience_s = 300
 
     def events(self) -> dict[str, Callable[[], None]]:
+        refuses, etcd = self.store_refuses, self.etcd
         return {
             "a rank with a forked child is killed": partial(self.rank_fails, "fork"),
             "a script fails, with brackets in its error": self.script_fails,
@@ -56,7 +58,9 @@ class Soak:
             "a node is given notice": partial(self.node_leaves, "terminate"),
             "the launcher is killed and restarted": self.launcher_dies,
             "the job is given notice and restarted": self.job_restarts,
-            "etcd is full for 12 s": self.store_full,
+            "etcd is full for 12 s": partial(refuses, etcd.set_full, "database space exceeded"),
+            "etcd denies access for 12 s": partial(refuses, etcd.set_authentication, "user name is empty"),
+            "etcd refuses large requests for 12 s": partial(refuses, etcd.set_small_requests, "is too large"),
             "etcd restarts at another address": self.store_moves,
             "the job is started twice": self.second_start,
             "a wrong token or job name": self.wrong_credentials,
@@ -133,13 +137,16 @@ class Soak:
         self.stop()
         self.start()
 
-    def store_full(self) -> None:
-        with self.without_restarts("database space exceeded"):
+    def store_refuses(self, switch: Callable[[bool], None], reason: str) -> None:
+        with self.without_restarts(reason):
             self.job.note("fault", kind="store_away")
-            self.etcd.set_full(True)
+            switch(True)
             self.job.sleep(12)
-            assert self.job.status()["status"] == "stalled"
-            self.etcd.set_full(False)
+            try:
+                assert self.job.status()["status"] == "stalled"
+            except Unreachable as refusal:
+                assert reason in str(refusal)
+            switch(False)
             self.job.note("heal", kind="store_away")
 
     def store_moves(self) -> None:

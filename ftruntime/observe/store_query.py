@@ -96,9 +96,9 @@ def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
         else:
             found = read_status(store, token, who, seconds)
     except StoreUnavailable as away:
-        raise Unreachable(
-            f"the store at {at.store} (job {at.job!r}) does not answer: {away}; has the job ended?"
-        ) from None
+        refuses = "etcdserver:" in str(away)
+        problem = f"refuses: {away}" if refuses else f"does not answer: {away}; has the job ended?"
+        raise Unreachable(f"the store at {at.store} (job {at.job!r}) {problem}") from None
     return {"job": at.job, **status(*found)}
 
 

@@ -31,7 +31,7 @@ class Etcd:
     """
 
     def __init__(self, folder, count=1, tls=()):
-        self._tls = tls
+        self._tls, self._options = tls, []
         ports = [free_port() for _ in range(2 * count)]
         self.folder, self.endpoints = folder, [Endpoint("127.0.0.1", port) for port in ports[:count]]
         self._peers = [f"http://127.0.0.1:{port}" for port in ports[count:]]
@@ -45,7 +45,7 @@ class Etcd:
             "etcd", "--name", f"s{number}", "--data-dir", str(self.folder / f"etcd-{number}"),
             "--listen-client-urls", at, "--advertise-client-urls", at,
             "--listen-peer-urls", self._peers[number], "--initial-advertise-peer-urls", self._peers[number],
-            "--initial-cluster", ",".join(f"s{n}={peer}" for n, peer in cluster),
+            "--initial-cluster", ",".join(f"s{n}={peer}" for n, peer in cluster), *self._options,
         ]  # fmt: skip
         if self._tls:
             own, key = map(str, self._tls)
@@ -96,6 +96,23 @@ class Etcd:
         member = self._ask(0, "maintenance/status")["header"]["member_id"]
         action = "ACTIVATE" if full else "DEACTIVATE"
         self._ask(0, "maintenance/alarm", action=action, memberID=member, alarm="NOSPACE")
+
+    def set_small_requests(self, small):
+        """Restart it with a limit that no head fits, or without."""
+        self._options = ["--max-request-bytes=600"] if small else []
+        self.restart()
+
+    def set_authentication(self, required):
+        """While it is required, a client without a user is refused."""
+        if required:
+            self._ask(0, "auth/user/add", name="root", password="test")
+            self._ask(0, "auth/user/grant", user="root", role="root")
+            self._ask(0, "auth/enable")
+            return
+        token = self._ask(0, "auth/authenticate", name="root", password="test")["token"]
+        at = f"http://{self.endpoints[0]}/v3/auth/disable"
+        urllib.request.urlopen(urllib.request.Request(at, b"{}", {"Authorization": token}), timeout=60).read()
+        self._ask(0, "auth/user/delete", name="root")
 
     def put(self, key, value=b""):
         """As somebody who can write to the cluster and knows no token."""

@@ -8,7 +8,7 @@ import sys
 import pytest
 import torch
 
-from fthsdp import Trainer
+from fthsdp import Sharded, Trainer
 from ftruntime.driver import Work
 from ftruntime.driver.accumulation import Accumulation
 from ftruntime.driver.background_checks import checksums
@@ -17,6 +17,7 @@ from ftruntime.driver.place import OnHost
 from ftruntime.protocol.errors import ConfigError
 
 from .running import ROOT
+from .scripts import Centred, loader, loss_of, network
 from .test_accelerator import ENVIRONMENT, Samples, device  # noqa: F401
 
 
@@ -68,3 +69,20 @@ def test_every_flipped_bit_of_a_gradient_shows_in_a_duplicate_and_in_its_checksu
         for grad, callback in ((right, passes.first), (variant, passes.second)):
             Work("", 0, (), 0, [grad.numpy() if on_host else grad], callback).ready(0, place.mark())
     assert (len(ready), len(differing)) == (1, 160)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("data", [loader, lambda: Sharded(lambda shard, shards: loader(), 4)])
+def test_duplicated_steps_leave_no_trace_in_buffers_random_numbers_or_data(data):
+    states = []
+    for every in (0, 1):
+        model = network(torch.nn.BatchNorm1d(8), Centred(), torch.nn.Dropout(0.3))
+        optimizer, passes = torch.optim.AdamW(model.parameters()), 0
+        job = Trainer(model, optimizer, data=data(), accumulation=2, config={"duplicate_every": every})
+        for step in job.steps(4):
+            passes += 1
+            for x, y in step:
+                step.backward(loss_of(model, x.mul_(2), y))
+        assert passes == 1 + 4 * (1 + every)
+        states.append(model.state_dict())
+    torch.testing.assert_close(*states, rtol=0, atol=0)
