@@ -16,7 +16,7 @@ from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
 from emulator.results.lost_time import Timeline
 from faultinject import AnyFault, Schedule
-from faultinject.vocabulary import CorruptGradient, Crash, Slow
+from faultinject.vocabulary import CorruptGradient, Crash, Phase, Slow
 
 JOB = {"replicas": 12, "ranks_per_replica": 2, "samples_per_step": 32, "bucket_mib": 8, "fold": True}
 ONSET_S = 400.0
@@ -101,7 +101,7 @@ def flips() -> None:
     for every in (1, 2, 4):
         found = 0
         for step in range(1, 13):
-            fault = CorruptGradient(rank=(step - 1, step % 2), step=step)
+            fault = CorruptGradient(rank=(step - 1, step % 2), step=step, phase=Phase.PLAN)
             run = Run([fault], steps=step + 3, duplicate_every=every)
             found += any("two passes" in reason for _, reason in run.exits)
         added_s = Run([], steps=12, duplicate_every=every).timeline.now - plain_s

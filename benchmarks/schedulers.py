@@ -128,14 +128,14 @@ def ray(site: Launched, hosts: list[Host]) -> Launched:
     variables = {"HOME": str(site.folder), RAY_CLUSTER: "0", "RAY_USAGE_STATS_ENABLED": "0"}
     variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(32).hex()}
 
-    def start(host: Host, *role: str) -> None:
+    def start(host: Host, *role: str, watcher: Launched = site) -> None:
         started = site.output.count("Ray runtime started")
         site.start(
             *host.enter, sys.executable, "-u", "-c", RAY_START, "start", *role, "--block", "--num-cpus=1",
             f"--node-ip-address={host.address}", "--object-store-memory=80000000",
             **{**variables, RAY_CLUSTER: "0" if "--head" in role else "1"},
         )  # fmt: skip
-        site.until(lambda: site.output.count("Ray runtime started") > started)
+        watcher.until(lambda: site.output.count("Ray runtime started") > started)
 
     start(hosts[0], "--head", "--include-dashboard=false")
     for host in hosts[1:]:
@@ -144,7 +144,7 @@ def ray(site: Launched, hosts: list[Host]) -> Launched:
     command = [sys.executable, EXAMPLES / "train_ray.py", *shape, *SCRIPT]
     driver = site.start(*hosts[0].enter, *command, RAY_ADDRESS=head, **variables)
     job = watched(site, hosts[0].address)
-    start(lose_a_host(job, hosts), f"--address={head}")  # repaired: Ray runs the lost task there
+    start(lose_a_host(job, hosts), f"--address={head}", watcher=job)  # repaired: Ray runs the lost task there
     lose_a_host(job, hosts)
     driver.terminate()
     job.exit_status(driver)

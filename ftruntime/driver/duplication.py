@@ -28,6 +28,7 @@ class Duplication:
         self._expected.setdefault(bucket, (work.grads[bucket], event))
 
     def second(self, work: Work, bucket: int, event: Any) -> None:
+        """Waits for the device. A bucket that is reported again is ignored."""
         if bucket not in self._expected:
             return
         expected, expected_event = self._expected.pop(bucket)

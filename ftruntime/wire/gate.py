@@ -113,7 +113,9 @@ class Gate(Listener):
         super().close()
         for number in list(self._candidates):
             self._drop(number)
-        for connection in (*self._splices, *self._sponsors, *self._unproved):
+        for splice in list(self._splices):
+            splice.close()
+        for connection in (*self._sponsors, *self._unproved):
             connection.close()
         self._loop.stop()
 
