@@ -1,6 +1,6 @@
-"""Accusations: whom the next plan leaves out, and for how long (design 3.2).
+"""Accusations: which replicas the next plan excludes, and for how long (design 3.2).
 
-An accusation never decides what is true of a round. It only keeps a pair that cannot talk from
+An accusation never decides a round's outcome. It only keeps a pair that cannot talk from
 failing round after round.
 """
 
@@ -18,8 +18,7 @@ MAX_STRIKES = 6
 
 
 def accusations(records: Iterable[Record], round: Round) -> dict[Replica, frozenset[Replica]]:
-    """Who accuses whom in ``round``: only the word of members that said no counts. Who accuses itself has no
-    quarrel with anybody."""
+    """The peers accused by each replica that voted no in ``round``, ignoring self-accusations."""
     return {
         r.member.replica: frozenset(r.accuses) - {r.member.replica}
         for r in records
@@ -30,7 +29,7 @@ def accusations(records: Iterable[Record], round: Round) -> dict[Replica, frozen
 def quarrels(
     before: Iterable[Quarrel], accused_by: dict[Replica, frozenset[Replica]], live: Collection[Replica]
 ) -> tuple[Quarrel, ...]:
-    """Which pairs could not talk since the last commit, of those that are still there."""
+    """Pairs of live replicas that failed to communicate since the last commit."""
     now = {(min(one, peer), max(one, peer)) for one, accused in accused_by.items() for peer in accused}
     return tuple(sorted(pair for pair in {*before, *now} if pair[0] in live and pair[1] in live))
 
@@ -38,11 +37,11 @@ def quarrels(
 def culprits(
     accused_by: dict[Replica, frozenset[Replica]], before: Collection[Quarrel], live: Collection[Replica]
 ) -> frozenset[Replica]:
-    """The replicas that go, when rounds of this step have failed for ``before``, too.
+    """The replicas to exclude, given the pairs (``before``) that failed in earlier rounds of this step.
 
-    One round's word does not tell who is cut off from who hangs. If the step fails again without the one that
-    was taken for guilty, then whoever quarrels with most others goes, until no pair is left that cannot
-    talk (!). Else a replica that reaches the store and no peer has its neighbours left out, one by one.
+    One round cannot distinguish a partition from a hang. If the step fails again without the first suspect,
+    the replica in the most failed pairs is excluded, repeatedly, until no such pair remains (!). Otherwise
+    a replica that reaches the store but no peer would get its neighbours excluded one by one.
     """
     if not before or not accused_by:
         return blamed(accused_by)
@@ -57,11 +56,11 @@ def culprits(
 
 
 def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
-    """The replicas that go.
+    """The replicas to exclude, from one round's accusations.
 
-    An accused that itself accuses a third passes on a stall that it suffers, and is excused. Of
-    two that accuse each other the one with more distinct accusers goes, on a tie the higher id.
-    If everyone is excused (a ring of accusations) the same rule picks one of them all.
+    An accused replica that accuses a third is only propagating a stall, and stays. Of two that accuse
+    each other, the one with more distinct accusers is excluded, on a tie the higher id.
+    If that excludes none (a cycle of accusations), the same rule picks one of all the accused.
     """
     accusers = _accusers(accused_by)
     guilty: set[Replica] = set()
@@ -78,7 +77,7 @@ def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
 
 
 def punish(penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Round) -> tuple[Penalty, ...]:
-    """Penalties after ``guilty`` get one strike more in ``round``; served ones are forgotten in time."""
+    """Add a strike in ``round`` for each of ``guilty``; drop penalties expired for ``FORGET`` rounds."""
     strikes = {p.member: p for p in penalties if p.until + FORGET > round}
     for member in guilty:
         old = strikes.get(member)
@@ -90,8 +89,8 @@ def punish(penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Ro
 def reconsider(
     penalties: tuple[Penalty, ...], out: Collection[Replica], known: Iterable[Quarrel], round: Round
 ) -> tuple[Penalty, ...]:
-    """Penalties in the light of all quarrels of this step: who is to go stays away one round more, who was
-    taken for guilty and is not may come back."""
+    """Revise penalties using all failed pairs of this step: replicas in ``out`` also miss the next round,
+    and the other replicas of those pairs may rejoin in it."""
     quarrelled = {replica for pair in known for replica in pair}
     found = []
     for member, until, strikes in ((p.member, p.until, p.strikes) for p in penalties):

@@ -377,7 +377,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Who is taken out goes when nobody counts on it: others train from the state that it holds (!)."""
+        """A leaving replica exits only when no longer needed: others train from the state it holds (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:

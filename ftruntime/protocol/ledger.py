@@ -33,9 +33,9 @@ def assign(
     """Give each contributor ``samples_per_step`` samples of one stream.
 
     A stream belongs to replica ``stream % replicas``. One that lags by more than ``max_lag`` goes to
-    whoever is there, the most lagging first; contributors that are left over take their own most
+    any contributor, the most lagging first; contributors that are left over take their own most
     lagging stream. So the leading cursor moves only in a step that serves every lagging stream, and
-    no stream ever lags by more than ``max_lag + samples_per_step``, whoever comes and goes.
+    no stream ever lags by more than ``max_lag + samples_per_step``, under any membership change.
     """
     assert len(ledger) >= replicas, "more replicas than streams"
     present = sorted(contributors)
@@ -44,7 +44,7 @@ def assign(
     for stream in _lagging(ledger, max_lag)[: len(present)]:
         owner = stream % replicas
         if owner not in own or owner in given:
-            # Who is furthest ahead with its own streams can best leave them for a step.
+            # Reassign the contributor whose own streams are furthest ahead.
             owner = max((r for r in present if r not in given), key=lambda r: (ledger[own[r]], -r))
         given[owner] = stream
     return {

@@ -15,7 +15,7 @@ from .timing import Pace
 
 
 class Stance(enum.IntEnum):
-    """What a member says of the open round."""
+    """A member's vote on the open round."""
 
     RUNNING = 1
     YES = 2
@@ -31,12 +31,12 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 def held_at(state: Base) -> Held:
-    """What a replica holds that is at ``state``."""
+    """The ``Held`` value of a replica at ``state``."""
     return Held(state.step, state.lineage, state.ledger)
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One member's word, keyed by (replica, incarnation) and overwritten in place.
+    """One member's published status, keyed by (replica, incarnation) and overwritten in place.
 
     held:      what the replica holds now, never what it expects
     as_of:     the highest head round such that every rank has carried out (applied or dropped)
@@ -44,12 +44,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     round:     the round that ``stance`` is about
     ready:     may be a contributor: warm, and connected to its future neighbours
     accuses:   replicas that this member could not talk to in ``round``; itself, if its gradient is not finite
-    fetching:  the state from which the member's way to the end of the chain starts, while it is
-               under way: an unfinished fetch, or held gradients that wait to be applied
+    fetching:  the state from which a catch-up in progress started; set while there is
+               an unfinished fetch, or held gradients that wait to be applied
     unreadable: recorded checkpoints that some rank of this member could not restore
     seen:      the newest head that the member has seen; only while the store has lost its own
-    leaving:   it goes as soon as a round is planned without it
-    outrun:    how often the others were too fast for its way to their state, since it last trained
+    leaving:   it exits as soon as a round is planned without it
+    outrun:    how often its catch-up fell too far behind since it last trained
     pace:      how fast it computes and sends, once that is measured
     paused:    its script does other work: it neither trains nor catches up, but still serves its state
     layout:    of a replica that lacks GPUs
