@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from ftruntime.observe import Report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address
@@ -71,8 +73,14 @@ class EtcdBackend:
         self._writer.sit(seat)
 
     def publish(self, report: Report) -> None:
+        """One that is too large goes without its history, so that status still learns why the job waits."""
         key = self._book.keys.key("look", *report.key)
-        self._asking.transact([], [self._book.put(key, report)])
+        try:
+            self._asking.transact([], [self._book.put(key, report)])
+        except StoreUnavailable as refusal:
+            if "request is too large" not in str(refusal):
+                raise
+            self._asking.transact([], [self._book.put(key, replace(report, failures=(), lost={}))])
 
     def look(self) -> tuple[s.View, tuple[Report, ...]]:
         found = self._asking.range(*self._book.keys.folder("look"))
