@@ -5,6 +5,7 @@ Only for logs with a shrunk life. Its layout is taken from what its driver logge
 
 - Elastic batch: a shrunk contributor has the whole microbatches that fit into a usual step, and at least one.
   The others have ``samples_per_step``. ``gradient`` checks that divisor and rate follow the samples.
+  No stream falls further behind than with equal shares. Only for fingerprints: real streams may end.
 - Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
   shrunk one sooner. Not checked where measured slowdowns count too, since the log does not have them.
 - A life exits to grow only after a round was planned without it, for ``min_replicas`` others that hold the
@@ -43,6 +44,7 @@ class Shrinking(Invariant):
         self._kept_waiting(e, book)
         if self.world.config.batch == "elastic":
             self._elastic_shares(e, book)
+            self._stream_lag(e, book)
         elif head.committed:
             self._constant_shares(e, book)
 
@@ -56,6 +58,16 @@ class Shrinking(Invariant):
                 wanted = min(usual, max(1, passes) * layout.microbatch)
             if samples != wanted:
                 self._wrong_share(e, book, member, f"{samples} samples, not {wanted}")
+
+    def _stream_lag(self, e: Entry, book: Book) -> None:
+        config, after = self.world.config, list(book.base_ledger)
+        for stream, _, count in book.in_order():
+            after[stream] += count
+        lag, bound = max(after) - min(after), config.max_stream_lag + config.samples_per_step
+        if config.fidelity == "fingerprint" and max(book.base_ledger) - min(book.base_ledger) <= bound < lag:
+            self.fail(
+                f"round {book.round} lets a stream lag by {lag}, more than {bound}", e, round=book.round
+            )
 
     def _constant_shares(self, e: Entry, book: Book) -> None:
         shares, world = book.shares(), self.world
@@ -74,7 +86,8 @@ class Shrinking(Invariant):
 
     def _release(self, book: Book | None) -> None:
         if book is not None and len(book.contributors) >= self.world.config.min_replicas:
-            self._released |= (self.world.lives.keys() & self.world.growing) - book.index.keys()
+            named = {*book.contributors, *((catcher[0], catcher[1]) for catcher in book.catchers)}
+            self._released |= (self.world.lives.keys() & self.world.growing) - named
 
     def _kept_waiting(self, e: Entry, book: Book) -> None:
         world, bound = self.world, self.world.config.calm_bound_s

@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right, insort
 from collections.abc import Iterable
+from functools import lru_cache
 from itertools import groupby
 from typing import Final
 
@@ -41,26 +42,29 @@ class GpuPool:
         self._broken: list[dict[int, float]] = [{} for _ in range(settings.replicas)]  # GPU -> its repair
         self._spares = settings.spare_hosts or 0  # that stand by
         self._returning: list[float] = []  # when each replaced host becomes a spare, ascending
+        self._shrunk = lru_cache(maxsize=2 * settings.replicas)(self._without)
         self._least_gain = break_even_gain(settings) if settings.grow_gain is None else settings.grow_gain
 
     def fail(self, replica: Replica, gpus: Iterable[int], repaired_at: float, now: float) -> None:
         broken = self._broken[replica]
         broken.update({gpu: max(repaired_at, broken.get(gpu, 0.0)) for gpu in gpus})
-        self.use_spares(replica, now)
+        self.allocate(replica, now)
 
     def repair(self, replica: Replica) -> None:
         self._broken[replica].clear()
 
-    def use_spares(self, replica: Replica, now: float) -> None:
-        """Replace as many broken hosts as there are spares, unless the replica could not start even then."""
-        if self.layout(replica, now) is None:
-            return
+    def allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
+        """As ``layout``, and the replica takes the spares, unless it could not start even with them."""
+        layout = self.layout(replica, now)
+        if layout is None or not self._spares:
+            return layout
         replaced = self._replaceable(replica, now)
         self._spares -= len(replaced)
         for repaired_at in replaced.values():
             insort(self._returning, repaired_at)
         broken = self._broken[replica].items()
         self._broken[replica] = {gpu: at for gpu, at in broken if gpu // RANKS_PER_HOST not in replaced}
+        return layout
 
     def layout(self, replica: Replica, now: float) -> ShrunkLayout | None:
         """Of a life that would start now, with the spares that stand by. None: the replica has to wait."""
@@ -68,7 +72,7 @@ class GpuPool:
         broken = sorted(gpu for gpu in self._broken[replica] if gpu // RANKS_PER_HOST not in replaced)
         if not broken:
             return WHOLE
-        return self._without(broken) if self._settings.on_gpu_loss == "shrink" else None
+        return self._shrunk(tuple(broken)) if self._settings.on_gpu_loss == "shrink" else None
 
     def should_grow(self, replica: Replica, running: ShrunkLayout, now: float) -> bool:
         """Whether a restart with the GPUs that work now gains enough."""
@@ -94,7 +98,7 @@ class GpuPool:
             hosts.setdefault(gpu // RANKS_PER_HOST, broken[gpu])
         return hosts
 
-    def _without(self, broken: list[int]) -> ShrunkLayout | None:
+    def _without(self, broken: tuple[int, ...]) -> ShrunkLayout | None:
         settings, size = self._settings, self._settings.domain_gpus
         missing: list[int] = []
         kept, slowest = self._gpus, 1.0

@@ -65,15 +65,14 @@ class ShrinkingLauncher(OperatedLauncher):
         elif replica in self._waiting:
             self._restart_later(replica, now)
         elif may_grow and self._pool.should_grow(replica, self._running[replica], now):
-            self._pool.use_spares(replica, now)
+            self._pool.allocate(replica, now)
             self._growing.add(replica)
             self._hub.reached("launcher.grow", (replica, 0), now)
             self._hub.command(AskToGrow(life), now)
 
     def _allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
         """The layout of the next life. None: the replica waits."""
-        self._pool.use_spares(replica, now)
-        layout = self._pool.layout(replica, now)
+        layout = self._pool.allocate(replica, now)
         if layout is None:
             self.states[replica] = "restarting"
             if replica not in self._waiting:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from statistics import median
+from statistics import fmean, median
 
 import msgspec
 
@@ -16,8 +16,8 @@ from .gpu_loss import GpuLossEstimate
 from .job import Job
 from .plan import Plan, plan
 from .record import reading
-from .seed import AWAY, SeedResult
-from .spread import Spread, each_costs, share_left
+from .seed import AWAY, SHRUNK, SeedResult
+from .spread import Spread, each_costs, mean_share, share_left
 
 SCHEMA = 1
 TRAINING_TIME = "effective training time"  # name of the check that compares it with what is asked for
@@ -91,7 +91,7 @@ def answer(job: Job, checks: list[Check], runs: Sequence[SeedResult], drill: See
     """The answer from the runs of all seeds, and from the ``drill``, which counts for safety alone."""
     effective = _effective(job, runs)
     lost = _lost(job, runs, effective)
-    compared = systems(job, effective.mean, lost[AWAY], mtbf_seconds(job))
+    compared = systems(job, effective.mean, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
     accepted = list(_acceptance(job, effective, lost, runs, drill))
     reasons = _reasons([*checks, *accepted])
     return Answer(
@@ -124,10 +124,20 @@ def _struck(job: Job, run: SeedResult) -> float:
 
 
 def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
+    """What shrunk replicas lose comes mostly of failures before the run, so it is averaged by itself."""
+    left = _left_by_failures(job, runs)
+    if not job.shrinks:
+        return left
+    shrunk = mean_share([run.lost[SHRUNK] for run in runs])
+    shares = (left.mean - shrunk.mean, left.low - shrunk.high, left.high - shrunk.low)
+    return Spread(*(max(0.0, share) for share in shares))
+
+
+def _left_by_failures(job: Job, runs: Sequence[SeedResult]) -> Spread:
     """Training time with as many failures as the job has. Where none struck, each is taken to cost one
     replica what a restart takes, and all of them at worst."""
     struck = [_struck(job, run) for run in runs]
-    lost = [(1 - run.effective) * run.seconds for run in runs]
+    lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
         away = away_seconds(job)
         return share_left(Spread(away / job.layout.replicas, 0.0, away), mtbf_seconds(job))
@@ -137,9 +147,11 @@ def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
 def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
     """By phase; together with the training time 1."""
     struck, names, gap = sum(_struck(job, run) for run in runs), runs[0].lost, mtbf_seconds(job)
+    shrunk = {SHRUNK: fmean(run.lost[SHRUNK] for run in runs)} if job.shrinks else {}
     if not struck:
-        return {**dict.fromkeys(names, 0.0), AWAY: 1 - effective.mean}
-    return {name: sum(run.lost[name] * run.seconds for run in runs) / struck / gap for name in names}
+        return {**dict.fromkeys(names, 0.0), **shrunk, AWAY: 1 - effective.mean - sum(shrunk.values())}
+    lost = {name: sum(run.lost[name] * run.seconds for run in runs) / struck / gap for name in names}
+    return lost | shrunk
 
 
 def _reasons(checks: Sequence[Check]) -> list[str]:
@@ -234,15 +246,18 @@ def _levers(lost: dict[str, float]) -> list[Lever]:
         Lever("half of timeouts.chunk, for what hangs", lost["detect"] / 2),
         Lever("half as many slow links and GPUs", lost["other"] / 2),
     ]
+    if SHRUNK in lost:
+        found.append(Lever("enough spare hosts that no replica shrinks", lost[SHRUNK]))
     return sorted(found, key=lambda lever: -lever.gain)
 
 
 def _invariants(runs: Sequence[SeedResult]) -> dict[str, tuple[int, int]]:
-    names = runs[0].checked
-    return {
-        name: (sum(run.checked[name][0] for run in runs), sum(run.checked[name][1] for run in runs))
-        for name in names
-    }
+    found: dict[str, tuple[int, int]] = {}
+    for run in runs:
+        for name, (checked, violated) in run.checked.items():
+            before = found.get(name, (0, 0))
+            found[name] = (before[0] + checked, before[1] + violated)
+    return found
 
 
 def median_of(values: Sequence[float]) -> float:

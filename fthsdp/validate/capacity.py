@@ -18,7 +18,7 @@ from ftruntime.protocol.config import ORDER, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 from .emulated import mtbf_seconds, settings_of
-from .job import GIB, Job, changed
+from .job import GIB, GPUS_PER_HOST, Job, changed
 from .sizes import (
     BACKWARD,
     catcher_bytes,
@@ -81,7 +81,8 @@ def host_memory(job: Job) -> Check:
 
 def network(job: Job) -> Check:
     """The exchange between replicas must hide behind the backward pass."""
-    used, limit = ftar_seconds(job), BACKWARD * job.model.step_seconds
+    rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
+    used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
     why = f"gradients take {used:,.2f} s between replicas, and the backward pass {limit:,.1f} s"
     needed = job.cluster.nic_gbps * used / limit
     mend = "" if used <= limit else _larger_replicas(job, network) or (
@@ -130,10 +131,20 @@ def spare_hosts(job: Job) -> Check:
     assert job.layout.spare_hosts is not None, "without a number there is always one"
     used, limit = spares_needed(job), job.layout.spare_hosts
     why = f"up to {used:,} hosts are in repair at a time, and {limit:,} stand by"
-    mend = "" if used <= limit else f"set layout.spare_hosts to {used}"
+    absorbed = _absorbed_hosts(job)
+    if absorbed:
+        limit, why = limit + absorbed, f"{why}; shrinking makes up for {absorbed:,} more"
+    mend = "" if used <= limit else f"set layout.spare_hosts to {used - absorbed}"
     return Check(
         name="spare hosts", ok=used <= limit, used=used, limit=limit, unit="hosts", why=why, mend=mend
     )
+
+
+def _absorbed_hosts(job: Job) -> int:
+    """Broken hosts that replicas can do without. Each may lose half of its GPUs; since failures are not
+    spread evenly, a quarter is counted."""
+    each = max(GPUS_PER_HOST, job.shrink.domain_gpus)
+    return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
 
 
 def spares_needed(job: Job, rate: float = 1.0) -> int:

@@ -20,7 +20,7 @@ from .options import folder, run_options, say, tell, with_runs, write_answer
 from .record import reading
 from .report import check_libraries, page
 from .runs import LOCAL
-from .seed import AWAY, SeedResult
+from .seed import AWAY, SHRUNK, SeedResult
 from .terminal import ProgressBar, show
 from .validate import emulated, tasks_of
 
@@ -75,7 +75,7 @@ def _answer(job: Job, out: Path, jobs: int, engine: str, quiet: bool) -> tuple[A
     tasks = tasks_of(job, out if engine == LOCAL else None)
     with ProgressBar(sum(steps_of(task.job) for task in tasks), quiet) as bar:
         found, runs = emulated(job, checks, tasks, out, jobs, engine, bar.update)
-    stalled = sum(found.lost.values()) - found.lost[AWAY]
+    stalled = sum(found.lost.values()) - found.lost[AWAY] - found.lost.get(SHRUNK, 0.0)
     return msgspec.structs.replace(found, gpu_loss=estimate(job, stalled)), runs
 
 

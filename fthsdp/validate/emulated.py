@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 import faultinject
 from emulator.config.settings import RunSettings
@@ -21,7 +21,9 @@ from faultinject.model import Patterns
 from faultinject.recorded import gap_seconds, replayed
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
-from faultinject.spares import with_spares
+from faultinject.spares import broken_gpus, with_repairs, with_spares
+from faultinject.vocabulary import GpuBroken
+from ftruntime.protocol.config import JobConfig
 
 from .job import GIB, GPUS_PER_HOST, Job
 from .record import scale_of
@@ -35,7 +37,7 @@ def settings_of(job: Job, seed: int) -> RunSettings:
     """The emulation of one seed. Raises ConfigError for settings that cannot run, as time-outs."""
     ranks, runtime = min(RANKS, job.ranks_per_replica), job.runtime
     state = sizes(job).state / GIB
-    return RunSettings(
+    settings = RunSettings(
         replicas=job.layout.replicas,
         ranks_per_replica=ranks,
         min_replicas=job.min_replicas,
@@ -58,7 +60,25 @@ def settings_of(job: Job, seed: int) -> RunSettings:
         fold=True,
         overrides=_overrides(job),
         **_last_bucket(job),
-    ).check()
+    )
+    return (_shrinking(job, settings) if job.shrinks else settings).check()
+
+
+def _shrinking(job: Job, settings: RunSettings) -> RunSettings:
+    """A microbatch gets a sample for each GPU, so that a domain that is left out takes its part along."""
+    gpus, shrink = job.ranks_per_replica, job.shrink
+    return replace(
+        settings,
+        on_gpu_loss="shrink",
+        shrink_by=shrink.by,
+        domain_gpus=shrink.domain_gpus,
+        extra_power=shrink.extra_power if shrink.by == "gpu" else 0.0,
+        reshard_seconds=shrink.reshard_seconds,
+        spare_hosts=job.layout.spare_hosts,
+        microbatch=gpus,
+        samples_per_step=gpus * settings.samples_per_step,
+        overrides={**settings.overrides, "max_stream_lag": gpus * JobConfig().max_stream_lag},
+    )
 
 
 def steps_of(job: Job) -> int:
@@ -111,10 +131,27 @@ def away_seconds(job: Job) -> float:
 def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     """What goes wrong in the whole job, moved to the ranks that are run."""
     found = _recorded(job, seed) if job.recorded else drawn_faults(job, seed)
-    if job.layout.spare_hosts is not None:
+    if job.shrinks:
+        found = faults_with_repairs(job, seed)
+    elif job.layout.spare_hosts is not None:
         found = with_spares(found, job.layout.spare_hosts, 3600 * job.failures.repair_hours)
     ranks = min(RANKS, job.ranks_per_replica)
     return (tuple(moved(fault, ranks) for fault in faults) for faults in found)
+
+
+def faults_with_repairs(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+    """Failures of a job that has already run for as long as a repair takes: the GPUs that are still in
+    repair break at time 0. A few hours that began with all GPUs whole would never run out of spares."""
+    repair_s, shape = 3600 * job.failures.repair_hours, job.shape
+    for faults in with_repairs(_recorded(job, seed) if job.recorded else drawn_faults(job, seed), repair_s):
+        at = faults[0].at or 0.0
+        named = [replace(f, gpus=broken_gpus(f, shape)[1]) if isinstance(f, GpuBroken) else f for f in faults]
+        if at > repair_s:
+            yield tuple(replace(f, at=round((f.at or at) - repair_s, 3)) for f in named)
+        elif at > 0:
+            yield from (
+                (replace(f, at=0.0, duration=at, cause=""),) for f in named if isinstance(f, GpuBroken)
+            )
 
 
 def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
@@ -135,14 +172,12 @@ def moved(fault: AnyFault, ranks: int) -> AnyFault:
     another."""
     rank = getattr(fault, "rank", None)
     if rank is not None:
-        return msgspec.structs.replace(fault, rank=(rank[0], _stand_in(rank[1], ranks)))
+        return replace(fault, rank=(rank[0], _stand_in(rank[1], ranks)))
     for name in ("host", "rack"):
         place = getattr(fault, name, None)
         if place is not None and place[1]:
             # The first host or rack has the leader and all that are run; any other has ranks that are not.
-            return msgspec.structs.replace(
-                fault, **{name: None, "rank": (place[0], _stand_in(place[1], ranks))}
-            )
+            return replace(fault, **{name: None, "rank": (place[0], _stand_in(place[1], ranks))})
     return fault
 
 

@@ -13,7 +13,7 @@ from .answer import Answer
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
 from .lanes import Lanes
-from .seed import AWAY
+from .seed import AWAY, SHRUNK
 
 Figure = dict[str, Any]  # {"data": [...], "layout": {...}}
 
@@ -46,6 +46,7 @@ PHASES = {
 }
 REASONS = {
     AWAY: "a replica was away",
+    SHRUNK: "a replica lacked GPUs",
     "detect": "detecting a failure",
     "reconfigure": "forming a ring",
     "retry": "retrying a step",
@@ -105,7 +106,7 @@ def waterfall(found: Answer) -> Figure:
 
 
 def _colour(name: str) -> str:
-    return "@away" if name == AWAY else "@lost"
+    return "@away" if name in (AWAY, SHRUNK) else "@lost"
 
 
 def _a_day(share: float) -> str:
@@ -216,27 +217,22 @@ def gpu_loss(found: GpuLossEstimate) -> Figure:
     colours = {0: "@ink", 8: "@phase1", 64: "@phase2", 72: "@phase4"}
     data = [
         {
-            "type": "scatter", "mode": "lines+markers", "name": _policy_name(curve),
+            "type": "scatter", "mode": "lines+markers", "name": curve.name,
             "x": found.failures_a_day, "y": [100 * share for share in curve.effective],
-            "line": {"color": colours[curve.domain_gpus], "dash": _dash(curve)},
+            "line": {"color": colours.get(curve.domain_gpus, "@phase3"), "dash": _dash(curve)},
         }
         for curve in found.curves
     ]  # fmt: skip
     lowest = 100 * min(min(curve.effective) for curve in found.curves[1:])  # without spares, restarts reach 0
     shares = {"title": {"text": "trains"}, "ticksuffix": " %", "automargin": True}
     shares["range"] = [max(0.0, 100 - 1.3 * (100 - lowest)), 100]
-    return figure(data, 440, xaxis={"title": {"text": "failures a day"}}, yaxis=shares, hovermode="x unified")
+    return figure(data, 520, xaxis={"title": {"text": "failures a day"}}, yaxis=shares, hovermode="x unified")
 
 
 def _dash(curve: Curve) -> str:
-    return "dot" if curve.extra_power or curve.unlimited_spares else "solid"
-
-
-def _policy_name(curve: Curve) -> str:
-    if curve.unlimited_spares:
-        return "restart, unlimited spares"
-    power = f", +{curve.extra_power:.0%} power" if curve.extra_power else ""
-    return f"shrink, {curve.domain_gpus} GPUs{power}" if curve.domain_gpus else "restart"
+    if curve.extra_power or curve.unlimited_spares:
+        return "dot"
+    return "dash" if curve.domain_gpus and curve.by == "gpu" else "solid"
 
 
 def _length(seconds: float) -> str:

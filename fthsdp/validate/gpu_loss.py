@@ -1,60 +1,80 @@
-"""An estimate of whether shrinking a replica would pay, compared with restarting it on a spare host.
+"""Whether shrinking a replica pays, compared with waiting for a spare host, as failures become more frequent.
 
-With nonuniform tensor parallelism (arXiv 2504.06095), the other GPUs of a scale-up domain take over the slice
-of a dead one. The runtime cannot do that, so this is a model and no part of the verdict. Spares run out over
-days, far longer than an emulated run: failures are drawn as for the emulation, but each is only charged time.
-
-    event                                  restart                         shrink
-    -------------------------------------  ------------------------------  --------------------------------
-    a GPU breaks                           waits for a spare, restarts     reshards, and runs at the speed
-                                                                           of its smallest domain
-    the GPU is repaired                    its host is a spare again       reshards
-    a domain would lose over an eighth,    waits for a spare if the host   the same
-    or any other failure ends a process    is broken, restarts
+Spares run out over days, and the report has over fifty points, so this is a model and no part of the verdict.
+It shares the emulator's failures, its decisions (``emulator/job/gpu_pool.py``) and the planner's shares, but
+charges a fixed time for a restart instead of running the protocol. ``benchmarks/gpu_loss.py`` compares it
+with emulated runs.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
+from functools import lru_cache
 from itertools import takewhile
-from typing import NamedTuple
+from typing import Literal
 
 import msgspec
 
-from faultinject.spares import BREAK_HOSTS, Interruption, with_spares
-from faultinject.vocabulary import Crash, Hang, LauncherDelay, NanGradient
+from emulator.config.settings import RunSettings
+from emulator.devices.hardware import NetworkConfig
+from emulator.job.gpu_pool import WHOLE, GpuPool
+from faultinject.spares import Interruption, broken_gpus
+from faultinject.vocabulary import (
+    AnyFault,
+    Crash,
+    GpuBroken,
+    Hang,
+    LauncherDelay,
+    LinkFlap,
+    NanGradient,
+    Pause,
+)
+from ftruntime.protocol.batch import microbatch_counts
 
 from .capacity import spares_needed
-from .emulated import away_seconds, drawn_faults, mtbf_seconds
+from .emulated import away_seconds, faults_with_repairs, mtbf_seconds, settings_of
 from .job import Job, changed
 
 RATES = (0.5, 1.0, 1.25, 2.0, 4.0)  # multiples of the job's failure rate
 DOMAIN_GPUS = (8, 64, 72)
-MEASURED_FAILURES = 2000  # for each rate
-MOST_WARM_UP_FAILURES = 20_000  # drawn before those, until repairs are in their steady state
+MEASURED_FAILURES = 1000  # for each rate
+MOST_WARM_UP_FAILURES = 4000  # drawn before those, until repairs are in their steady state
+JOIN_STEPS = 1.0  # half of the step that fails, and half a step until the next plan
 
 
-class Policy(NamedTuple):
-    """``domain_gpus`` 0: restart. ``extra_power``: share of its rated power that a GPU may draw on top."""
+class Policy(msgspec.Struct, frozen=True):
+    """``domain_gpus`` 0: restart. ``extra_power`` and ``by``: as in the job file's section ``shrink``."""
 
     domain_gpus: int = 0
     extra_power: float = 0.0
     unlimited_spares: bool = False
+    by: Literal["domain", "gpu"] = "gpu"
 
-    def speed(self, lost_gpus: int) -> float:
-        """Of a domain, as a share of a whole one. Speed is assumed to grow with the square root of power."""
-        return min(1.0, (1 - lost_gpus / self.domain_gpus) * math.sqrt(1 + self.extra_power))
+    @property
+    def name(self) -> str:
+        if not self.domain_gpus:
+            return "restart, unlimited spares" if self.unlimited_spares else "restart"
+        if self.by == "domain":
+            return f"leave out a domain of {self.domain_gpus}"
+        power = f", +{self.extra_power:.0%} power" if self.extra_power else ""
+        return f"nonuniform, {self.domain_gpus} GPUs{power}"
+
+    def settings(self, job: Job, spares: int, seed: int = 0) -> RunSettings:
+        """The emulation of ``job`` under this policy."""
+        shrink = msgspec.structs.replace(
+            job.shrink, by=self.by, domain_gpus=self.domain_gpus, extra_power=self.extra_power
+        )
+        job = changed(job, "runtime.on_gpu_loss", "shrink" if self.domain_gpus else "restart")
+        settings = settings_of(msgspec.structs.replace(job, shrink=shrink), seed)
+        return msgspec.structs.replace(settings, spare_hosts=2**31 if self.unlimited_spares else spares)
 
 
-class Curve(msgspec.Struct, frozen=True):
+class Curve(Policy, frozen=True):
     """The effective training time of a policy at each failure rate."""
 
-    domain_gpus: int
-    extra_power: float
-    unlimited_spares: bool
-    effective: list[float]
+    effective: list[float] = []
 
 
 class GpuLossEstimate(msgspec.Struct, frozen=True):
@@ -65,87 +85,125 @@ class GpuLossEstimate(msgspec.Struct, frozen=True):
     curves: list[Curve]
 
 
-class Slowdown(NamedTuple):
-    """A replica trains at no more than ``speed`` for a time; 0: it is away."""
+def policies(job: Job) -> list[Policy]:
+    """The ways in which the job's replicas are large enough to shrink."""
+    sizes, gpus = sorted({*DOMAIN_GPUS, job.shrink.domain_gpus}), job.ranks_per_replica
+    powers = sorted({0.0, job.shrink.extra_power})
+    left_out = [Policy(size, by="domain") for size in sizes if 2 * size <= gpus]
+    return left_out + [Policy(size, power) for power in powers for size in sizes if 2 <= size <= gpus]
 
-    replica: int
-    begin_s: float
-    end_s: float
-    speed: float = 0.0
+
+def at_rate(job: Job, rate: float) -> Job:
+    """``job`` with ``rate`` times as many failures, of the published causes."""
+    minutes = mtbf_seconds(job) / rate / 60
+    return changed(msgspec.structs.replace(job, recorded=()), "failures.mtbf_minutes", minutes)
+
+
+def failures_until(job: Job, end_s: float, seed: int = 0) -> list[Interruption]:
+    return list(takewhile(lambda faults: (faults[0].at or 0.0) < end_s, faults_with_repairs(job, seed)))
 
 
 def estimate(job: Job, stalled: float) -> GpuLossEstimate | None:
     """``stalled``: the emulated share of time that all replicas wait. None if the model does not apply."""
-    domains = [gpus for gpus in DOMAIN_GPUS if gpus <= job.ranks_per_replica]
-    warm_up_s, gaps_s = 2 * 3600 * job.failures.repair_hours, [mtbf_seconds(job) / rate for rate in RATES]
-    if not domains or warm_up_s / min(gaps_s) > MOST_WARM_UP_FAILURES:
+    repair_s, gaps_s = 3600 * job.failures.repair_hours, [mtbf_seconds(job) / rate for rate in RATES]
+    if not policies(job) or 2 * repair_s / min(gaps_s) > MOST_WARM_UP_FAILURES:
         return None
-    powers = sorted({0.0, job.shrink.extra_power})
-    policies = [Policy(), *(Policy(gpus, power) for power in powers for gpus in domains)]
-    policies.append(Policy(unlimited_spares=True))
-    curves = [Curve(*policy, []) for policy in policies]
+    compared = [Policy(), *policies(job), Policy(unlimited_spares=True)]
+    curves = [Curve(*msgspec.structs.astuple(policy)) for policy in compared]
     spares = spares_needed(job) if job.layout.spare_hosts is None else job.layout.spare_hosts
     for rate, gap_s in zip(RATES, gaps_s, strict=True):
-        end_s = warm_up_s + MEASURED_FAILURES * gap_s
-        failures = _failures(job, gap_s, end_s)
-        for policy, curve in zip(policies, curves, strict=True):
-            trained = trained_share(job, slowdowns(job, failures, policy, spares), warm_up_s, end_s)
+        # The length of emulated runs, which limits their failure rate, does not matter here.
+        failing = changed(at_rate(job, rate), "run.hours", gap_s / 3600)
+        end_s = repair_s + MEASURED_FAILURES * gap_s
+        failures = failures_until(failing, end_s)
+        for curve in curves:
+            trained = Model(failing, curve.settings(failing, spares)).trained_share(failures, repair_s, end_s)
             curve.effective.append(round(trained * max(0.0, 1 - rate * stalled), 4))
     return GpuLossEstimate([86_400 / gap_s for gap_s in gaps_s], spares, curves)
 
 
-def _failures(job: Job, gap_s: float, end_s: float) -> list[Interruption]:
-    at_rate = changed(msgspec.structs.replace(job, recorded=()), "failures.mtbf_minutes", gap_s / 60)
-    return list(takewhile(lambda faults: (faults[0].at or 0.0) < end_s, drawn_faults(at_rate, seed=0)))
+class Model:
+    """The replicas of ``job`` under the policy of ``settings``, from one failure or repair to the next."""
 
+    def __init__(self, job: Job, settings: RunSettings) -> None:
+        self._shape, self._config, self._pool = job.shape, settings.job_config(), GpuPool(settings)
+        join_s = JOIN_STEPS * settings.step_seconds
+        self._restart_s = away_seconds(job) + join_s
+        self._reshard_s = (settings.reshard_seconds or away_seconds(job)) + join_s
+        self._layouts = [WHOLE] * settings.replicas
+        self._shares = [(settings.samples_per_step, 1.0)] * settings.replicas  # samples, speed
+        self._back_at = [0.0] * settings.replicas
+        self._waiting: list[int] = []
+        self._events: list[tuple[float, int]] = []  # a heap of (time, number of the failure or -1)
+        self._speed = lru_cache(maxsize=1024)(self._job_speed)
 
-def slowdowns(job: Job, failures: Sequence[Interruption], policy: Policy, spares: int) -> Iterator[Slowdown]:
-    """What ``failures``, in order of time, cost each replica."""
-    repair_s, reshard_s = 3600 * job.failures.repair_hours, job.shrink.reshard_seconds
-    repaired_at: dict[tuple[int, int], list[float]] = defaultdict(list)  # of the dead GPUs of each domain
-    restarts = []
-    for faults in failures:
-        fault, now = faults[-1], faults[-1].at or 0.0
-        gpu = fault.rank if isinstance(fault, Crash) and fault.cause in BREAK_HOSTS else None
-        if gpu is None or not policy.domain_gpus:
-            restarts.append(faults)
-            continue
-        replica, domain = gpu[0], gpu[1] // policy.domain_gpus
-        dead = [*(at for at in repaired_at[replica, domain] if at > now), now + repair_s]
-        if len(dead) > policy.domain_gpus // 8:
-            restarts.append(faults)
-            continue
-        repaired_at[replica, domain] = dead
-        yield from (Slowdown(replica, at, at + reshard_s) for at in (now, now + repair_s))
-        yield from (Slowdown(replica, now, at, policy.speed(len(dead) - n)) for n, at in enumerate(dead))
-    yield from _restarts(
-        job, restarts if policy.unlimited_spares else with_spares(restarts, spares, repair_s)
-    )
+    def trained_share(self, failures: Sequence[Interruption], begin_s: float, end_s: float) -> float:
+        """Samples trained in this period, as a share of those of an undisturbed job. Once for each model."""
+        self._events = sorted([(end_s, -1), *((f[0].at or 0.0, n) for n, f in enumerate(failures))])
+        trained_s = before = 0.0
+        while before < end_s:
+            now, number = heapq.heappop(self._events)
+            if now > begin_s:
+                shares = (
+                    share for share, at in zip(self._shares, self._back_at, strict=True) if at <= before
+                )
+                trained_s += (now - max(before, begin_s)) * self._speed(tuple(sorted(shares)))
+            if number >= 0:
+                self._fail(failures[number], now)
+            else:
+                self._review(now)
+            before = now
+        return trained_s / (end_s - begin_s)
 
+    def _job_speed(self, shares: tuple[tuple[int, float], ...]) -> float:
+        config = self._config
+        if len(shares) < config.min_replicas:
+            return 0.0
+        counts = {n: samples for n, (samples, _) in enumerate(shares)}
+        costs = {n: 1 / speed for n, (_, speed) in enumerate(shares)}
+        if config.batch == "constant":
+            counts = microbatch_counts(config, list(costs), {}, costs)
+        return sum(counts.values()) / max(count * costs[n] for n, count in counts.items()) / config.replicas
 
-def _restarts(job: Job, failures: Iterable[Interruption]) -> Iterator[Slowdown]:
-    shape, restart_s = job.shape, away_seconds(job)
-    for faults in failures:
-        away_s = restart_s + sum(fault.seconds for fault in faults if isinstance(fault, LauncherDelay))
+    def _fail(self, faults: Interruption, now: float) -> None:
+        delay_s = sum(fault.seconds for fault in faults if isinstance(fault, LauncherDelay))
         for fault in faults:
-            if isinstance(fault, Crash | Hang | NanGradient) and fault.at is not None:
-                for replica in fault.target().replicas(shape):
-                    yield Slowdown(replica, fault.at, fault.at + away_s)
+            if isinstance(fault, GpuBroken):
+                self._pool.fail(*broken_gpus(fault, self._shape), now + fault.duration, now)
+                heapq.heappush(self._events, (now + fault.duration, -1))
+            if self._ends_a_life(fault):
+                for replica in sorted(fault.target().replicas(self._shape)):
+                    self._restart(replica, now, delay_s)
 
+    def _ends_a_life(self, fault: AnyFault) -> bool:
+        if isinstance(fault, LinkFlap):
+            return fault.duration > NetworkConfig().reset_after_s
+        if isinstance(fault, Pause):
+            return fault.duration > self._config.timeouts.lease
+        return isinstance(fault, Crash | GpuBroken | Hang | NanGradient)
 
-def trained_share(job: Job, slowed: Iterable[Slowdown], begin_s: float, end_s: float) -> float:
-    """The mean speed of all replicas over a period. Nothing trains below ``min_replicas``."""
-    changes = sorted(
-        (min(max(at, begin_s), end_s), change, each.replica, each.speed)
-        for each in slowed
-        for at, change in ((each.begin_s, 1), (each.end_s, -1))
-    )
-    limits: list[Counter[float]] = [Counter() for _ in range(job.layout.replicas)]
-    speeds, trained_s, before_s = [1.0] * len(limits), 0.0, begin_s
-    for now, change, replica, speed in [*changes, (end_s, 0, 0, 1.0)]:
-        if len(speeds) - speeds.count(0.0) >= job.min_replicas:
-            trained_s += (now - before_s) * sum(speeds)
-        limits[replica][speed] += change
-        speeds[replica] = min((limit for limit, count in limits[replica].items() if count > 0), default=1.0)
-        before_s = now
-    return trained_s / len(speeds) / (end_s - begin_s)
+    def _review(self, now: float) -> None:
+        for replica in list(self._waiting):
+            self._restart(replica, now)
+        for replica, layout in enumerate(self._layouts):
+            if (
+                layout.missing
+                and self._back_at[replica] <= now
+                and self._pool.should_grow(replica, layout, now)
+            ):
+                if sum(at <= now for at in self._back_at) > self._config.min_replicas:
+                    self._restart(replica, now)
+
+    def _restart(self, replica: int, now: float, delay_s: float = 0.0) -> None:
+        layout = self._pool.allocate(replica, now)
+        if layout is None:
+            self._back_at[replica] = math.inf
+            if replica not in self._waiting:
+                self._waiting.append(replica)
+            return
+        if replica in self._waiting:
+            self._waiting.remove(replica)
+        away_s = self._restart_s if layout == self._layouts[replica] else self._reshard_s
+        self._layouts[replica], self._shares[replica] = layout, (layout.samples(self._config), layout.speed)
+        self._back_at[replica] = now + delay_s + away_s if now else 0.0  # at 0, the job starts like this
+        heapq.heappush(self._events, (self._back_at[replica], -1))

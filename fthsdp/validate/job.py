@@ -89,6 +89,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     gradient_retention:  where gradients wait for a second try of a step
     batch:               while a replica is away, steps are smaller (elastic) or take longer (constant)
     microbatches:        forward passes of a replica in a step; a constant batch is shared out in these
+    on_gpu_loss:         without a spare host
     checkpoint_every:    steps between checkpoints of the runtime; 0: none
     chunk_mib:           pieces in which gradients travel
     slots:               pieces under way between two neighbours
@@ -100,6 +101,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     gradient_retention: Literal["device", "host", "none"] = "device"
     batch: Literal["elastic", "constant"] = "elastic"
     microbatches: int = 8
+    on_gpu_loss: Literal["restart", "shrink"] = "restart"
     checkpoint_every: int = 100
     chunk_mib: int = 8
     slots: int = 8
@@ -166,13 +168,17 @@ class Planned(Section, frozen=True, kw_only=True):
 
 
 class Shrink(Section, frozen=True, kw_only=True):
-    """For the estimate of replicas that shrink.
+    """How replicas shrink.
 
-    reshard_seconds:  to shrink or grow; an assumption
-    extra_power:      share that a dead GPU's neighbours may draw on top
+    by:               what is left out
+    domain_gpus:      of a tensor-parallel group
+    reshard_seconds:  to shrink or grow; left out: a restart
+    extra_power:      share that a dead GPU's neighbours may draw on top, by `gpu`
     """
 
-    reshard_seconds: float = 60.0
+    by: Literal["domain", "gpu"] = "domain"
+    domain_gpus: int = 8
+    reshard_seconds: float | None = None
     extra_power: float = 0.3
 
 
@@ -226,6 +232,10 @@ class Job(Section, frozen=True, kw_only=True):
     @property
     def min_replicas(self) -> int:
         return self.layout.min_replicas or max(1, self.layout.replicas // 2)
+
+    @property
+    def shrinks(self) -> bool:
+        return self.runtime.on_gpu_loss == "shrink"
 
     @property
     def shape(self) -> JobShape:

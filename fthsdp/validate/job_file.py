@@ -255,6 +255,8 @@ def _complaints(job: Job) -> Iterator[tuple[str, str]]:
         )
         yield "failures.mtbf_minutes", what
     yield from _layout_complaints(job)
+    if job.shrinks:
+        yield from _shrink_complaints(job)
     if job.run.hours > MOST_RUN_HOURS:
         yield "run.hours", f"run.hours {job.run.hours:g} is more than a year; write fewer"
     if job.run.seeds > MOST_SEEDS:
@@ -278,6 +280,22 @@ def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str
             yield place, f"{place} {value:g} does not fit; write a number, {least}"
         if key in _SHARES and value > 1:
             yield place, f"{place} {value:g} does not fit; it is a share, at most 1"
+
+
+def _shrink_complaints(job: Job) -> Iterator[tuple[str, str]]:
+    if job.layout.spare_hosts is None:
+        what = "runtime.on_gpu_loss shrink does nothing while there is always a spare host"
+        yield "runtime.on_gpu_loss", f"{what}; set layout.spare_hosts, 0 or more"
+    gpus, shrink = job.ranks_per_replica, job.shrink
+    least, most = (1, gpus // 2) if shrink.by == "domain" else (2, gpus)
+    if gpus < 2:
+        yield (
+            "runtime.on_gpu_loss",
+            "runtime.on_gpu_loss shrink needs replicas of 2 GPUs or more; write restart",
+        )
+    elif not least <= shrink.domain_gpus <= most:
+        what = f"shrink.domain_gpus {shrink.domain_gpus} does not fit replicas of {gpus:,} GPUs"
+        yield "shrink.domain_gpus", f"{what}; write {least} to {most:,}"
 
 
 def _layout_complaints(job: Job) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from .capacity import gpu_memory, network, spares_needed
 from .compare import System
 from .emulated import away_seconds
 from .job import GPUS_PER_HOST, Job, changed
-from .seed import AWAY
+from .seed import AWAY, SHRUNK
 from .spread import Spread
 
 MONTH_HOURS = 24 * 365 / 12
@@ -91,7 +91,7 @@ def _bill(job: Job, system: System) -> Bill:
 
 def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[Worse]:
     """Each loss is in proportion to how often failures come, and to how long its part takes."""
-    away, stalls = lost[AWAY], sum(lost.values()) - lost[AWAY]
+    away, stalls = lost[AWAY], sum(lost.values()) - lost[AWAY] - lost.get(SHRUNK, 0.0)
     unsure = effective.mean - effective.low
     for what, more, rate in (
         ("as in the job file", 0.0, 1),
@@ -104,6 +104,8 @@ def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[W
         mean = max(0.0, effective.mean - more)
         low = max(0.0, mean - factor * unsure)
         needed, spares = spares_needed(job, rate), job.layout.spare_hosts
+        if job.shrinks and spares is not None:  # no more hosts may go unreplaced than in the emulated runs
+            needed -= max(0, spares_needed(job) - spares)
         if spares is not None and spares < needed:
             yield Worse(f"{what} (only with {needed:,} spare hosts)", mean, low, False)
         else:

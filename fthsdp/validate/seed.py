@@ -21,6 +21,7 @@ from .lanes import Lanes, lanes
 
 GO_ON = "go-on"
 AWAY = "replicas away"  # what is missing beside lost time: steps that were trained by fewer than all
+SHRUNK = "replicas shrunk"  # and by replicas that lacked GPUs
 
 
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +92,7 @@ def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
     return SeedResult(
         seed=seed,
         effective=stalls.effective,
-        lost=_shares(stalls, history.seconds),
+        lost=_shares(job, stalls, history.seconds),
         seconds=history.seconds,
         steps=found["steps_committed"],
         step_seconds=stalls.expected,
@@ -105,8 +106,10 @@ def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
     )
 
 
-def _shares(stalls: Stalls, seconds: float) -> dict[str, float]:
+def _shares(job: Job, stalls: Stalls, seconds: float) -> dict[str, float]:
     """Where the time went that was not effective. What no stall explains, replicas that were away do."""
     lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
+    if job.shrinks:
+        lost[SHRUNK] = stalls.shrunk / seconds
     away = 1.0 - stalls.effective - sum(lost.values())
     return {**lost, AWAY: max(0.0, away)}

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import fmean, stdev
 
 import msgspec
 
 _NORMAL = 1.960
+_STUDENT = (12.71, 4.31, 3.19, 2.78, 2.58, 2.45, 2.37, 2.31, 2.27, 2.23)  # 97.5 %, by degrees of freedom
 # Few runs say little of how much the costs of failures differ. Until they do, these are taken to differ as
 # much as they are large (a standard deviation of one mean), which counts as much as so many runs.
 _PRIOR_RUNS = 3
@@ -47,6 +49,13 @@ def _gamma(size: float, normal: float) -> float:
     """The quantile of the gamma distribution of this size that ``normal`` is of the normal distribution, as
     Wilson and Hilferty approximate it: so about are sums of costs distributed, which are never below 0."""
     return size * max(0.1, 1 - 1 / (9 * size) + normal / math.sqrt(9 * size)) ** 3
+
+
+def mean_share(shares: Sequence[float]) -> Spread:
+    """Of a share that does not follow the number of failures in a run. One run gives no interval."""
+    mean, runs = fmean(shares), len(shares)
+    half = _STUDENT[: runs - 1][-1] * stdev(shares) / math.sqrt(runs) if runs > 1 else 1.0
+    return Spread(mean, max(0.0, mean - half), min(1.0, mean + half))
 
 
 def share_left(cost: Spread, gap_seconds: float) -> Spread:

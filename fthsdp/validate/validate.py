@@ -27,6 +27,9 @@ def drill_of(job: Job) -> Job:
     apart = away_seconds(job) / (DRILL_AWAY * job.layout.replicas)
     drawn = msgspec.structs.replace(job, recorded=())
     often = changed(drawn, "failures.mtbf_minutes", min(mtbf_seconds(job), apart) / 60)
+    if job.shrinks:  # as many GPUs are in repair at a time as in the job
+        faster = mtbf_seconds(job) / mtbf_seconds(often)
+        often = changed(often, "failures.repair_hours", job.failures.repair_hours / faster)
     often = changed(often, "runtime.checkpoint_every", DRILL_CHECKPOINTS)
     return changed(often, "run.hours", DRILL_STEPS * job.model.step_seconds / 3600)
 

@@ -159,7 +159,7 @@ def test_spares_run_out_and_come_back():
     for replica in range(3):
         found.fail(replica, [3], 100.0 + replica, replica)
     assert [found.layout(r, 50.0) for r in range(3)] == [WHOLE, None, None]
-    found.use_spares(2, 100.0)
+    found.allocate(2, 100.0)
     assert [found.layout(r, 100.0) for r in range(3)] == [WHOLE, None, WHOLE]
 
 

@@ -1,57 +1,97 @@
-"""The model of shrinking replicas, against cases that are worked out on paper."""
+"""Shrinking replicas in a job file: the model on paper and against an emulated run, and the verdict."""
 
 import msgspec
 import pytest
 
-from faultinject.vocabulary import Crash
+from faultinject.vocabulary import Crash, GpuBroken
 from fthsdp.validate import gpu_loss
 from fthsdp.validate.answer import answer
 from fthsdp.validate.capacity import capacity
-from fthsdp.validate.gpu_loss import Policy, Slowdown, estimate, slowdowns, trained_share
+from fthsdp.validate.emulated import settings_of
+from fthsdp.validate.gpu_loss import Model, Policy, estimate, failures_until
 from fthsdp.validate.job import changed
+from fthsdp.validate.job_file import check_job
 from fthsdp.validate.report import page
+from fthsdp.validate.seed import AWAY, SHRUNK, run_seed
+from ftruntime.protocol.errors import ConfigError
 
 from .made_up import DAY, PAPER, run
 
+AWAY_S = 620  # a restart, and a step
+SHRINKS = changed(changed(PAPER, "runtime.on_gpu_loss", "shrink"), "layout.spare_hosts", 0)
 
-def broken(position, at=0.0, cause="HBM3 memory"):
-    return (Crash(rank=(3, position), at=at, cause=cause),)
+
+def broken(position, replica=3):
+    return (GpuBroken(rank=(replica, position), at=1.0, duration=DAY),)
+
+
+def lost_seconds(job, policy, spares, failures):
+    share = Model(job, policy.settings(job, spares)).trained_share(failures, 1, 1 + 2 * DAY)
+    return (1 - share) * 12 * 2 * DAY
 
 
 @pytest.mark.parametrize(
     "failures, policy, spares, lost_s",
     [
-        ([broken(5)], Policy(), 1, 600),
-        ([broken(5)], Policy(), 0, DAY + 600),
-        ([broken(5)], Policy(8), 0, 120 + (DAY - 60) / 8),
-        ([broken(5)], Policy(64, 0.3), 0, 120),
-        ([broken(5, cause="software")], Policy(64), 0, 600),
-        ([broken(5), broken(70)], Policy(64), 0, 120 + (DAY - 60) / 64),
-        ([broken(5), broken(70)], Policy(72), 0, 120 + (DAY - 60) * 2 / 72),
-        ([broken(5), broken(6, at=1000)], Policy(8), 1, 720 + (DAY - 660) / 8),
+        ([broken(5)], Policy(), 1, AWAY_S),
+        ([broken(5)], Policy(), 0, DAY + AWAY_S),
+        ([broken(5)], Policy(8), 1, AWAY_S),
+        ([broken(5)], Policy(8), 0, 2 * AWAY_S + (DAY - AWAY_S) / 8),
+        ([broken(5)], Policy(64), 0, 2 * AWAY_S + (DAY - AWAY_S) / 8),  # a whole microbatch of 8
+        ([broken(5)], Policy(64, 0.3), 0, AWAY_S),
+        ([broken(5)], Policy(64, by="domain"), 0, AWAY_S + (2 * DAY - AWAY_S) / 128),  # growing does not pay
+        ([(Crash(rank=(3, 5), at=1.0),)], Policy(64), 0, AWAY_S),
+        ([broken(5, replica) for replica in range(6)], Policy(), 0, 6 * (DAY + AWAY_S)),
+        ([broken(5, replica) for replica in range(7)], Policy(), 0, 12 * (DAY + AWAY_S)),  # min_replicas
     ],
 )
-def test_seconds_that_a_replica_loses(failures, policy, spares, lost_s):
-    share = trained_share(PAPER, slowdowns(PAPER, failures, policy, spares), 0, 2 * DAY)
-    assert (1 - share) * 12 * 2 * DAY == pytest.approx(lost_s)
+def test_seconds_that_replicas_lose(failures, policy, spares, lost_s):
+    assert lost_seconds(PAPER, policy, spares, failures) == pytest.approx(lost_s)
 
 
-def test_nothing_trains_below_min_replicas():
-    away = [Slowdown(replica, -10, 50) for replica in range(7)]
-    assert trained_share(PAPER, away[:6], 0, 100) == 0.75
-    assert trained_share(PAPER, away, 0, 100) == 0.5
+def test_reshard_seconds_replace_the_restart():
+    job = changed(PAPER, "shrink.reshard_seconds", 60.0)
+    assert lost_seconds(job, Policy(8), 0, [broken(5)]) == pytest.approx(160 + (DAY - 80) / 8)
 
 
-def test_small_domains_pay_only_when_spares_run_out(monkeypatch):
+def test_shrinking_pays_only_when_spares_run_out(monkeypatch):
     monkeypatch.setattr(gpu_loss, "RATES", (0.5, 3.0))
-    monkeypatch.setattr(gpu_loss, "MEASURED_FAILURES", 500)
+    monkeypatch.setattr(gpu_loss, "MEASURED_FAILURES", 200)
     found = estimate(PAPER, stalled=0.0)
-    restart, of_eight = found.curves[0].effective, found.curves[1].effective
-    assert restart[0] == pytest.approx(1 - 0.82 * 600 / 2160 / 12, abs=0.003)  # 82 % end a process
-    assert of_eight[0] < restart[0] and of_eight[1] > restart[1]
+    restart, of_eight, unlimited = (found.curves[n].effective for n in (0, 1, -1))
+    assert restart[0] == pytest.approx(1 - 0.85 * AWAY_S / 2160 / 12, abs=0.004)  # 85 % end a process
+    assert of_eight[0] == restart[0] and restart[1] < of_eight[1] < unlimited[1]
     whole = msgspec.structs.replace(answer(PAPER, capacity(PAPER), [run()], run()), gpu_loss=found)
     html = page(whole, run().history, run().lanes, "")
-    assert '<div id="gpu_loss">' in html and "shrink, 72 GPUs, +30% power" in html
+    assert '<div id="gpu_loss">' in html and "nonuniform, 72 GPUs, +30% power" in html
+
+
+@pytest.mark.slow
+def test_an_emulated_run_agrees_with_the_model():
+    job = changed(changed(changed(SHRINKS, "layout.replicas", 4), "shrink.domain_gpus", 72), "run.hours", 1.0)
+    job = changed(job, "layout.min_replicas", 1)  # time below it would count as a stall
+    ran = run_seed(job, 0)
+    assert ran.failures == [] and ran.checked["shrinking"][0] > 100
+    assert 0.02 < ran.lost[SHRUNK] < 0.04  # about 42 domains of 1,365 are out
+    model = Model(job, settings_of(job, 0)).trained_share(failures_until(job, ran.seconds), 0, ran.seconds)
+    assert ran.lost[SHRUNK] + ran.lost[AWAY] == pytest.approx(1 - model, abs=0.01)
+
+
+def test_the_verdict_counts_what_shrunk_replicas_lose():
+    runs = [run(n, 0.95 - share, lost={**run().lost, SHRUNK: share}) for n, share in enumerate((0.02, 0.04))]
+    assert all(check.ok for check in capacity(SHRINKS))
+    found = answer(SHRINKS, capacity(SHRINKS), runs, run())
+    assert found.effective.mean == pytest.approx(0.92) and found.lost[SHRUNK] == pytest.approx(0.03)
+    assert not found.go and "enough spare hosts" in " ".join(lever.what for lever in found.levers)
+
+
+@pytest.mark.parametrize(
+    "key, value, said",
+    [("layout.spare_hosts", None, "set layout.spare_hosts"), ("shrink.domain_gpus", 8192, "1 to 4,096")],
+)
+def test_jobs_that_cannot_shrink_are_refused(key, value, said):
+    with pytest.raises(ConfigError, match=said):
+        check_job(changed(SHRINKS, key, value))
 
 
 def test_a_replica_smaller_than_a_domain_has_no_estimate():
