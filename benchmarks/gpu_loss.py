@@ -1,6 +1,6 @@
 """Emulated: restarting against shrinking at rising failure rates, and how far the report's model is off.
 
-python benchmarks/gpu_loss.py [--hours 4] [--job examples/jobs/paper-98k.yaml]
+python benchmarks/gpu_loss.py [--hours 3] [--job examples/jobs/paper-98k.yaml]
 
 Prints the tables of gpu_loss.md, a row at a time. Exit status 1 if a run violates an invariant.
 """
@@ -118,7 +118,7 @@ def main() -> None:
     """Print the three tables."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--job", type=Path, default=PAPER)
-    parser.add_argument("--hours", type=float, default=4.0, help="virtual time of each emulated run")
+    parser.add_argument("--hours", type=float, default=3.0, help="virtual time of each emulated run")
     args = parser.parse_args()
     try:
         job = read_job(args.job)

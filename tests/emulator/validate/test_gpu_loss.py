@@ -74,7 +74,8 @@ def test_an_emulated_run_agrees_with_the_model():
     assert ran.failures == [] and ran.checked["shrinking"][0] > 100
     assert 0.02 < ran.lost[SHRUNK] < 0.04  # about 42 domains of 1,365 are out
     model = Model(job, settings_of(job, 0)).trained_share(failures_until(job, ran.seconds), 0, ran.seconds)
-    assert ran.lost[SHRUNK] + ran.lost[AWAY] == pytest.approx(1 - model, abs=0.01)
+    not_stalled = ran.effective + ran.lost[SHRUNK] + ran.lost[AWAY]
+    assert ran.effective == pytest.approx(model * not_stalled, abs=0.01)
 
 
 def test_the_verdict_counts_what_shrunk_replicas_lose():
