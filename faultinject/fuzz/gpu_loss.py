@@ -19,7 +19,7 @@ LAST_ONSET_S = 300.0
 def draw_policy(r: Random, replicas: int) -> dict[str, Any]:
     """Settings of the emulation. Restarts are short, so that a case has time to shrink and to grow."""
     ranks = r.choice((2, 2, 3, 4))
-    job = {
+    job: dict[str, Any] = {
         "ranks_per_replica": ranks,
         "min_replicas": r.choice((1, replicas - 1, r.randint(1, replicas))),
         "restart_seconds": r.choice((10.0, 40.0)),
