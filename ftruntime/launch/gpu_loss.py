@@ -70,6 +70,7 @@ class GpuLoss:
         self.lost: frozenset[str] = frozenset()
 
     def lose(self, replica: Replica, position: Position, reason: str) -> None:
+        """Record that the GPU of this rank is lost."""
         if not (gpu := self._gpus.gpu(replica, position)):
             return
         path = self._files / gpu
