@@ -52,6 +52,7 @@ def _bare(device: FingerprintDevice, now: float) -> bool:
         not any(held.values())
         and not device.has_gradients
         and device.flip < 0
+        and device.hbm.limit == device.shared.memory.hbm
         and not (device.nan or device.inf)
     )
     return free and now < device.compute.free

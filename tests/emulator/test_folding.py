@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from conformance.checker import check
 from emulator.results.lost_time import attribute
-from faultinject import JobShape
+from faultinject import KINDS, JobShape
 from faultinject.strategies import schedules
 from faultinject.vocabulary import Crash, Phase
 from fthsdp.cli import main
@@ -72,6 +72,12 @@ def both(faults: Any = (), window: int = 2, **job: Any) -> tuple[Ran, Ran]:
         found = [] if abs(folded.emulation.messages - unfolded.emulation.messages) <= 4 * ranks else found
     assert found == []
     return folded, unfolded
+
+
+def test_a_rank_that_is_about_to_run_out_of_memory_is_not_folded_away():
+    fault = KINDS["out_of_memory"](at=10.0, rank=(0, 6))
+    folded, _ = both([fault], window=1, replicas=2, ranks_per_replica=17, fan_out=2, steps=4)
+    assert len(folded.of("crash")) == 1
 
 
 def processes(ran: Ran) -> int:
