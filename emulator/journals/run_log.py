@@ -8,6 +8,7 @@ faults.jsonl if somebody noted what was done to the processes: entries of the lo
 from __future__ import annotations
 
 import os
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from ftruntime.protocol.plan import beginning
 
 from .heads import heads_of
 from .kills import with_kills
+from .reboots import join_boots
 
 CONFIG = "job.json"  # in the folder of journals
 FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
@@ -94,11 +96,12 @@ def _apply_folding(entries: list[Entry], folding: Folding) -> None:
 
 def entries_of(folder: Path) -> list[Entry]:
     """What all have written, by time."""
-    found = [entry for path in sorted((folder / "journals").glob("*.log")) for entry in LogReader(path)]
-    found += heads_of(folder)
+    journals = [list(LogReader(path)) for path in sorted((folder / "journals").glob("*.log"))]
+    heads, faults = heads_of(folder), []
     if (noted := folder / FAULTS).exists():
-        found += [msgspec.json.decode(line) for line in noted.read_bytes().splitlines() if line]
-    return sorted(found, key=lambda entry: float(entry[1]))
+        faults = [msgspec.json.decode(line) for line in noted.read_bytes().splitlines() if line]
+    join_boots(heads, [*journals, faults])
+    return sorted(chain(*journals, heads, faults), key=lambda entry: float(entry[1]))
 
 
 def final_states(entries: list[Entry]) -> list[Entry]:
