@@ -20,6 +20,7 @@ from ftruntime.protocol.head import successor
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.registry import genesis
 from ftruntime.store import Register
+from ftruntime.store.register import Lease
 
 from .describe import contrast, line
 from .member import Member
@@ -74,6 +75,8 @@ class StoreMachine(RuleBasedStateMachine):
             "a view that shows", s.View(expected.head, expected.records, tuple(wanted)),
             s.View(view.head, view.records, tuple(shown)),
         )  # fmt: skip
+        # The model follows the store's choice: such a lease counts again when its successor's has ended.
+        self.model.leases = dict.fromkeys(view.leased, Lease(TTL, TTL))
 
     def _life(self, replica: int, offset: int) -> MemberId:
         known = [m.incarnation for m in (*self.model.records, *self.model.leases) if m.replica == replica]

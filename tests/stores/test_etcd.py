@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from conformance.stores import ConsensusStoreConformance, Place, Relay, Served
+from conformance.stores.machine import StoreMachine
 from conformance.stores.member import AGAIN_S
 from conformance.stores.values import TTL, cas, heads, record
 from ftruntime.protocol import store as s
@@ -216,3 +217,13 @@ def test_who_watches_a_server_that_hangs_goes_on_to_the_next(tmp_path):
     assert watcher.read().head == second
     place.close()
     cluster.close()
+
+
+def test_the_suite_allows_a_lease_that_outlasts_that_of_an_unregistered_successor(one):
+    machine = StoreMachine(one.members(2))
+    machine.found(0)
+    machine.renew(0, replica=1, life=1)
+    machine.renew(0, replica=1, life=1)
+    machine.swap(0, behind=False, replica=0, new_life=False)
+    machine.expire(0, replica=1, life=0)
+    assert [str(member) for member in machine.model.leases] == ["1.1"]
