@@ -125,7 +125,7 @@ class Buffers:
         self._stored = [b for b in self._all if b.persistent or b.rule != "constant"]
         starts, holders = _agree(self._stored, any(isinstance(p, DTensor) for p in model.parameters()))
         self.elements, self._holders = len(holders), holders.to(device)
-        self._weight = 1.0
+        self._weights: dict[str, float] = {}
         kinds: dict[object, list[_Buffer]] = {}
         for buffer in self._all:
             if buffer.rule != "constant":
@@ -142,10 +142,10 @@ class Buffers:
                 if tensor is not None and not tensor.is_meta and rule != "local":
                     yield name, module, attribute, rule
 
-    def stand_for(self, ranks: int, weight: float) -> None:
-        """In a shrunk replica: average as ``ranks`` do, and count this rank's changes ``weight`` times."""
+    def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
+        """In a shrunk replica: average as ``ranks`` do, and multiply this rank's changes, by their rule."""
         self._holders.fill_(ranks)
-        self._weight = weight
+        self._weights = weights
 
     def parts(self) -> list[Part]:
         return [buffer.part() for buffer in self._stored]
@@ -186,10 +186,10 @@ class Buffers:
     def take_changes(self, changes: Tensor) -> None:
         """Write what the body has changed into the zeros ``changes``, and undo it in the model."""
         for block in self._blocks:
-            changes[block.index] = block.change().to(changes) * self._weight
+            changes[block.index] = block.change().to(changes) * self._weights.get(block.buffers[0].rule, 1.0)
             block.restore()
 
-    def apply(self, changes: Tensor, shares: int) -> None:
+    def apply(self, changes: Tensor, shares: float) -> None:
         """``changes``: summed over all ranks, which have trained ``shares`` times a replica's batch."""
         for block in self._blocks:
             change = changes[block.index]

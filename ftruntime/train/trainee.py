@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.profiler import record_function
 
 from ftruntime.observe import say
+from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 
@@ -154,7 +155,7 @@ class TorchTrainee:
         divisor = totals.weight
         if self._buffers is not None:
             totals, changes = read_totals([self.place.tensor(block) for block in sums[len(self.groups) :]])
-            divisor = totals.weight * (self.fixed_replicas / len(plan.contributors) or 1)
+            divisor = totals.weight * (self.fixed_replicas / self._shares(plan) or 1)
             seed_all(self.device, "update", plan.base.step)  # for stochastic rounding, and for hooks
         if self._hooks.lr is not None:
             self.optimizers.set_rates(self._hooks.lr(plan.base.step))
@@ -164,7 +165,8 @@ class TorchTrainee:
         if not update.skipped:
             self._set_gradients(sums, divisor, self._clip(update.grad_norm))
             if self._buffers is not None and changes is not None:
-                self._buffers.apply(changes, max(1, math.ceil(totals.samples / self.samples_per_step)))
+                with_samples = max(1, math.ceil(totals.samples / self.samples_per_step))
+                self._buffers.apply(changes, min(with_samples, self._shares(plan)))
         if self._hooks.before is not None:
             free(ALL_VIEWS)
             self._hooks.before(update)
@@ -182,6 +184,10 @@ class TorchTrainee:
         free(self._values_view)
         self.content.commit()
         self.updating = False
+
+    def _shares(self, plan: Plan) -> float:
+        """The samples of ``plan`` in batches of a whole replica. A shrunk one trains a fraction."""
+        return sum(map(sample_count, plan.ranges)) / self.samples_per_step
 
     def _describe(self, plan: Plan, totals: Totals, norm: float) -> Update:
         return Update(

@@ -18,6 +18,8 @@ from torch.testing import assert_close  # noqa: E402
 from fthsdp import Trainer  # noqa: E402
 from ftruntime.checkpoints import newest  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
+from ftruntime.protocol.planner import Members  # noqa: E402
+from ftruntime.protocol.shrink import ShrunkLayout  # noqa: E402
 
 from .scripts import Both, Centred, loader, loss_of, network, train, two_optimizers  # noqa: E402
 
@@ -229,3 +231,21 @@ def test_due_is_never_true_in_the_warm_up():
     model, due = network(), []
     train(model, two_optimizers(model), line=lambda step: due.append(step.due(every=2)))
     assert due == [False, True, False, True]
+
+
+def test_half_a_share_counts_as_half_a_replica(monkeypatch):
+    monkeypatch.setattr(Members, "layouts", lambda self, among: {0: ShrunkLayout((1,), 0.5, microbatch=4)})
+    first = {}
+    for divisor in ("contributors", "replicas"):
+        model, updates = network(nn.BatchNorm1d(8)), []
+        train(
+            model,
+            two_optimizers(model),
+            accumulation=2,
+            after_update=updates.append,
+            config={"divisor": divisor},
+        )
+        first[divisor] = updates[0]
+        assert model[1].num_batches_tracked == 2 * len(updates), "buffers move as in a whole replica"
+    assert first["replicas"].samples == 4
+    assert first["replicas"].grad_norm == pytest.approx(first["contributors"].grad_norm / 2)

@@ -40,8 +40,10 @@ def described(params: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def constants(script: Script, trainee: TorchTrainee, data: str, first: int, until: int) -> dict[str, str]:
-    """What decides the updates from step ``first`` on, and is neither state nor ``JobConfig``."""
+    """What decides the updates from step ``first`` on, besides the state."""
     found = {"until": str(until), "max_norm": repr(script.max_norm), "the digest of the data": data}
+    found |= {name: repr(value) for name, value in script.settings.items()}
+    found["accumulation"] = repr(script.accumulation)
     schedules = [script.hooks.lr, *(f for one in trainee.schedulers for f in getattr(one, "lr_lambdas", ()))]
     for step in (first, (first + until) // 2 if until else first + 1):
         found[f"the schedule at step {step}"] = repr([rate(step) for rate in schedules if rate is not None])

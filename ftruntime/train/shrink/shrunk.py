@@ -74,7 +74,9 @@ class ShrunkProcess(RankProcess):
             check_equal(
                 {"the size of 'dp'": whole.batch_ranks}, {"the size of 'dp'": self._layout.batch_ranks}
             )
-        self._script.buffers.stand_for(whole.ranks, whole_tp / tp)
+        # In an elastic batch a mean weighs each replica by its share, which has shrunk with its ranks.
+        rules = ("sum", "mean") if whole.at(0).config.batch == "constant" else ("sum",)
+        self._script.buffers.stand_for(whole.ranks, dict.fromkeys(rules, whole_tp / tp))
 
     def _sharded_tensors(self) -> list[Tensor]:
         values = (value for state in self._script.optimizers.state.values() for value in state.values())
