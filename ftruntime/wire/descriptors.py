@@ -34,14 +34,23 @@ def owns_connection(source: SocketAddress, port: int, descendants: bool) -> bool
     """Whether this process, or one of its ``descendants``, has connected from ``source`` to ``port``."""
     if any(s.local == source and s.remote and s.remote[1] == port for s in internet_sockets()):
         return True
-    if not descendants:
-        return False
-    pids = {child.pid for child in psutil.Process().children(recursive=True)}
-    return bool(pids) and any(
-        (_unmapped(found.laddr.ip), found.laddr.port) == source and found.raddr.port == port
+    return descendants and any(
+        (_unmapped(found.laddr.ip), found.laddr.port) == source
+        and found.raddr.port == port
+        and _is_descendant(found.pid)
         for found in psutil.net_connections("tcp")
-        if found.pid in pids and found.laddr and found.raddr
+        if found.pid and found.laddr and found.raddr
     )
+
+
+def _is_descendant(pid: int) -> bool:
+    """Asked upwards: a list of children needs to read all processes, which ``hidepid`` forbids."""
+    try:
+        while pid not in (0, os.getpid()):
+            pid = psutil.Process(pid).ppid()
+    except psutil.Error:
+        return False
+    return pid != 0
 
 
 def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None:

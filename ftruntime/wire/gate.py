@@ -101,7 +101,7 @@ class Gate(Listener):
         for splice, (source, upstream) in list(self._splices.items()):
             if source in own:
                 upstream.setblocking(True)
-                os.dup2(upstream.fileno(), own[source])
+                os.dup2(upstream.fileno(), own[source], inheritable=False)
                 splice.close()
 
     def close(self) -> None:
