@@ -4,7 +4,7 @@
     -----------------------------------------  ------------------------------------------------------
     a rank is killed, or its GPU has an error  the GPU gets a file in ``lost-gpus``
     a life starts                              on spares if there are any; else without the lost GPUs
-    the model has no layout for the rest       it starts whole, and tries those GPUs again
+    the model has no layout for the rest       it starts whole; if it joins, those GPUs count as repaired
     two shrunk lives in a row fail             the same
     a file is deleted, or a node joins         a replica that can have more ranks is told to grow
 
@@ -28,6 +28,7 @@ LAYOUTS: Final = "layouts"  # in the job's folder
 TRIES: Final = 2
 GPU_ERROR: Final = re.compile(
     "uncorrectable (ECC|NVLink)|unspecified launch failure|busy or unavailable|GPU is lost|fallen off the bus"
+    "|invalid device ordinal|CUDA unknown error"
 )
 
 
@@ -67,6 +68,7 @@ class GpuLoss:
         self._files.mkdir(parents=True, exist_ok=True)
         self._failures: Counter[Replica] = Counter()  # of shrunk lives, in a row
         self._refused: dict[Replica, str] = {}
+        self._on_trial: dict[Replica, list[str]] = {}  # lost GPUs that a whole life uses
         self.lost: frozenset[str] = frozenset()
 
     def lose(self, replica: Replica, position: Position, reason: str) -> None:
@@ -87,8 +89,16 @@ class GpuLoss:
     def shrunk_life_ended(self, replica: Replica, by_error: bool) -> None:
         self._failures[replica] = self._failures[replica] + 1 if by_error else 0
 
+    def whole_life_joined(self, replica: Replica) -> None:
+        """It has run a warm-up step on all of its GPUs."""
+        del self._failures[replica]
+        for gpu in self._on_trial.pop(replica, ()):
+            with contextlib.suppress(OSError):
+                (self._files / gpu).unlink()
+
     def missing(self, replica: Replica) -> tuple[Position, ...]:
         """The positions that get no process in the life that is about to start."""
+        self._on_trial.pop(replica, None)
         unusable = self._unusable(replica)
         try:
             missing = self._left_out(replica, unusable)
@@ -123,6 +133,4 @@ class GpuLoss:
         self._refused[replica] = refusal
         if all(unusable.values()):
             del self._refused[replica], self._failures[replica]
-            for gpu in unusable.values():
-                with contextlib.suppress(OSError):
-                    (self._files / gpu).unlink()
+            self._on_trial[replica] = list(unusable.values())

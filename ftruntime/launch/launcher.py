@@ -35,6 +35,7 @@ from ftruntime.observe import Failure, Report, say
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica
+from ftruntime.protocol.leader import GROWS
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
@@ -280,11 +281,13 @@ class Launcher:
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)  # a crash first
         error = self._error(replica.number, position)
         reason = f"rank {position} {_cause(status)}" + (f": {error}" if error else "")
+        if replica.growing and not lost and AGAIN in failed.values():
+            reason = GROWS
         replica.policy.proved |= incarnation > 0 and self._loop.now() - replica.since >= QUICK_S
         at_once = self._failed_at_once(replica, incarnation, status)
         if self._gpu_loss is not None and replica.missing:
             self._gpu_loss.shrunk_life_ended(
-                replica.number, by_error=not lost and (status != AGAIN or not incarnation)
+                replica.number, by_error=not lost and (at_once or not incarnation)
             )
             if not incarnation:  # a whole life may do better
                 self._fail(replica, reason, at_once=False)
@@ -412,6 +415,8 @@ class Launcher:
     def _lease_changed(self, replica: _Replica, change: s.LeaseChanged) -> None:
         if change.member.incarnation != self.incarnation(replica.number):
             return
+        if self._gpu_loss and change.live and replica.state is ProcessState.RUNNING and not replica.missing:
+            self._gpu_loss.whole_life_joined(replica.number)
         if replica.hang_timer is not None:
             replica.hang_timer.cancel()
             replica.hang_timer = None

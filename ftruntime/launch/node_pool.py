@@ -264,10 +264,13 @@ class NodePool:
             for other in self._parts[part.assignment.replica]:
                 self._order(other, "notice")
         for ended in report.exits:
-            if ended.status and part.action == "run":
+            if ended.status and part.action == "run" and not self._has_failed(part.assignment.replica):
                 say(f"rank {part.assignment.replica}/{ended.position} failed first, on node {report.name}")
                 node.home, node.failed_tick = None, self._tick
             self._exited(part, ended.position, ended.status, ended.error)
+
+    def _has_failed(self, replica: Replica) -> bool:
+        return any(rank.status for part in self._parts[replica] for rank in part.ranks.values())
 
     def _exited(self, part: _Part, position: Position, status: int, error: str) -> None:
         rank = part.ranks[position]

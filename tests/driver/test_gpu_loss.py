@@ -8,6 +8,8 @@ import pytest
 
 from ftruntime.launch import launcher, node, node_pool
 from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
+from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.store import LeaseChanged
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import Endpoint
@@ -38,6 +40,12 @@ class ShrinkingSite(Site):
         )
         self.wait_out_silence()
         return told
+
+    def registers(self):
+        for r in (0, 1):
+            life = self.launcher.life(r)
+            self.launcher._registered[r] = (life + 1, f"{r}/{life}/nonce")
+            self.launcher._watched(LeaseChanged(MemberId(r, life + 1), True))
 
     def fail(self, name, number=signal.SIGTERM):
         lives = self.launcher.life(0) + self.launcher.life(1)
@@ -104,7 +112,31 @@ def test_a_model_that_cannot_shrink_restarts_whole_with_the_reason(site, capsys)
     site.fail("a", signal.SIGKILL)
     site.expect("aabb", "ccdd")
     assert "cannot shrink, and starts with all ranks: experts must stay" in capsys.readouterr().err
+    assert site.lost() == ["a-gpu0"], "until the whole life has shown that it works"
+    site.registers()
     assert site.lost() == []
+
+
+def test_failed_shrunk_lives_are_forgotten_once_the_replica_was_whole(site):
+    site.nodes["a"].give_notice()
+    for _ in range(2):
+        site.expect("bb", "ccdd")
+        site.fail("b")
+    site.join("e")
+    site.expect("bbee", "ccdd")
+    site.registers()
+    site.nodes["e"].give_notice()
+    site.expect("bb", "ccdd")
+
+
+def test_only_the_first_failure_costs_a_node_its_place(site, monkeypatch):
+    monkeypatch.setattr(launcher, "VERDICT_S", 60)
+    site.join("e")
+    for name in "ab":
+        for rank in site.ranks_on(name):
+            rank.terminate()
+        site.wait_out_silence()
+    site.expect("bbee", "ccdd")
 
 
 def test_after_two_failed_shrunk_lives_the_next_is_whole(site):
