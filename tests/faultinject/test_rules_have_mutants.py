@@ -59,6 +59,11 @@ MUTANTS = {
         "zeros-acknowledge-at-once",
         "zeros_acknowledge_at_once",
     ),
+    "trains without naming it": (
+        "grows-without-waiting",
+        "grows-while-nobody-trains",
+        "catcher-grows-at-once",
+    ),
     "Only the head decides": ("timeout_decides",),
     "gives up in two phases": ("gives-up-without-a-seal", "gives_up_without_seal"),
     "which keep a frozen copy": ("frozen-too-late", "copies_when_asked"),
