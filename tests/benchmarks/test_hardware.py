@@ -14,6 +14,7 @@ pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
 pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
 
 
+@pytest.mark.slow
 def test_it_runs_without_hardware():
     words = [sys.executable, "benchmarks/hardware.py", "--quick", "--json"]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900)

@@ -16,7 +16,8 @@ from .toy import Toy
 
 def launch(driver, round, reuse):
     task = SimpleNamespace(ranges=(), members=2, index=0)
-    driver.rounds.launch(SimpleNamespace(plan=SimpleNamespace(round=round), task=task, reuse=reuse, kept=0))
+    plan = SimpleNamespace(round=round, base=SimpleNamespace(step=0))
+    driver.rounds.launch(SimpleNamespace(plan=plan, task=task, reuse=reuse, kept=0))
 
 
 def test_a_bucket_that_is_there_just_as_its_gradients_are_taken_over_comes_in_order():

@@ -58,7 +58,7 @@ def test_who_does_not_lead_misses_its_parent_alone(position, parent, monkeypatch
         ),
     )
     settings = SimpleNamespace(
-        replica=1, position=position, life=0, store=None,
+        replica=1, position=position, life=0, store=None, positions=(),
         config=JobConfig(replicas=2, ranks_per_replica=4, fan_out=2),
     )  # fmt: skip
     loop, begun = Loop(), []
