@@ -1,7 +1,7 @@
 """``advance``: closes a round and opens the next with its plan, in one compare-and-set (design 3.2).
 
-Pure functions from (head, what the store says of the members) to the head to write. A round
-commits once or is closed for ever, so no two replicas carry different updates of one step.
+Pure functions from the head, the records and the leases to the next head. A round is committed once or closed
+for ever, so no two replicas apply different updates for one step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .plan import Base, Kind, Plan
 from .planner import Members, make_plan
 from .record import Record
 
-MIN_CHAIN = 8  # commits kept for people to look at, whatever the targets
+MIN_CHAIN = 8  # commits kept for diagnosis, even if no rollback needs them
 
 
 class Next(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class Next(msgspec.Struct, frozen=True):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """The round is not open: this is what became of it, and never a refusal (!)."""
+    """The round has already ended. The caller gets its outcome, never a refusal (!)."""
 
     fate: Fate
 
@@ -56,10 +56,10 @@ def advance(
 ) -> Advance:
     """End ``round`` as ``fate`` (COMMITTED or CLOSED) and plan the next one.
 
-    ``finite``: whether the gradients of a commit are; all who reduced them see the same.
+    ``finite``: whether the summed gradients are finite; all contributors see the same value.
 
-    A retry after a failed compare-and-set keeps ``round`` (!): whoever advanced it in between is
-    answered by what became of it, never by committing a later round that nobody reduced.
+    A retry after a failed compare-and-set keeps ``round`` (!). If another leader ended it meanwhile, the
+    caller gets its outcome and cannot commit a later round that no replica has reduced.
     """
     if round != head.round:
         assert round < head.round, "a round that no head has opened cannot end"
@@ -99,12 +99,12 @@ def _commit(config: JobConfig, head: Head, by: MemberId, members: Members, finit
 
 
 def _still_in(head: Head, members: Members, plan: Plan) -> set[MemberId]:
-    """Contributors that are presumed to be where the round leaves them: live, and did not say no."""
+    """Contributors presumed to hold the state after the round: they are live and did not vote no."""
     return {m for m in plan.contributors if members.live(head, m) and not members.said_no(m, plan.round)}
 
 
 def _tapping(head: Head, members: Members) -> frozenset[MemberId]:
-    """Level catchers of the open round: with its reduced gradients they come to its result."""
+    """Catchers that hold the open round's base and receive its sums, so they can reach its result."""
     plan = head.plan
     found = set()
     for catcher in plan.catchers:
@@ -122,7 +122,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Who failed a round that others completed, because of a peer: it waits before it tries again."""
+    """Members that blame a peer for failing a round that others completed. They wait before retrying."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -136,7 +136,7 @@ def _close(config: JobConfig, head: Head, by: MemberId, members: Members) -> Adv
     training = plan.kind is Kind.TRAIN
     holders = _still_in(head, members, plan) | _recorded(head, members, plan.base.lineage)
     unreachable = _all_accused(config, head, members, holders)
-    # Nobody needs to hold what a checkpoint holds, and a restore may be slow; unless it cannot be read.
+    # A readable checkpoint needs no holder, and restoring it may be slow.
     restoring = bool(plan.restore) and plan.restore not in members.unreadable(head)
     if head.finished:
         if not holders and not readable(head, members):
@@ -173,7 +173,7 @@ def _left_out(head: Head, members: Members) -> tuple[tuple[Penalty, ...], tuple[
 
 
 def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
-    """Who accuses itself, as its gradient is not finite: left out if it is the only one (design 3.11)."""
+    """The contributor that blames itself for a non-finite gradient, if it is the only one (design 3.11)."""
     found = []
     for member in head.plan.contributors:
         record = members.record(member)
@@ -183,8 +183,8 @@ def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
 
 
 def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, members: Members) -> bool:
-    """Whether ``guest``, which sends zeros, gave the ring up for contributors who are there, and whom no
-    contributor has ``missed``: it may not fail round after round for those who train (!)."""
+    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only live contributors that no
+    contributor accuses (``missed``). It must be penalised, or it could make every round fail (!)."""
     record = members.record(guest)
     if guest in head.plan.contributors or record is None or not members.said_no(guest, head.round):
         return False
@@ -193,22 +193,22 @@ def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, me
 
 
 def accused(head: Head, members: Members) -> tuple[dict[Replica, frozenset[Replica]], frozenset[Replica]]:
-    """Who accuses whom in the open round, and which replicas are there. Contributors alone are heard: whom a
-    catcher cannot reach is its own business (design 3.5)."""
+    """The accusations of the open round, and the live replicas. Only accusations by contributors count: a
+    catcher's connection problems must not exclude a contributor (design 3.5)."""
     records = members.live_records(head)
     contributors = [r for r in records if r.member in head.plan.contributors]
     return accusations(contributors, head.round), frozenset(r.member.replica for r in records)
 
 
 def _fruitless(head: Head, opened: Plan) -> int:
-    """One more when a whole round's time brought nobody nearer: the next plan asks for just the same."""
+    """The new count of catch-up rounds without progress. It grows when the next plan repeats the last."""
     if opened.gist() != head.plan.gist():
         return head.fruitless if opened.kind is Kind.CATCH_UP else 0
     return head.fruitless + 1 if head.plan.catchers else 0
 
 
 def _all_accused(config: JobConfig, head: Head, members: Members, holders: Collection[MemberId]) -> bool:
-    """Holders that reach the store but no peer, for ``fruitless`` rounds (design 3.2)."""
+    """Whether all holders have reached the store but no peer for ``fruitless`` rounds (design 3.2)."""
     if head.fruitless < config.catch_up.fruitless or not holders:
         return False
     out = unreachable_holders(head, members, {m.replica for m in holders})
@@ -216,7 +216,7 @@ def _all_accused(config: JobConfig, head: Head, members: Members, holders: Colle
 
 
 def unreachable_holders(head: Head, members: Members, holders: Collection[Replica]) -> frozenset[Replica]:
-    """Holders that every other live member accuses in its latest word."""
+    """Holders that every other live member accuses in its latest record."""
     others = [r for r in members.live_records(head) if r.member.replica not in holders]
     if not others:
         return frozenset()
@@ -224,7 +224,7 @@ def unreachable_holders(head: Head, members: Members, holders: Collection[Replic
 
 
 def _recover(head: Head, by: MemberId, members: Members, unreachable: bool) -> Advance:
-    """First step of a rollback: nobody can hold the end of the chain, as far as the records say."""
+    """First step of a rollback: according to the records, no member can serve the end of the chain."""
     if not unreachable:
         for member in head.end.contributors:
             record = members.record(member)

@@ -1,6 +1,6 @@
 """When to close an unfinished round, to commit a finished one, or to look for a way out of ``recovering``.
 
-Only advice: safety never depends on when a round ends, nor on who ends it (design 3.2).
+These are heuristics: safety never depends on when a round ends or which leader ends it (design 3.2).
 """
 
 from __future__ import annotations
@@ -15,14 +15,13 @@ from .planner import Members
 from .record import Stance
 
 FREE_RETRIES = 4  # consecutive closes of a step before retries slow down
-RESTS = 6  # doublings until a retry rests for a whole chunk time-out
+RESTS = 6  # doublings until the retry backoff reaches ``timeouts.chunk``
 
 
 def rest(config: JobConfig, head: Head) -> float:
-    """Seconds that a round must have been open before it is closed for the no of one who could go on.
+    """Retry backoff: seconds that a round must stay open before a no vote may close it early.
 
-    While a link fails at once, round after round, nothing else would keep a step from being tried
-    hundreds of times a second.
+    Without it, a link that fails immediately in every round would cause hundreds of retries a second.
     """
     if head.plan.kind is not Kind.TRAIN or head.closes < FREE_RETRIES:
         return 0.0
@@ -35,12 +34,12 @@ def should_close(
 ) -> bool:
     """Whether the open round should be closed now.
 
-    waited: its time to close has passed
-    rested: its time to be closed early (``rest``) has passed
+    waited: the round's close timer has fired
+    rested: its retry backoff (``rest``) has elapsed
     """
     if head.status is not Status.RUNNING:
         return False
-    if head.finished:  # only for the sake of who still needs the state
+    if head.finished:  # further rounds only serve replicas that lack the final state
         return (waited and bool(head.plan.catchers)) or _better_plan(config, head, me, members)
     if waited:
         return True
@@ -50,8 +49,8 @@ def should_close(
 
 
 def _nobody_can_finish(head: Head, members: Members) -> bool:
-    """Someone said no or is gone, and the rest have said yes, no, or are gone too. Who hangs, leader and all,
-    says nothing while its lease lasts: it is enough that the others hold it responsible (!)."""
+    """Whether a contributor voted no or is gone, and all others have voted or are gone. A replica whose
+    leader hangs too is silent while its lease lasts, so it is enough that the others blame it (!)."""
     plan = head.plan
     out = [m for m in plan.contributors if not members.live(head, m) or members.said_no(m, head.round)]
     if not out:
@@ -67,15 +66,16 @@ def _said_yes(member: MemberId, head: Head, members: Members) -> bool:
 
 
 def _all_ready(config: JobConfig, head: Head, members: Members) -> bool:
-    """Every leader asks at every change while a job starts, so the cheap count comes first."""
+    """Whether all replicas are ready. Every leader calls this on every change during startup, so the cheap
+    count comes first."""
     ready = [record.member for record in members.records if record.ready]
     return len(ready) >= config.replicas and sum(members.live(head, m) for m in ready) >= config.replicas
 
 
 def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) -> bool:
-    """A catch-up-only round closes when closing it would change what anyone does."""
+    """Whether closing this catch-up-only round would change the plan or start a rollback."""
     if head.round == 1 and not _all_ready(config, head, members):
-        return False  # the job begins: ``waited`` says when to go on without the missing
+        return False  # at startup, ``waited`` decides when to proceed without the missing replicas
     result = advance(config, head, head.round, Fate.CLOSED, me, members)
     if not isinstance(result, Next):
         return False
@@ -85,9 +85,9 @@ def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) 
 
 
 def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
-    """Whether the open round should be committed late, for who is on its way to the state.
+    """Whether to delay the commit of the open round for a catcher.
 
-    Not when a contributor is gone or said no: others might close the round meanwhile (!).
+    Never if a contributor is gone or voted no: other leaders might close the round meanwhile (!).
     """
     if any(not members.live(head, m) or members.said_no(m, head.round) for m in head.plan.contributors):
         return False
@@ -95,15 +95,15 @@ def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
 
 
 def time_to_spare(t: Timeouts) -> float:
-    """Seconds that a round may wait that was complete late: observers must not close it meanwhile (!)."""
+    """The longest commit delay in seconds. Even a round that completed late must not time out in it (!)."""
     return (t.close - t.round) / 2
 
 
 def _hurries(config: JobConfig, head: Head, members: Members, catcher: MemberId) -> bool:
-    """Whether ``catcher`` was outrun before, and would soon be outrun again.
+    """Whether ``catcher`` has exceeded its catch-up window before and is about to do so again.
 
-    It is given time in the last step of its window at first, and after each time that this was not enough in
-    twice as many. When all were not enough it is over: no more than two windows of steps are late for it.
+    At first only the last step of its window is delayed; each further failure doubles the number of steps.
+    Delays stop once that number exceeds the window, so a catcher delays at most two windows of steps.
     """
     record, window = members.record(catcher), config.catch_up.window
     if record is None or record.fetching is None or not (record.outrun and members.live(head, catcher)):

@@ -1,7 +1,7 @@
-"""The end of a job, seen by one leader: who still needs the last state, and when to go (design 3.7).
+"""The end of a job: a leader tracks which replicas lack the final state, and when to exit (design 3.7).
 
-A head whose chain has reached ``until`` is final: it is never committed onto and never rolled back. Its plan
-is of kind CATCH_UP, as are all that follow: whoever has the last state hands it to those who have not.
+A head whose chain has reached ``until`` is final: no commit or rollback follows. Its plan and all later ones
+are of kind CATCH_UP: replicas that have the final state serve it to the others.
 
     state      event                          next       what the leader does
     ---------  -----------------------------  ---------  ------------------------------------------
@@ -13,7 +13,7 @@ is of kind CATCH_UP, as are all that follow: whoever has the last state hands it
     LINGERING  a life has registered that is  WORKING    trains on
                to go on beyond the end
 
-For one who is there and fetches, the others linger ``PATIENCE`` times as long as for one who is away.
+Replicas wait ``PATIENCE`` times as long for a live replica that is fetching as for an absent one.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ MOVES: dict[EndingState, frozenset[EndingState]] = {
 
 
 class Ending:
-    """What one leader makes of a final head. ``last``: the end of the job, while it is known."""
+    """One leader's state at the end of a job. ``last``: the final commit, if known."""
 
     __slots__ = ("_number", "_passed", "last", "state")
 
     def __init__(self) -> None:
         self.state = EndingState.WORKING
         self.last: Commit | None = None
-        self._number = 0  # of the timer that counts
-        self._passed = 0  # how often ``linger`` has passed
+        self._number = 0  # tag of the current ``linger`` timer
+        self._passed = 0  # how many ``linger`` periods have elapsed
 
     def clone(self) -> Ending:
         other = Ending()
@@ -63,7 +63,7 @@ class Ending:
         return other
 
     def awaits(self, tag: int) -> bool:
-        """Whether the timer ``linger`` with ``tag`` still means anything."""
+        """Whether the timer ``linger`` with ``tag`` is still relevant."""
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
@@ -73,7 +73,7 @@ class Ending:
             self._wait(config, out)
 
     def see(self, head: Head, config: JobConfig, out: list[Effect]) -> None:
-        """The newest head is, or is no longer, final."""
+        """Start lingering when the head becomes final; resume work if the job is extended."""
         if self.state is EndingState.WORKING and head.finished:
             self._move(EndingState.LINGERING)
             self.last, self._passed = head.end, 0
@@ -85,7 +85,7 @@ class Ending:
             out.append(Note("goes-on", head.round, f"the job goes on to step {head.until}"))
 
     def part(self, head: Head, config: JobConfig, members: Members, me: MemberId, busy: bool) -> bool:
-        """This replica has the last state: whether it may go now. ``busy``: it still writes a checkpoint."""
+        """Whether this replica, which has the final state, may exit. ``busy``: a checkpoint is pending."""
         if self._passed >= PATIENCE:
             return self._over()
         waits = self._passed == 0 and bool(awaited(head, members))
@@ -94,13 +94,13 @@ class Ending:
         return self._over()
 
     def headless(self) -> bool:
-        """The store has lost its head, this replica has the last state: whether it has waited long enough."""
+        """Whether this replica, which has the final state, has waited long enough for a lost head."""
         return self._passed > 0 and self._over()
 
     def stranded(self, head: Head, members: Members, me: MemberId) -> bool:
-        """This replica has not the last state: whether there is nobody left to get it from."""
+        """Whether this replica, which lacks the final state, must give up: no source or no time is left."""
         hope = bool(servers(head, members, me) or readable(head, members))
-        if head.status is not Status.RUNNING:  # leases were lost with the store, and come back
+        if head.status is not Status.RUNNING:  # leases were lost with the store and will be renewed
             hope = hope or self._passed == 0
         if hope and self._passed < PATIENCE:
             return False
@@ -125,7 +125,7 @@ def _has_it(head: Head, record: Record | None) -> bool:
 
 
 def awaited(head: Head, members: Members) -> list[Replica]:
-    """Replicas whose present life has not said that it holds the end; one taken out is not waited for."""
+    """Replicas whose current incarnation has not reported the final state, except those that are leaving."""
     found = []
     for replica, (incarnation, _) in enumerate(head.incarnations):
         record = members.record(MemberId(replica, incarnation))
@@ -135,13 +135,13 @@ def awaited(head: Head, members: Members) -> list[Replica]:
 
 
 def behind(head: Head, members: Members) -> list[MemberId]:
-    """Who is there and has not said yet that it holds the end."""
+    """Live members that have not reported the final state."""
     live = sorted(m for m in members.leased if head.current(m))
     return [m for m in live if not _has_it(head, members.record(m))]
 
 
 def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
-    """Who is there, and holds the end, or has not said yet what became of the last round there."""
+    """Other live members that hold the final state, or have not reported the last round's outcome yet."""
     found = []
     for member in sorted(m for m in members.leased if head.current(m) and m != me):
         record = members.record(member)
@@ -151,6 +151,6 @@ def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
 
 
 def readable(head: Head, members: Members) -> str:
-    """The recorded checkpoint of the end of the chain, if nobody has failed to read it; or ""."""
+    """The recorded checkpoint of the end of the chain; "" if there is none or it is unreadable."""
     name = head.stored(head.end.lineage)
     return "" if name in members.unreadable(head) else name

@@ -13,17 +13,17 @@ from .ids import Incarnation, Lineage, MemberId, Replica, Round, Step
 from .ledger import Ledger
 from .plan import Plan
 
-TRAIL = 64  # heads that a head remembers to come from
+TRAIL = 64  # number of ancestors in a head's trail
 
 
 class Status(enum.IntEnum):
     RUNNING = 1
-    RECOVERING = 2  # the road to a rollback: members promise, then one plan is made of promises
-    LOST = 3  # the store came back older than a member remembers: nothing moves until rebuilt
+    RECOVERING = 2  # before a rollback: members promise, then a plan is made from the promises
+    LOST = 3  # the store is older than a head that a member has seen: suspended until rebuilt
 
 
 class Fate(enum.IntEnum):
-    """What became of a round. There is no third answer: a round commits once or is closed for ever."""
+    """The outcome of a round. An open round is either committed once or closed for ever."""
 
     OPEN = 0
     COMMITTED = 1
@@ -31,7 +31,7 @@ class Fate(enum.IntEnum):
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True):
-    """One link of the chain: the state after ``round``, and who contributed to it."""
+    """One link of the chain: the state after ``round``, and its contributors."""
 
     step: Step
     lineage: Lineage
@@ -48,7 +48,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     ledger: Ledger
 
 
-Quarrel: TypeAlias = tuple[Replica, Replica]  # the lower one first
+Quarrel: TypeAlias = tuple[Replica, Replica]  # two replicas that could not talk, the lower one first
 
 
 class Penalty(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,7 +65,7 @@ class Penalty(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rollback(msgspec.Struct, frozen=True, array_like=True):
-    """The last rollback, on record: from which end of the chain to which state, and why that one."""
+    """The last rollback: the old end of the chain, the target state and its source."""
 
     round: Round
     from_step: Step
@@ -75,7 +75,7 @@ class Rollback(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Footprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An earlier head that this one came from: its order, and a digest of all that it said."""
+    """An ancestor of a head: its order and the digest of its content."""
 
     order: tuple[int, int]
     mark: str
@@ -89,10 +89,10 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     incarnations: (latest incarnation, nonce of its registration) of each replica, 0 if none yet
     job:        digest of the configuration that every member must share
     closes:     consecutive closes of a step; doubles the durations of the next plan
-    fruitless:  consecutive catch-up-only rounds whose whole time brought nobody nearer
-    until:      the step with which the job ends: the last that any of its lives was asked for; 0: it has none
+    fruitless:  consecutive catch-up-only rounds that timed out without progress
+    until:      the job's last step: the highest that any incarnation was asked for; 0: no limit
     trail:      footprints of the last heads before this one, so that a head of another branch (a store that
-                came back older and was written to since) is known as such; None where a job keeps none
+                came back older and was written to since) is detected; None where a job keeps none
     quarrels:   which pairs could not talk in rounds of this step; a commit ends them (``blame.py``)
     skipped:    consecutive commits whose gradients were not finite, so that the update was left out
     """
@@ -111,7 +111,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     fruitless: int = 0
     rollback: Rollback | None = None
     trail: tuple[Footprint, ...] | None = None
-    by: MemberId | None = None  # who made this change, for people and for the checker
+    by: MemberId | None = None  # the author of this change, for diagnosis and for the checker
     until: Step = 0
     quarrels: tuple[Quarrel, ...] = ()
     skipped: int = 0
@@ -128,16 +128,16 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Heads are totally ordered by this: a read that goes back is a read of a stale replica."""
+        """The total order of heads. A read that goes backwards came from a stale store replica."""
         return self.epoch, self.version
 
     @property
     def known(self) -> tuple[int, int]:
-        """``order`` of the newest change to the job that this head knows: suspending it was none (!)."""
+        """``order`` of the newest change to the job in this head. A suspension does not count (!)."""
         return self.epoch, self.version - (self.status is Status.LOST)
 
     def current(self, member: MemberId) -> bool:
-        """Whether ``member`` is the latest life of its replica."""
+        """Whether ``member`` is the latest incarnation of its replica."""
         return self.incarnations[member.replica][0] == member.incarnation
 
     def commit_of(self, round: Round) -> Commit | None:
@@ -149,14 +149,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
         return None
 
     def fate(self, round: Round) -> Fate:
-        """What became of ``round``, as this head shows it."""
+        """The outcome of ``round`` according to this head."""
         if round >= self.round:
             return Fate.OPEN
         return Fate.CLOSED if self.commit_of(round) is None else Fate.COMMITTED
 
     def fate_of(self, plan: Plan) -> Fate:
-        """What became of the round of exactly ``plan``. In a store that came back older a round may have been
-        opened again with another plan: then this one is closed, whatever became of the other."""
+        """The outcome of exactly ``plan``. A store that reverted to older data may have reopened the round
+        with another plan. ``plan`` is then closed, whatever the outcome of the other."""
         if plan.round >= self.round:
             same = plan.round == self.round and plan.lineage_after == self.plan.lineage_after
             return Fate.OPEN if same else Fate.CLOSED
@@ -177,7 +177,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 def mark(head: Head) -> str:
-    """Digest of all that ``head`` says."""
+    """Digest of the whole content of ``head``."""
     return hashlib.blake2b(msgspec.msgpack.encode(head), digest_size=8).hexdigest()
 
 
@@ -191,10 +191,10 @@ def successor(head: Head, **changes: object) -> Head:
 
 
 def follows(head: Head, stands: Head) -> bool:
-    """Whether ``head`` was made from just ``stands``, or from what all members knew after a loss.
+    """Whether ``head`` is the direct successor of the stored head ``stands``, or was rebuilt after a loss.
 
-    Numbers alone do not tell: a store that came back older gives them out again, and a change that was on its
-    way to the head before the loss must not be taken for one of the head that has the same number now (!).
+    Version numbers are not enough, because a store that reverted reuses them. A write in flight since before
+    the loss must not be applied to a different head that now has the same number (!).
     """
     if not head.trail or head.epoch > stands.epoch:
         return True
@@ -202,8 +202,8 @@ def follows(head: Head, stands: Head) -> bool:
 
 
 def descends(head: Head, older: Head) -> bool:
-    """Whether ``head`` came from ``older`` as far as its trail goes back. A later epoch was rebuilt from what
-    all members knew, and stands for all of them."""
+    """Whether ``head`` descends from ``older``, as far as its trail shows. A later epoch was rebuilt from all
+    members' heads, so it counts as a descendant of each."""
     if head is older or head.trail is None or head.epoch > older.epoch:
         return True
     if head.order == older.order:

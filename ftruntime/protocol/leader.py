@@ -1,16 +1,16 @@
-"""The leader of a replica: what its ranks do about what the head shows (design 3.2, 3.3, 3.5).
+"""The leader of a replica: directs its ranks according to the head (design 3.2, 3.3, 3.5).
 
-The leader is level-triggered: each event updates what it knows, and ``_reconcile`` then takes the
-first step that separates the ranks from what the head shows:
+The leader is level-triggered: each event updates its view, and ``_reconcile`` then moves the ranks towards
+the head with the first of these actions that applies:
 
     settle   a round that is not open any more: the ranks apply or drop it (``run.py``)
-    walk     catch-up: install what was fetched, apply or drop held rounds (``way.py``)
+    walk     catch-up: install what was fetched, apply or drop held rounds (``catch_up_path.py``)
     begin    the plan of the open round
 
-So a lost watch event, a jump over several heads and a late answer need no cases of their own.
-The ranks get one state-changing order at a time, and the next only when every rank has carried
-the last one out. Under ``recovering`` nothing begins: once settled and walked, what the record says
-is a promise, and it is kept because no step is left until a head of a higher round is read (!).
+Lost watch events, skipped heads and late answers therefore need no special cases. The ranks get one
+state-changing order at a time, and the next only when every rank has completed it. While the head is
+``recovering``, no round begins. After settle and walk, the record is then a promise: the state cannot change,
+because no action applies until a head of a higher round is read (!).
 """
 
 from __future__ import annotations
@@ -75,19 +75,19 @@ class Leader(Orders):
         self.layout = layout
         self._grow_after: Round | None = None  # the round that was open when a GPU came back
         self._timed: Round = 0  # the newest round whose timers were set
-        self._due: Round = 0  # the newest round whose time to close has passed
+        self._due: Round = 0  # the newest round whose close timer has fired
         self._grace_over: Round = 0
-        self._rested: Round = 0  # the newest round that may be closed early although others before it failed
+        self._rested: Round = 0  # the newest round whose retry backoff (``rest``) has elapsed
         self._prepared = False
         self._enlisted = False
-        self._leaving = False  # the operator takes this replica out
-        self._noticed = False  # its processes will soon be ended
+        self._leaving = False  # this replica was asked to leave
+        self._noticed = False  # it has received a termination notice
         self._parting: Lineage = (
-            ""  # the state that was saved, or could not be, since nobody stays to hold it
+            ""  # the last state whose saving was attempted because all holders are leaving
         )
         self.ending = Ending()
         self._pacing = Pacing(config)
-        self._roll = 0  # the roll call that is not answered by all yet
+        self._roll = 0  # order number of the pending roll call; 0 if none
 
     def clone(self) -> Leader:
         other = copy.copy(self)
@@ -97,15 +97,15 @@ class Leader(Orders):
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """See ``Rank.simplify``. A notice is only ever compared with the round of a head: with being equal to
-        it, or at least it; and heads only move forward."""
+        """See ``Rank.simplify``. These round markers are only compared with the head's round, by ``==`` or
+        ``>=``, and that round never decreases. Older markers can therefore be reset."""
         head = self.session.client.head
         opened = 0 if head is None else head.round
         for notice in ("_due", "_grace_over", "_rested", "_refused", "_broken"):
             if getattr(self, notice) < opened:
                 setattr(self, notice, 0)
         waits = self._order is not None or self._roll > 0
-        if not waits and not self._config.checkpoint_every:  # ranks remember the order of a checkpoint
+        if not waits and not self._config.checkpoint_every:  # ranks store a checkpoint's order number
             self._next_order = 0
         return self.session.simplify(unawaited)
 
@@ -127,14 +127,14 @@ class Leader(Orders):
         self._reconcile(out)
 
     def leave(self, out: list[Effect]) -> None:
-        """The operator takes this replica out. One that has no part in the job yet goes at once."""
+        """Handle the operator's request to leave. A replica that has not registered exits at once."""
         self._leaving = True
         if self.session.phase is Phase.REGISTERING:
             out.append(Exit(TAKEN_OUT, restart=True))
         self._reconcile(out)
 
     def grow(self, out: list[Effect]) -> None:
-        """A GPU is back. An order that reaches a whole life was meant for an earlier one."""
+        """A GPU is back. A full-size replica ignores this: it was meant for an earlier incarnation."""
         if self.layout is not None and self._grow_after is None:
             self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
@@ -142,19 +142,19 @@ class Leader(Orders):
             self._reconcile(out)
 
     def notice(self, out: list[Effect]) -> None:
-        """The processes of this replica will soon be ended."""
+        """Handle a notice that this replica's processes will soon be terminated."""
         self._noticed = True
         self.leave(out)
 
     def pause(self, paused: bool, out: list[Effect]) -> None:
-        """The script begins or ends other work. The others must not wait for the round that it is in."""
+        """The script pauses or resumes training. A pause gives up the round, so that peers do not wait."""
         self._paused, self._excused = paused, not paused and self._order is not None
         if paused and self.run is not None:
             self._round_late(self.run.round, "the script pauses", out)
         self._reconcile(out)
 
     def timer(self, name: str, tag: int, out: list[Effect]) -> None:
-        """A timer that was set fired. One that means nothing any more changes nothing."""
+        """Handle a timer that fired. Obsolete timers are ignored."""
         if not self.awaits(name, tag):
             return
         if name == "store":
@@ -187,7 +187,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def awaits(self, name: str, tag: int) -> bool:
-        """Whether the timer ``name`` with ``tag`` still means anything: it was set, never cancelled."""
+        """Whether the timer ``name`` with ``tag`` is still relevant. Timers are never cancelled."""
         run, head = self.run, self.session.client.head
         opened = 0 if head is None else head.round
         if name == "store":
@@ -209,8 +209,8 @@ class Leader(Orders):
         return self.session.phase is not Phase.GONE
 
     def _call_roll(self, out: list[Effect]) -> None:
-        """Ranks that contribute vote; of the others (holders, donors, catchers) one that hangs would stay
-        unnoticed, and its replica of no use."""
+        """Check that all ranks respond. In a contributor, a missing vote reveals a hung rank. In a holder,
+        donor or catcher it would go unnoticed and leave the replica unusable."""
         if self._enlisted and self.run is None and not self._roll:
             self._next_order += 1
             self._roll = self._next_order
@@ -245,7 +245,7 @@ class Leader(Orders):
             self._accused = vote.report.accused
 
     def sealed(self, answer: m.Sealed, out: list[Effect]) -> None:
-        """Every rank has sealed the round, and this is whether all of them have every bucket."""
+        """Every rank has sealed the round; ``answer`` says whether all of them have every bucket."""
         run = self.run
         if run is not None and run.round == answer.round and run.state is RunState.SEALING:
             self._after_seal(run, answer, out)
@@ -276,7 +276,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def _unsaved(self, number: int, failure: str, out: list[Effect]) -> None:
-        """Nobody waits for this checkpoint any more, least of all the end of the job."""
+        """Abandon a checkpoint that failed, so that it blocks nothing, in particular not the job's end."""
         if self._saving is not None and self._saving[0] == number:
             out.append(Note("unsaved", self._begun, f"checkpoint {self._saving[1].name}: {failure}"))
             self._saving = None
@@ -303,7 +303,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def remark(self, remark: m.Remark, out: list[Effect]) -> None:
-        """A rank has found something that people want to know."""
+        """Log a rank's remark for the operator."""
         out.append(Note(remark.what, remark.round, remark.reason))
 
     # -- reconciliation --------------------------------------------------------------------------
@@ -326,11 +326,11 @@ class Leader(Orders):
             self._end(head, out)
             self._stop(head, out)
         elif self.session.draft is not None and self.session.draft.held != self.held:
-            # Nothing begins without the store, but what the ranks were told before is carried out.
+            # No round begins without the store, but an earlier order may still change the state.
             self.session.draft = msgspec.structs.replace(self.session.draft, held=self.held)
 
     def _end(self, head: Head, out: list[Effect]) -> None:
-        """Of a job that is over: hand the last state on, or get it, and go (``ending.py``)."""
+        """After the last step: serve or fetch the final state, then exit (``ending.py``)."""
         ending, members, me = self.ending, self.session.client.members, self.session.me
         ending.see(head, self._config, out)
         if (
@@ -352,7 +352,7 @@ class Leader(Orders):
                 out.append(Exit(reason, restart=False))
 
     def _stop(self, head: Head, out: list[Effect]) -> None:
-        """Nothing was learned for too long: the job stops, and so does every later life (design 3.11)."""
+        """Exit after ``max_skipped`` skipped updates in a row; so do later incarnations (design 3.11)."""
         if 0 < self._config.max_skipped <= head.skipped and not head.finished:
             last = head.end.step
             reason = (
@@ -363,7 +363,7 @@ class Leader(Orders):
             out.append(Exit(reason, restart=False))
 
     def _handle_lost_head(self, out: list[Effect]) -> None:
-        """The store has lost its head, and with it that the job is over: its result is here all the same."""
+        """Finish if this replica has the final state, although the store has lost the final head."""
         last = self.ending.last
         if self.session.phase is Phase.HEADLESS and last is not None and self.held.lineage == last.lineage:
             if self._order is None and self.run is None and self.ending.headless():
@@ -390,21 +390,21 @@ class Leader(Orders):
                 out.append(Exit(ENDED, restart=True))
 
     def _may_grow(self, head: Head) -> bool:
-        """Whether the open round was planned by a leader who knew that this replica grows. One who does not
-        know it yet may be making this catcher a contributor at this moment (!)."""
+        """Whether the leader that planned the open round had seen this replica's request to grow. A leader
+        that has not seen it may be making this catcher a contributor at this moment (!)."""
         if self._grow_after is None or head.round <= self._grow_after or head.status is not Status.RUNNING:
             return False
         return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None
 
     def _review_pace(self, head: Head, out: list[Effect]) -> None:
-        """Only once the open round has begun here: a replica that exits owes nothing to the round before."""
+        """Check for eviction only once the open round has begun here, so the previous round is settled."""
         if self._pacing.meter.pace is not None and self._begun == head.round:
             evict = self._pacing.review(head, self.session.me, self.session.client.members, out)
             if evict is not None:
                 self.down.append(evict)
 
     def _nobody_stays(self, head: Head) -> bool:
-        """Whether all holders are leaving, and this one because it will be ended."""
+        """Whether this replica has a termination notice and all holders are leaving."""
         holders = self._holders(head) if self._noticed else ()
         return bool(holders) and all(map(self.session.client.members.leaving, holders))
 
@@ -416,7 +416,7 @@ class Leader(Orders):
         return tuple(record.member for record in records if record.holds(head.end.lineage))
 
     def _save_at_notice(self, head: Head) -> None:
-        """The first holder writes the newest state, once its ranks have that."""
+        """If all holders are leaving, the first one saves the newest state once its ranks have it."""
         newest = self.held.lineage == head.end.lineage
         if not newest or self._order is not None or self._parting == self.held.lineage:
             return
@@ -462,7 +462,7 @@ class Leader(Orders):
                 out.append(SetTimer("rest", head.round, pause))
 
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
-        """A member of the ring that said no will not complete the round: find out fast if we have."""
+        """Seal early if a ring member voted no: it will not complete the round, but this replica may have."""
         run = self.run
         if run is None or run.state is not RunState.RUNNING or run.round != head.round:
             return
@@ -478,17 +478,17 @@ class Leader(Orders):
         """The newest round such that the outcome of every earlier one has been carried out here (!)."""
         rounds = [head.round]
         if self.run is not None:
-            # Under ``recovering`` nothing is open: a round that is not settled yet lies behind.
+            # Under ``recovering`` no round is open, so an unsettled round counts as an earlier one.
             rounds.append(min(self.run.round, head.round - (head.status is not Status.RUNNING)))
         settled = self.way.oldest_settled(head)
         if settled is not None:
             rounds.append(settled)
         if self._order is not None and self._order.what == "install":
-            rounds.append(head.round - 1)  # a promise made now would be of a state that is just going away
+            rounds.append(head.round - 1)  # a promise made now would name a state that is being replaced
         return min(rounds)
 
     def _report(self, head: Head, out: list[Effect]) -> None:
-        """Write our record where the design asks for it: contributors without trouble stay silent."""
+        """Publish this replica's record when required. Healthy contributors write nothing."""
         stance, accuses = self._stance(head)
         record = Record(
             member=self.session.me,
@@ -521,7 +521,7 @@ class Leader(Orders):
             self.session.publish(record, out)
 
     def _still_unreadable(self, head: Head) -> tuple[str, ...]:
-        """Of what this replica could not restore, what is on record still."""
+        """The checkpoints that this replica could not restore and that the head still lists."""
         recorded = {c.name for c in head.checkpoints}
         self._unreadable = tuple(name for name in self._unreadable if name in recorded)
         return self._unreadable
@@ -548,7 +548,7 @@ class Leader(Orders):
         return None
 
     def _gives_time(self, head: Head, out: list[Effect]) -> bool:
-        """Whether a round that is complete is not to be committed yet, for the sake of who catches up."""
+        """Whether to delay the commit of a complete round to give a catcher more time."""
         run = self.run
         if run is None or run.round != head.round or run.state is not RunState.COMPLETE or run.late:
             return False
@@ -558,7 +558,7 @@ class Leader(Orders):
         return True
 
     def _intent(self, head: Head) -> Intent | None:
-        """What we want of the head now. Safety never depends on it."""
+        """The change to the head that this leader should request now. Safety never depends on it."""
         client, me, run = self.session.client, self.session.me, self.run
         if head.status is Status.RUNNING:
             mine = run is not None and head.fate_of(run.plan) is Fate.OPEN

@@ -28,14 +28,14 @@ from .task import Part
 from .voter import Voter
 
 MAX_SERVED = 4  # rounds that are applied here and still served
-MAX_EARLY = 64  # messages of a round whose plan has not come down yet
+MAX_EARLY = 64  # messages buffered for rounds whose plan has not arrived
 
 
 class Member(Voter):
     """One rank of a replica.
 
-    over:    the job is, and mates may end before this rank does
-    stale:   messages that had no effect because they were of another round or life
+    over:    the job has ended, so other ranks of the replica may exit before this one
+    stale:   messages that had no effect because they were of another round or incarnation
     """
 
     __slots__ = ("_begun", "_early", "_launched", "_taps", "over", "stale")
@@ -60,14 +60,14 @@ class Member(Voter):
     # -- messages ------------------------------------------------------------------------------
 
     def command(self, source: Address, message: m.Message, now: float, out: list[Effect]) -> None:
-        """An order down the tree: for this rank and its subtree."""
+        """Relay an order to this rank's subtree, then execute it."""
         self._relay(message, out)
         ORDERS[type(message)](self, source, message, now, out)
 
     def _child_done(self, source: Address, message: m.Done, now: float, out: list[Effect]) -> None:
         if message.failure:
             self._tell(message, out)
-        elif message.order != self._passed_over:  # a late word on a checkpoint that was given up
+        elif message.order != self._passed_over:  # ignore late replies about an abandoned checkpoint
             self._answer("done", message.order, source[1], message, out)
 
     def _child_remark(
@@ -98,8 +98,8 @@ class Member(Voter):
         self._replay_early(now, out)
 
     def _retire(self, out: list[Effect]) -> None:
-        """A round is served until its neighbours have all of it or are gone (``_progress``). Only the oldest
-        go before that: a neighbour that neither comes nor goes must not take memory without end."""
+        """Keep at most ``MAX_SERVED`` applied rounds. A round is normally served until the neighbours have
+        all of it or are gone (``_progress``), but a hung neighbour must not cause unbounded memory use."""
         served = [round for round, share in self.shares.items() if share.state is ShareState.APPLIED]
         for round in served[:-MAX_SERVED]:
             self._forget(round, out)
@@ -144,7 +144,7 @@ class Member(Voter):
         source = None
         if task.learners:
             total = shape.finished_total
-            # A sum beside the protocol finishes all chunks at once, and shortly before its round is over.
+            # An external sum finishes all chunks at once, shortly before the round ends.
             window = self._config.catch_up.tap_chunks if external is None else total
             source = TapSource(
                 round, self.me.incarnation, task.learners, self.position, window=window, total=total
@@ -191,7 +191,7 @@ class Member(Voter):
     def bucket_ready(
         self, round: Round, bucket: int, now: float, out: list[Effect], finite: bool = True
     ) -> None:
-        """The local gradient of ``bucket`` is there."""
+        """The local gradient of ``bucket`` is ready."""
         share = self.shares.get(round)
         if share is None or share.ring is None:
             return
@@ -202,7 +202,8 @@ class Member(Voter):
             self._progress(share, out)
 
     def _report_not_finite(self, share: Share, out: list[Effect]) -> None:
-        """Nobody can complete the round without this bucket: it is tried again without this replica."""
+        """Vote no and blame this replica. The round needs its bucket, so it is retried without the
+        replica."""
         share.spoilt = share.said_no = True
         replica, step = self.me.replica, share.plan.base.step
         reason = f"the gradient of rank {replica}/{self.position} is not finite at step {step}"
@@ -250,7 +251,7 @@ class Member(Voter):
         self._progress(share, out)
 
     def _keep_early(self, source: Address, message: m.Message, round: Round) -> None:
-        """A neighbour may hear of a plan sooner than we do; of rounds that are over nothing is kept."""
+        """Buffer a message from a neighbour that got the plan first. Messages of past rounds are dropped."""
         if round > self._begun and len(self._early) < MAX_EARLY:
             self._early += ((source, message),)
         else:
@@ -317,7 +318,7 @@ class Member(Voter):
             out.append(Exit(message.reason, restart=True))
 
     def _finish(self, source: Address, message: m.Finish, now: float, out: list[Effect]) -> None:
-        """The job is over, and those below this rank were told before it."""
+        """The job has ended. The order was already relayed to this rank's subtree."""
         assert self.lineage == message.lineage, "a rank ends well with the last state alone (!)"
         self.over = True
         out.append(Finish(message.step, message.lineage))
@@ -362,7 +363,7 @@ class Member(Voter):
     # -- links, time and faults --------------------------------------------------------------------
 
     def timer(self, name: str, tag: int, now: float, out: list[Effect]) -> None:
-        """The clock of a ring, of a fetch or of a comparison."""
+        """Handle a timer of a ring, a fetch or a comparison."""
         if name == "range":
             if self._fetch is not None:
                 self._fetch.timer(tag, now, out)
@@ -379,7 +380,7 @@ class Member(Voter):
             self._progress(share, out)
 
     def awaits(self, name: str, tag: int) -> bool:
-        """Whether the timer ``name`` with ``tag`` still means anything."""
+        """Whether the timer ``name`` with ``tag`` is still relevant."""
         if name == "range":
             return self._fetch is not None and self._fetch.tag == tag and not self._fetch.complete
         share = self.shares.get(tag)
@@ -388,7 +389,7 @@ class Member(Voter):
         return share is not None and share.ring is not None and share.ring.failure is None
 
     def each_ring(self, act: Callable[[Ring], object], round: Round | None, out: list[Effect]) -> None:
-        """Let ``act`` loose on the rings of ``round`` (None: all), and see what follows."""
+        """Call ``act`` on the ring of ``round`` (None: every round), then check for progress."""
         for number in [round] if round is not None else list(self.shares):
             share = self.shares.get(number)
             if share is not None and share.ring is not None:
@@ -396,10 +397,10 @@ class Member(Voter):
                 self._progress(share, out)
 
     def peer_lost(self, peer: Replica, incarnation: int, reason: str, now: float, out: list[Effect]) -> None:
-        """The rank of this position in ``peer`` is gone: whatever we had with it ends.
+        """The rank at this position in ``peer`` is gone: end all transfers with it.
 
-        Without a connection to a rank of the own replica, what goes up and down the tree is lost: a
-        replica that misses an order would wait for ever, so it leaves.
+        Losing a rank of the same replica breaks the tree. A replica that misses an order would wait for ever,
+        so this rank exits.
         """
         if peer == self.me.replica:
             if self.over:
@@ -424,7 +425,7 @@ class Member(Voter):
             self._compared(out)
 
     def local_error(self, report: ErrorReport, out: list[Effect]) -> None:
-        """Our own device or host failed: a rank that cannot go on dies, and its replica leaves."""
+        """The local device or host failed: this rank exits, and its replica leaves."""
         restart = report.error_class is not ErrorClass.JOB_FATAL
         out.append(Exit(report.reason, restart))
 

@@ -1,4 +1,4 @@
-"""What a leader has its ranks do: settle a round, walk towards the end of the chain, begin a plan.
+"""A leader's orders to its ranks: settle a round, catch up to the end of the chain, begin a plan.
 
 The ranks get one state-changing order at a time, and the next only when every rank has carried the last
 one out. Each method takes one step towards what a head shows; ``leader.py`` decides when.
@@ -39,10 +39,10 @@ class Order(NamedTuple):
 class Orders:
     """One replica's state as its leader knows it, and the orders that change it.
 
-    down:  what the ranks are told; the rank at position 0 relays it
+    down:  messages for the ranks; the rank at position 0 relays them
     held:  the state that every rank of the replica has
     run:   the round to which this replica contributes, until it is settled
-    way:   catch-up (``way.py``)
+    way:   catch-up (``catch_up_path.py``)
     """
 
     __slots__ = (
@@ -79,20 +79,20 @@ class Orders:
         self.way = CatchUpPath()
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
-        self._refused: Round = 0  # the newest plan that lists this replica, which does not hold its base
-        self._broken: Round = 0  # the newest round in which this replica's way was found to have a gap
-        self._lagging: Round = 0  # the newest round that is settled and that we still wait for
+        self._refused: Round = 0  # the newest plan refused because this replica lacks its base
+        self._broken: Round = 0  # the newest round in which the catch-up path had a gap
+        self._lagging: Round = 0  # the newest round for which the ``late`` timer was set
         self._next_order = 0
         self._order: Order | None = None
-        self._outrun = 0  # how often the others were too fast, since this replica last trained
-        self._accused: tuple[Replica, ...] = ()  # whom this replica, catching up, could not reach
+        self._outrun = 0  # times the catch-up window was exceeded since this replica last trained
+        self._accused: tuple[Replica, ...] = ()  # replicas that were unreachable during catch-up
         self._fetch_number = 0
         self._paused = False  # the script does other work, so the ranks neither compute nor change state
-        self._excused = False  # the present order has waited through a pause: it gets its time once more
+        self._excused = False  # the pending order spanned a pause, so its timeout restarts once
         self._restoring = ""  # the checkpoint that the ranks restore, if they fetch from no donor
         self._unreadable: tuple[str, ...] = ()
         self._saving: tuple[int, Checkpoint] | None = None
-        self._overdue = False  # what is being saved was passed over once already
+        self._overdue = False  # the checkpoint being written has already caused one to be skipped
         self._saved: Checkpoint | None = None
         self._spoilt: tuple[SampleRange, ...] = ()  # samples whose gradient was not finite when last tried
 
@@ -104,8 +104,8 @@ class Orders:
 
     @property
     def heeds_a_yes(self) -> bool:
-        """Whether a yes of its ranks may make this leader tell them something at once: it knows already what
-        became of a round that they reduce or hold. For a driver that runs ranks ahead of each other."""
+        """Whether a yes vote may trigger an order at once, because the outcome of a round that the ranks
+        reduce or hold is already known. Used by drivers that run some ranks ahead of others."""
         head = self.session.client.head
         if head is None or self._order is not None:
             return False
@@ -116,7 +116,7 @@ class Orders:
     # -- settle ----------------------------------------------------------------------------------
 
     def _settle(self, head: Head, out: list[Effect]) -> bool:
-        """Bring the ranks what became of the round that they run."""
+        """Send the ranks the outcome of their round, once the head shows it."""
         run = self.run
         if run is None or head.fate_of(run.plan) is Fate.OPEN:
             return False
@@ -141,7 +141,7 @@ class Orders:
         return False
 
     def _lag(self, run: Run, head: Head, out: list[Effect]) -> None:
-        """Committed, but some rank here still lacks a bucket: neighbours go on serving it, for a time."""
+        """The round is committed, but a rank here lacks a bucket. Neighbours serve it for a limited time."""
         if run.state is not RunState.RUNNING:
             return
         if head.status is Status.RECOVERING:
@@ -150,7 +150,7 @@ class Orders:
             self._wait_for(run.round, out)
 
     def _wait_for(self, round: Round, out: list[Effect], at_most: float = math.inf) -> None:
-        """Bound the wait for what is missing of a settled round, or for who would miss the next ones."""
+        """Set the timer that limits the wait for missing chunks of a settled round, or for a catcher."""
         if round > self._lagging:
             self._lagging = round
             out.append(SetTimer("late", round, min(2 * self._config.timeouts.chunk, at_most)))
@@ -167,7 +167,7 @@ class Orders:
             self._seal(run, without_fault(reason), out)
 
     def _seal(self, run: Run, report: ErrorReport, out: list[Effect]) -> None:
-        """First phase of giving up (!): no rank accepts a chunk any more, then we know what we have."""
+        """First phase of giving up (!): all ranks stop accepting chunks, then report what they have."""
         run.move(RunState.SEALING)
         run.report = report
         if self.session.me.replica in report.accused:
@@ -177,7 +177,7 @@ class Orders:
         out.append(SetTimer("silent", run.round, self._config.timeouts.seal))
 
     def _silent(self, round: Round, out: list[Effect]) -> None:
-        """Some rank did not answer the seal: this replica is broken, its launcher starts it anew."""
+        """Exit if a rank did not answer the seal. The launcher restarts the replica."""
         run = self.run
         if run is not None and run.round == round and run.state is RunState.SEALING:
             out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
@@ -202,12 +202,12 @@ class Orders:
             self._command(m.Verdict.DROP, round, (), None, out)
             return True
         late = way.pending(head, held.lineage)
-        if late is not None:  # what it waits for may have been lost on the way
+        if late is not None:  # the missing chunks may have been lost in transit
             self._wait_for(late, out)
         return False
 
     def _of_no_use(self, head: Head, out: list[Effect]) -> Round | None:
-        """A held round to drop. A way with a gap is given up whole: a newer snapshot is needed (!)."""
+        """A held round to drop. A catch-up path with a gap is abandoned: it needs a newer snapshot (!)."""
         way = self.way
         gap = way.gap(head, self.held.lineage) if way.target is not None or way.rounds else ""
         if head.status is Status.RECOVERING:
@@ -240,7 +240,7 @@ class Orders:
     def _command(
         self, verdict: m.Verdict, round: Round, scalars: m.Scalars, leads_to: Held | None, out: list[Effect]
     ) -> None:
-        """Tell the ranks what became of ``round``."""
+        """Send the ranks the outcome of ``round``."""
         order = self._next(verdict.name.lower(), leads_to, round, out)
         self.down.append(m.Outcome(order, round, verdict, scalars))
 
@@ -261,7 +261,7 @@ class Orders:
             out.append(Exit(f"a rank did not carry out order {number} ({self._order.what})", restart=True))
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
-        """All ranks are where ``order`` leads: only now does the record say so (!)."""
+        """All ranks have completed ``order``. Only now may the record show the new state (!)."""
         run, self._excused = self.run, False
         if order.leads_to is not None:
             self.held = order.leads_to
@@ -276,10 +276,10 @@ class Orders:
                 self._checkpoint(run.plan, out)
 
     def _checkpoint(self, plan: Plan, out: list[Effect]) -> None:
-        """Every so many steps, and after the last, one contributor, in turn, writes shards of the new state.
+        """Save every ``checkpoint_every`` steps and after the last step. Contributors take turns to write.
 
-        One that is still being written is given up only when its writer's turn comes for the second time:
-        it may be slow, or some shard may have failed. The last state has no later turn, so it does not wait.
+        An unfinished checkpoint may be slow or may have a failed shard, so it is abandoned only at its
+        writer's second turn after it. The final state has no later turn and is saved at once.
         """
         every, head = self._config.checkpoint_every, self.session.client.head
         last = head is not None and head.until == self.held.step
@@ -318,8 +318,8 @@ class Orders:
         return True
 
     def _hold_on(self, head: Head, out: list[Effect]) -> None:
-        """While its ranks install or apply, a catcher goes on to hold new rounds: a way that leads to the
-        end of the chain must not get a gap because applying takes long."""
+        """Keep holding new rounds while the ranks install or apply. Otherwise a slow apply would leave a gap
+        in a catch-up path that reaches the end of the chain."""
         plan = head.plan
         if head.status is not Status.RUNNING or plan.round <= self._begun or self.run is not None:
             return
@@ -328,7 +328,7 @@ class Orders:
             self._pass_on(head, plan, out)
 
     def _pass_on(self, head: Head, plan: Plan, out: list[Effect]) -> None:
-        """Down the tree with the plan."""
+        """Send the plan down the tree of ranks."""
         self._begun = plan.round
         patience_s = self._patience_s(head, plan)
         self.down.append(m.Begin(plan, task_of(plan, self.session.me, self._strict(head, plan), patience_s)))
@@ -342,7 +342,8 @@ class Orders:
         out.append(Note("begin", plan.round, plan.reason))
 
     def _patience_s(self, head: Head, plan: Plan) -> float:
-        """For contributors that have more than their usual share, or are known to be slow."""
+        """Extra seconds to wait for contributors that have more samples than usual or are known to be
+        slow."""
         config = self._config
         layouts = self.session.client.members.layouts(plan.contributors)
         seconds = 2 * config.timeouts.chunk * (stretch(config, plan.ranges_by_replica(), layouts) - 1)
@@ -352,8 +353,8 @@ class Orders:
         return max(seconds, found.lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:
-        """Whether the step is first tried without gradients that are not finite (design 3.11). Samples for
-        which this replica was left out before are summed as they are: else it would never come past them."""
+        """Whether this attempt excludes non-finite gradients (design 3.11). Samples that already caused this
+        replica's exclusion are summed as they are; otherwise it would never get past them."""
         me = self.session.me
         if self._config.not_finite != "exclude" or me not in plan.contributors:
             return False
@@ -361,8 +362,8 @@ class Orders:
         return spare and head.closes == 0 and plan.ranges_of(me) != self._spoilt
 
     def _refuse(self, head: Head, plan: Plan, out: list[Effect]) -> None:
-        """Presumed to hold the base, and do not (!): contribute nothing and say so, unless the
-        held round that leads there is just arriving."""
+        """The plan wrongly presumes that this replica holds the base (!). Contribute nothing and vote no,
+        unless the held round that leads to the base is still arriving."""
         if self.way.pending(head, self.held.lineage) is not None:
             for round in self.way.rounds:
                 self._wait_for(round, out)
@@ -371,9 +372,9 @@ class Orders:
         out.append(Note("refused", plan.round, f"holds step {self.held.step}, not step {plan.base.step}"))
 
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
-        """Hold what this round reduces, and fetch what the plan says if there is no way without."""
+        """Hold this round's sums, and fetch the plan's target unless the held rounds are enough."""
         way, fetch = self.way, catcher.fetch
-        # What is staged is being installed: to stop it for another fetch would tear it (!).
+        # A staged state is being installed; another fetch would leave it partly installed (!).
         going = (way.target is None or way.staged) and not way.gap(head, self.held.lineage)
         if catcher.holds:
             way.begin(plan)
@@ -391,5 +392,5 @@ class Orders:
 
 
 def without_fault(reason: str) -> ErrorReport:
-    """A reason to give a round up that is nobody's fault that we know of."""
+    """An error report that gives up a round without blaming any replica."""
     return ErrorReport(ErrorClass.TRANSIENT, reason)

@@ -1,6 +1,6 @@
 """Makes plans: a pure function of the head, the records and the leases (design 3.2).
 
-Everyone may run it and all get the same plan; the compare-and-set picks whose copy stands.
+Any leader may run it, and equal inputs give equal plans; the compare-and-set decides which is stored.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ MAX_DOUBLINGS = 6
 
 
 class Members(msgspec.Struct, frozen=True, dict=True):
-    """What the store says of the members beside the head. Read after the head (design 3.2)."""
+    """The members' records and leases in the store. Read after the head (design 3.2)."""
 
     records: tuple[Record, ...]
     leased: frozenset[MemberId]
 
     def live(self, head: Head, member: MemberId) -> bool:
-        """Leased, and not succeeded by a later life."""
+        """Whether ``member`` has a lease and is the current incarnation of its replica."""
         return member in self.leased and head.current(member)
 
     def record(self, member: MemberId) -> Record | None:
@@ -46,7 +46,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return sorted(found, key=lambda r: r.member)
 
     def unreadable(self, head: Head) -> frozenset[str]:
-        """Checkpoints that a live member could not restore: as good as lost."""
+        """Checkpoints that a live member could not restore. They count as lost."""
         return frozenset(name for r in self.live_records(head) for name in r.unreadable)
 
     def leaving(self, member: MemberId) -> bool:
@@ -62,7 +62,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return record is not None and record.growing
 
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
-        """Of those lives that are shrunk; the record of an earlier life says nothing about a later one."""
+        """Layouts of the shrunk members in ``among``. Records of earlier incarnations do not apply."""
         return {
             r.member.replica: r.layout for r in self.records if r.layout is not None and r.member in among
         }
@@ -138,9 +138,9 @@ def _kept(
 
 
 def _penalised(head: Head, members: Members) -> set[MemberId]:
-    """Whom others could not talk to, until its time is up and it is known to be well again.
+    """Blamed members whose penalty has not expired, or that are not yet known to have recovered.
 
-    Time alone does not tell: the retry of a round takes milliseconds, and a rank may hang for ever.
+    Expiry is not enough: the retry of a round takes milliseconds, and a rank may hang for ever.
     """
     return {p.member for p in head.penalties if p.until > head.round or not _well(p, head, members)}
 
@@ -154,7 +154,7 @@ def _well(penalty: Penalty, head: Head, members: Members) -> bool:
 
 
 def _able(member: MemberId, head: Head, members: Members) -> bool:
-    """A contributor of the last plan is ready by having been one; others say so in their record."""
+    """Whether ``member`` is ready: it is a contributor of the last plan, or its record reports ready."""
     if member in head.plan.contributors:
         return True
     record = members.record(member)
@@ -162,7 +162,7 @@ def _able(member: MemberId, head: Head, members: Members) -> bool:
 
 
 def _without_leaving(config: JobConfig, able: list[MemberId], members: Members) -> list[MemberId]:
-    """Leave out whom its operator takes out, unless too few would be left to train: then it stays for now."""
+    """Exclude members that are leaving, unless fewer than ``min_replicas`` would remain."""
     kept = [m for m in able if not members.leaving(m)]
     return kept if len(kept) >= config.min_replicas else able
 
@@ -170,14 +170,14 @@ def _without_leaving(config: JobConfig, able: list[MemberId], members: Members) 
 def _without_penalised(
     config: JobConfig, head: Head, able: list[MemberId], members: Members
 ) -> tuple[MemberId, ...]:
-    """Leave out whom others could not talk to, unless too few would be left to train at all."""
+    """Exclude penalised members, unless fewer than ``min_replicas`` would remain."""
     out = _penalised(head, members)
     kept = tuple(m for m in able if m not in out)
     return kept if len(kept) >= config.min_replicas else tuple(able)
 
 
 def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Stragglers) -> tuple[MemberId, ...]:
-    """Leave out who slows the job down, except in a trial. That is one step, whose result comes later."""
+    """Exclude stragglers, except for a trial. A trial is one step, and its result is reported later."""
     out = found.sitting_out([m.replica for m in able])
     return tuple(
         m
@@ -205,7 +205,7 @@ def _catch_up_plan(
     members: Members,
     restore: str,
 ) -> Plan:
-    """Too few to train (!), or nothing left to: those who hold the base hand it to those who do not."""
+    """A plan in which holders only serve the base: too few replicas can train (!), or the job has ended."""
     if not restore and not holders:
         restore = head.stored(base.lineage)
     why = "is the last" if head.finished else f"needs {config.min_replicas} replicas"
@@ -236,9 +236,9 @@ def _joining(
     tapping: Collection[MemberId],
     penalised: Collection[MemberId],
 ) -> Catcher:
-    """A catcher beside a round of training: by a tap, or as a member of the ring that sends zeros.
+    """A catcher's entry in a training plan: it gets the sums from a tap, or joins the ring and sends zeros.
 
-    One that is not warm yet, or that others could not talk to, has no place in the ring: it waits.
+    A catcher that has not warmed up, or is penalised, waits outside the ring.
     """
     if config.catch_up.mode == "tap":
         return _catcher(config, head, base, record, contributors, tapping, contributors)
@@ -257,7 +257,7 @@ def _catcher(
     tapping: Collection[MemberId],
     taps: tuple[MemberId, ...],
 ) -> Catcher:
-    """How ``record.member`` comes level: nothing to fetch, a fetch that goes on, or a new one."""
+    """How ``record.member`` catches up: with no fetch, by continuing its fetch, or with a new one."""
     member = record.member
     tap = _tap(head, record, taps)
     if record.holds(base.lineage) or member in tapping:
@@ -271,7 +271,7 @@ def _catcher(
 
 
 def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | None:
-    """The tap of the last plan as long as it serves; another one after a round that the catcher missed."""
+    """Keep the tap of the last plan if it is available; use the next one if the catcher missed that round."""
     if not taps:
         return None
     last = head.plan.catcher(record.member)
@@ -284,7 +284,7 @@ def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | N
 def _going_on(
     config: JobConfig, head: Head, base: Base, record: Record, sources: tuple[MemberId, ...]
 ) -> Catcher | None:
-    """The catcher's entry in the last plan, if what it fetches is still good and still served."""
+    """An entry that continues the catcher's fetch, if the target is still usable and still served."""
     fetching, last = record.fetching, head.plan.catcher(record.member)
     if fetching is None or not head.on_chain(fetching.lineage):
         return None

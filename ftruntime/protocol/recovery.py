@@ -1,4 +1,4 @@
-"""``recover``: the second step of a rollback, checkpoints on record, and the loss of the store.
+"""The second step of a rollback (``recover``), recording checkpoints, and rebuilding a lost store.
 
 A rollback is two compare-and-sets (design 3.2): ``advance`` has set the head to ``recovering``
 with a new round; ``recover`` then plans from promises alone, which are records as of that round.
@@ -42,7 +42,7 @@ def recover(
         return NotYet(waiting)
     promises = [r for r in members.live_records(head) if r.as_of >= head.round]
     usable = _reachable(config, head, members, promises)
-    if head.finished:  # the store had lost its head: what is over is not cut
+    if head.finished:  # recovery from a lost store never rolls back a finished job
         base, source = head.plan.base, readable(head, members)
     else:
         base, source = _target(config, head, usable, members.unreadable(head))
@@ -54,7 +54,7 @@ def recover(
 
 
 def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bool) -> str:
-    """Whose promise is missing, or "" if none is."""
+    """The reason why recovery must still wait for promises, or "" if it need not."""
     leased = sorted(m for m in members.leased if head.current(m))
     for member in leased:
         record = members.record(member)
@@ -66,9 +66,9 @@ def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bo
 
 
 def _reachable(config: JobConfig, head: Head, members: Members, promises: list[Record]) -> list[Record]:
-    """Without the holders that no peer can reach, once catch-up has been fruitless for long enough.
+    """Drop the promises of holders that no peer can reach, after enough catch-up rounds without progress.
 
-    Those who are left must reach each other: of any that accuse one another the most accused go.
+    The remaining members must reach each other, so the most accused is dropped until none is accused.
     """
     if head.fruitless < config.catch_up.fruitless:
         return promises
@@ -83,7 +83,7 @@ def _reachable(config: JobConfig, head: Head, members: Members, promises: list[R
 
 
 def _most_accused(records: list[Record]) -> MemberId | None:
-    """Whom most of the others accuse; None if they can all talk to each other."""
+    """The member with the most accusations; None if all can reach each other."""
     count = {r.member: sum(r.member.replica in o.accuses for o in records) for r in records}
     worst = max(count, key=lambda m: (count[m], m), default=None)
     return worst if worst is not None and count[worst] else None
@@ -92,7 +92,7 @@ def _most_accused(records: list[Record]) -> MemberId | None:
 def _target(
     config: JobConfig, head: Head, promises: list[Record], unreadable: frozenset[str]
 ) -> tuple[Base, str]:
-    """The state to go on from, and where it is: "live", "initial", or a checkpoint's name."""
+    """The state to resume from, and its source: "live", "initial", or a checkpoint's name."""
     genesis = beginning(config)
     found: list[tuple[int, int, Base, str]] = [(genesis.step, 0, genesis, "initial")]
     for c in head.checkpoints:
@@ -128,7 +128,7 @@ def _cut(head: Head, base: Base, source: str, by: MemberId) -> Head:
 
 
 def record_checkpoint(config: JobConfig, head: Head, checkpoint: Checkpoint, by: MemberId) -> Advance:
-    """Put a checkpoint on record, if its state is still on the chain; the oldest ones go."""
+    """List a checkpoint in the head if its state is still on the chain, and drop the oldest ones."""
     if any(c.name == checkpoint.name for c in head.checkpoints):
         return Settled(Fate.COMMITTED)
     if not head.on_chain(checkpoint.lineage) or not head.current(by):
@@ -138,27 +138,27 @@ def record_checkpoint(config: JobConfig, head: Head, checkpoint: Checkpoint, by:
 
 
 def suspend(stands: Head) -> Head:
-    """Stop a store that came back older than a member remembers (!): nothing moves in it any more."""
+    """Suspend a head that is older than one a member has seen (!). Only a rebuild can change it."""
     return successor(stands, status=Status.LOST, by=None)
 
 
 def newest_of(heads: Sequence[Head]) -> Head:
-    """The head that knows of most, of those that were ever seen."""
+    """The most advanced head: by epoch, then step, round and version."""
     return max(heads, key=lambda h: (h.epoch, h.end.step, h.round, h.known))
 
 
 def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, confirmed: bool) -> Advance:
     """A head for a store that came back empty or older (!): from the records of all R replicas.
 
-    Each record carries the newest head that its member has seen; a replica whose process was
-    restarted by its launcher says so with incarnation 0 and no head: it holds nothing and its
-    earlier life is certainly gone. The head with the most commits goes through ``recovering``, so the
-    members say by promise what they hold. With fewer than all R only the operator's order (``confirmed``)
-    opens the job again, if nobody has seen a head then with what the store holds now (``stands``). Version
-    and round go beyond all that anyone has seen, on whatever branch: no number is used twice.
+    Each record carries the newest head that its member has seen. A replica restarted by its launcher reports
+    incarnation 0 and no head: it holds nothing, and its earlier incarnation has certainly exited. The head
+    with the most commits is set to ``recovering``, so that members promise what they hold. With fewer than R
+    records, a rebuild needs the operator's confirmation (``confirmed``); if no member has seen a head, it
+    then uses the stored one (``stands``). Version and round exceed all that were seen on any branch, so no
+    number is reused.
 
-    A store that loses its head again may bring records of the first loss back: a record counts if it knows
-    of the newest epoch that any record knows of. Whoever is behind learns it from the others' records.
+    A second loss may bring back records of the first. A record therefore counts only if it has the newest
+    epoch of all records. Members that are behind learn that epoch from the others' records.
     """
     epoch = max((r.seen.epoch for r in records if r.seen is not None), default=0)
     current = [r for r in records if (r.seen.epoch == epoch if r.seen else r.member.incarnation == 0)]

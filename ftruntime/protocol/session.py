@@ -10,8 +10,8 @@
     ACTIVE,      the job is over (``ending.py``)    GONE      gives its lease up
     HEADLESS
 
-While the store does not answer, every request is looked into again after ``timeouts.store``
-seconds, for ever: training goes on to the vote, commits wait, nothing is lost.
+While the store does not answer, every request is checked again after ``timeouts.store`` seconds, without
+limit. Training continues up to the vote, commits wait, and nothing is lost.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ MOVES: dict[Phase, frozenset[Phase]] = {
 
 
 class Session:
-    """One life of one replica, in the eyes of the store.
+    """The store session of one incarnation of a replica.
 
     nonce:    names this process's registration, so that a repeat is recognised (!)
-    attempt:  0 for the first process of this replica ever: only then may it found the job. Later ones
-              count on: no two lives have one incarnation, even if the store forgets some
+    attempt:  0 for the first process of this replica ever: only then may it create the job. Later
+              processes count up, so incarnations stay unique even if the store loses some
     lone_polls: consecutive polls before registration that found neither a head nor a lease
     said:     the last record that was put, whether or not the store has answered yet
-    draft:    what the leader would say now, put or not
+    draft:    the leader's current record, published or not
     """
 
     __slots__ = (
@@ -112,21 +112,20 @@ class Session:
         out.append(SetTimer("poll", 0, self._config.timeouts.poll))
 
     def answered(self, number: int, answer: object, out: list[Effect]) -> None:
-        """The store's answer to call ``number``; late ones are news as well."""
+        """Handle the store's answer to call ``number``. Late answers also update the view."""
         call = self.client.answered(number, answer, out)
         if getattr(answer, "fenced", False):
             self._leave("a later life of this replica has registered", out)
         elif call is not None and call.purpose == "fresh" and self._intent is not None:
             self._decide_on(self._intent, answer, out)
             if self.client.overtaken(call):
-                self._put_off = None  # what has changed since the read may be just what it waits for
+                self._put_off = None  # a change since the read may have unblocked the intent
         if isinstance(answer, store.View):
             self._repeat_lost_record(out)
         self._look(out)
 
     def _repeat_lost_record(self, out: list[Effect]) -> None:
-        """The store lost its content again, and with it the record that others wait for: it is put again,
-        as it is true by now."""
+        """If the store lost its data again, publish an up-to-date record: the rebuild waits for it."""
         said, waits = self.said, self.phase in (Phase.REGISTERING, Phase.HEADLESS)
         lost = said is not None and self.client.members.record(said.member) != said
         if waits and lost and not self.client.busy("put"):
@@ -134,7 +133,7 @@ class Session:
             self._put(out)
 
     def _decide_on(self, intent: Intent, view: object, out: list[Effect]) -> None:
-        """The head was read first, then the records: decide on just that, unless it is old already."""
+        """Evaluate ``intent`` on exactly this view (head read first, then records), unless it is stale."""
         self._intent = None
         head = self.client.head
         if isinstance(view, store.View) and view.head is not None and view.head == head:
@@ -146,7 +145,7 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Timer ``store``: whatever became of the request, look at what the store shows."""
+        """Timer ``store``: a request timed out. Repeat a put; after a CAS or a re-read, read again."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -164,7 +163,7 @@ class Session:
         out.append(SetTimer("renew", 0, lease / 3))
 
     def poll(self, out: list[Effect]) -> None:
-        """Timer ``poll``: the watch may have lost something."""
+        """Timer ``poll``: read the store, in case the watch missed an event."""
         if self.phase is Phase.GONE:
             return
         self._put_off = None
@@ -179,15 +178,15 @@ class Session:
         return self.phase in (Phase.REGISTERING, Phase.HEADLESS) and self._headless()
 
     def confirm(self, out: list[Effect]) -> None:
-        """The operator's order: go on although not all replicas have reported to an empty store. It means
-        nothing while nothing is lost, least of all for a loss that may come."""
+        """The operator confirms a rebuild although not all replicas have reported to an empty store. Ignored
+        unless the store is lost now, so it never applies to a future loss."""
         if self.store_lost:
             self._confirmed = True
             self._look(out)
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """See ``Rank.simplify``. What was put off in a round that is over is never pursued again, and more
-        looks than a rebuild waits for are as good as enough."""
+        """See ``Rank.simplify``. A deferred intent of a past round is never retried, and all poll counts from
+        the rebuild threshold upwards are equivalent."""
         head, put_off, t = self.client.head, self._put_off, self._config.timeouts
         self._lone_polls = min(self._lone_polls, math.ceil(t.rollback_grace / t.poll))
         if put_off is not None and head is not None and put_off.round < head.round:
@@ -196,19 +195,19 @@ class Session:
 
     @property
     def put_off(self) -> Intent | None:
-        """What cannot be done before something changes in the store."""
+        """The intent that is deferred until the store changes."""
         return self._put_off
 
     # -- what the leader asks for -----------------------------------------------------------------
 
     def publish(self, record: Record, out: list[Effect]) -> None:
-        """Overwrite our record, unless it says this already."""
+        """Write this replica's record if it has changed."""
         if record != self.said and self.phase is not Phase.GONE:
             self.said = record
             self._put(out)
 
     def pursue(self, intent: Intent | None, out: list[Effect]) -> None:
-        """Work towards ``intent``; called with the same one until it is granted or needless."""
+        """Work towards ``intent``. Called repeatedly until the intent succeeds or becomes obsolete."""
         if intent is None or self.phase is not Phase.ACTIVE or self._waiting():
             return
         if intent == self._put_off:
@@ -220,7 +219,7 @@ class Session:
             self._decide(intent, self.client.members, out)
 
     def retire(self, out: list[Effect]) -> None:
-        """The job is over, and this replica has its result: nobody is to count on it any more."""
+        """Release the lease: the job has ended and this replica has the final state."""
         self._move(Phase.GONE)
         self.client.ask("expire", store.Expire(self.me), out)
 
@@ -250,7 +249,7 @@ class Session:
         self.client.ask("put", store.Put(self.said), out)
 
     def _look(self, out: list[Effect]) -> None:
-        """Do what the newest view of the store asks for."""
+        """Update the phase from the newest view of the store, and act on it."""
         if self.phase is Phase.REGISTERING:
             self._register(out)
         elif self.phase is Phase.ACTIVE and self._headless():
@@ -263,12 +262,12 @@ class Session:
         self._notice_successor(out)
 
     def _headless(self) -> bool:
-        """The store has no head, or none that can be the newest."""
+        """Whether the store's head is missing, suspended or known to be outdated."""
         head = self.client.head
         return head is None or self.client.lost or head.status is Status.LOST or self._outdated(head)
 
     def _outdated(self, head: Head) -> bool:
-        """Somebody's record, perhaps its last, knows of a newer head than the one that stands (!)."""
+        """Whether any record, even of a member that has exited, has a newer head than the store (!)."""
         records = self.client.members.records
         return any(record.seen is not None and record.seen.known > head.known for record in records)
 
@@ -307,7 +306,7 @@ class Session:
         self.renew(out)
 
     def _found(self, out: list[Effect]) -> None:
-        """A store without its head: found the job, or, if there was one (!), wait until it is rebuilt."""
+        """The store has no head: create the job or, if it existed before (!), wait for the rebuild."""
         unheard = self.client.head is None and not self._heads_heard_of()
         if unheard and (self._attempt == 0 or self._confirmed):
             self._cas(genesis(self._config, self._until), out)
@@ -315,12 +314,13 @@ class Session:
             self._handle_lost_head(out)
 
     def _heads_heard_of(self) -> list[Head]:
-        """Heads that the records of members name."""
+        """The heads carried in members' records."""
         return [record.seen for record in self.client.members.records if record.seen is not None]
 
     def _handle_lost_head(self, out: list[Effect]) -> None:
-        """The store lost its head: stop it, say what was seen or heard of it, rebuild it once all have said
-        so (!). Whoever is registered waits for nobody; others give those the time of a rollback."""
+        """Suspend the store, publish the newest known head, and rebuild once all replicas have published
+        theirs (!). Registered members rebuild without delay; other processes first wait
+        ``rollback_grace``."""
         self.publish(self._record_for_rebuild(), out)
         if self._waiting():
             return
@@ -329,14 +329,14 @@ class Session:
             self._cas(suspend(stored_head), out)
             return
         if members.record(self.me) != self.said or not self._may_rebuild():
-            return  # records that do not show this record yet may be of an earlier loss
+            return  # a view that lacks our record may date from an earlier loss
         result = rebuild(self._config, members.records, stored_head, self._confirmed)
         if isinstance(result, Next):
             self._cas(result.head, out)
 
     def _record_for_rebuild(self) -> Record:
-        """What this process holds, and the newest head that it has seen; or heard of, if that is later by an
-        epoch, or it has seen none."""
+        """A record with this process's state and the newest head it has seen. A head from another record is
+        used instead if its epoch is later, or if this process has seen none."""
         own = [] if self.said is None or self.said.seen is None else [self.said.seen]
         head = self.client.head
         better = self.client.lost and head is not None and head.status is not Status.LOST
@@ -355,8 +355,8 @@ class Session:
         return Record(self.me, held, 0, 0, Stance.RUNNING, ready=False)
 
     def _may_rebuild(self) -> bool:
-        """An unregistered process has seen nothing itself, and the records in the store may be of an earlier
-        loss: while anyone has a lease, it is up to those."""
+        """Whether this process may rebuild the head. An unregistered process has seen no head itself, and the
+        stored records may date from an earlier loss, so it defers to any member that has a lease."""
         t = self._config.timeouts
         return (
             self.phase is Phase.HEADLESS or self._confirmed or self._lone_polls * t.poll >= t.rollback_grace
@@ -371,4 +371,4 @@ class Session:
         assert phase in MOVES[self.phase], f"session: {self.phase.name} to {phase.name}"
         self.phase = phase
         if phase is Phase.ACTIVE:
-            self._confirmed = False  # that confirmation was about this loss, and not about the next one (!)
+            self._confirmed = False  # a confirmation applies to one loss only (!)
