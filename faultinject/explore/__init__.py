@@ -1,6 +1,6 @@
 """Exhaustive exploration of small jobs: the real protocol code, every order of events, up to a bound.
 
-``World`` is one job without time, of which ``explore`` takes every order and a script takes one.
+``World`` models one job without time. ``explore`` tries every order of its events; a script picks one.
 """
 
 from .bounds import Bounds

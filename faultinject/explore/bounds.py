@@ -25,9 +25,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     closes:        early closes beside those: an observer closes a round though all is well
     lapses:        leases of living members that end, as of one that is cut off from the store for so long;
                    it may take its lease again at any time
-    partitions:    times that two replicas lose all connections to each other; until that heals, which it
-    may at any
-                   moment, nothing passes between them
+    partitions:    times that two replicas lose all connections to each other; nothing passes between them
+                   until the partition heals, which may happen at any moment
     zombies:       times that a replica is started again though its old process runs on
     losses:        times that the store comes back without anything
     older:         it may also come back without its last heads, up to so many
@@ -70,12 +69,11 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     liveness_every: int = 1000
 
     def shrunk(self) -> ShrunkLayout:
-        """Its positions share processes, so they have fewer orders than are explored for them."""
+        """The shrunk layout. Its positions share processes, so the explored orders include all real ones."""
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:
-        """The smallest job of this shape: buckets of one chunk, no scalars, no patience with who never
-        comes."""
+        """The smallest job of this shape: one-chunk buckets, no scalars, a minimal ``rollback_grace``."""
         return check(
             JobConfig(
                 replicas=self.replicas,
@@ -89,7 +87,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 scalars=0,
                 max_stream_lag=1 if self.start == "lagging" else JobConfig().max_stream_lag,
                 checkpoint_every=self.checkpoint_every,
-                trail=self.older > 0,  # with footprints of a head's past hardly two states are equal
+                trail=self.older > 0,  # trails make almost all states distinct
                 timeouts=Timeouts(rollback_grace=Timeouts().poll),
                 ftar=Ftar(buckets=(16,) * self.buckets, chunk_bytes=1 << 20, slots=2),
                 catch_up=CatchUp(mode=self.mode, ranges=1),

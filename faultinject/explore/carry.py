@@ -1,12 +1,12 @@
-"""What each move of a job leads to. See ``Job.moves`` for what they are.
+"""The state transition of each move. ``Job.moves`` lists the moves.
 
-A death is more than ``World.crash``: what the dead had sent may still arrive, until the receiver learns of
-the reset or the replica is started again, and its lease ends at any time from then on (at once: the launcher
-saw it). Something that is lost on the way is not a case of its own: it differs from something that is late
-only in what happens at the end, which ``liveness`` looks at.
+A crash is modelled in more detail than in ``World.crash``. Messages of the dead process may still arrive
+until the receiver sees the reset or the replica restarts, and its lease may end at any time (at once if the
+launcher saw the crash). Message loss needs no move: it differs from delay only in the eventual outcome, which
+``liveness`` checks.
 
-A process that is succeeded while it runs on (a zombie) hears no peer any more, and a peer hears it until it
-learns that the connection is reset; the store hears it for ever, and it the store.
+A superseded process that keeps running (a zombie) receives nothing more from peers. A peer receives its
+messages until it sees the connection reset. The zombie's connection to the store keeps working.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ from .under_way import Move, UnderWay
 Result: TypeAlias = tuple[Row, tuple[str, ...]]
 Wrong: TypeAlias = tuple[str, ...]
 
-CLOSING = frozenset({"close", "grace", "rest"})  # timers of those who may end a round too soon
+CLOSING = frozenset({"close", "grace", "rest"})  # timers that may end a round early
 
 
 class Carrier(UnderWay):
-    """Carries moves out. Each method named after a move gets the row before, the row to change, where it
-    happens, and whether it is free; it returns what is wrong."""
+    """Executes moves. Each method named after a move takes the old row, the row to change, the location, and
+    whether the move is free; it returns the violations."""
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -76,7 +76,7 @@ class Carrier(UnderWay):
         }
 
     def do(self, row: Row, move: Move, free: bool = False) -> Result:
-        """Carry ``move`` out. Returns the next row, and what is wrong with this move.
+        """Execute ``move``. Returns the next row and the move's violations.
 
         free: it costs nothing of the budget
         """
@@ -141,11 +141,11 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """The node that ``i`` means by ``to``: of its own replica its own life."""
+        """The node that ``to`` denotes for sender ``i``. Within a replica, it is in the sender's seat."""
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:
-        """Whether what ``i`` sends arrives at ``j``; if they are parted, ``i`` learns of it."""
+        """Whether messages from ``i`` reach ``j``. Across a partition, ``i`` gets a reset instead."""
         a, b = self.places[i][0], self.places[j][0]
         if a == b:
             return True
@@ -156,7 +156,7 @@ class Carrier(UnderWay):
         return not self.left_behind(i) or any(replica == a for replica, _ in resets)
 
     def _tell_reset(self, new: list[int], i: int, seat: Seat) -> None:
-        """Node ``i`` is to learn that the connection to the life in ``seat`` is reset."""
+        """Queue for node ``i`` a reset of its connection to the incarnation in ``seat``."""
         number = new[seat * self.width]
         member = self.nodes.table[number].member if number else None
         notice = None if member is None else (member.replica, member.incarnation)
@@ -225,7 +225,7 @@ class Carrier(UnderWay):
         return ()
 
     def _confirm(self, row: Row, new: list[int], seat: Seat, free: bool) -> Wrong:
-        """The operator says to the leader in ``seat`` that the job may go on without the rest."""
+        """The operator confirms to the leader in ``seat`` a rebuild without the missing replicas."""
         new[self.confirmed] = 1
         return self._step(new, seat * self.width, ("confirm",))
 
@@ -293,7 +293,7 @@ class Carrier(UnderWay):
         return wrong
 
     def _succeed(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:
-        """The launcher of ``r`` takes its process for dead, which runs on beside the new one."""
+        """The launcher presumes ``r`` dead and restarts it, while the old process keeps running."""
         new[self.budget + ZOMBIES] -= 1
         left = r + self.replicas
         moved = dict(zip(self.ranks(r), self.ranks(left), strict=True))
@@ -327,7 +327,7 @@ class Carrier(UnderWay):
             new[self.dead] = self.queues.push(new[self.dead], member)
 
     def _break_off(self, new: list[int], seat: Seat) -> None:
-        """All connections between the life in ``seat`` and other replicas end."""
+        """Reset all connections between the incarnation in ``seat`` and other replicas."""
         replica = self.places[seat * self.width][0]
         for i, (other, _) in enumerate(self.places):
             if other != replica:

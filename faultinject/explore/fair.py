@@ -1,9 +1,8 @@
 """A fair order of events without further faults.
 
-Everything under way is delivered, round robin, before devices finish: a job whose messages never catch up
-with its steps would not be the job's fault. From time to time, and when nothing is left, those who wait learn
-that connections are reset, leases of the dead end, what the dead still had under way is lost, and launchers
-start them again. When nothing is left at all, time passes: timers fire.
+Everything in flight is delivered, round robin, before devices finish; otherwise the schedule itself could
+starve the job. Periodically, and whenever nothing is in flight, resets are delivered, dead processes lose
+their leases and pending messages, and launchers restart them. Timers fire when no other move is left.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from .nodes import BREAKDOWN_TIMERS
 
 REPAIR = 8  # every so many moves launchers and leases get their turn, if others go on
 POLL = 50  # and every so many a leader reads the head anew, in case its view of the store fell behind
-PATIENCE = 3  # times that every leader looks at the store anew without anything changing
+PATIENCE = 3  # store polls per leader without a change before giving up
 LOOKS = ("poll", "renew")
 
 
 class Fair:
-    """Chooses move after move. ``held``: what does not happen meanwhile."""
+    """Chooses one move after another. ``held`` selects moves that are withheld."""
 
     def __init__(self, job: Job, held: Callable[[Move], bool] = lambda move: False) -> None:
         self._job, self._held = job, held
@@ -64,7 +63,7 @@ class Fair:
         return chosen
 
     def _repairs(self, row: Row) -> list[Move]:
-        """What becomes of the parted and the dead, whether or not the others go on meanwhile."""
+        """Moves that repair partitions and crashes, whether or not other replicas are making progress."""
         job = self._job
         found: list[Move] = [("heal", *pair) for pair in job.queues.items[row[job.severed]]]
         found += [("reset", i) for i in range(job.size) if row[i] and row[job.resets + i]]
@@ -84,7 +83,7 @@ class Fair:
         return looks[self._looks % len(looks)]
 
     def _say(self, row: Row) -> Move | None:
-        """Where nobody has seen the head that the store lost, the job waits for its operator's word."""
+        """If no member has seen the head that the store lost, the operator must confirm the rebuild."""
         head = self._job.registers.table[row[self._job.register]].head
         if row[self._job.confirmed] or (head is not None and head.status is not Status.LOST):
             return None

@@ -1,4 +1,4 @@
-"""Whether a record says what its replica holds: judged by the device, when the record is written."""
+"""Checks each record, when it is written, against the state on the device."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .world_device import WorldDevice
 
 
 def stands(device: WorldDevice) -> str:
-    """Where ``device`` is, in words."""
+    """A description of the device's state."""
     changing = any(isinstance(p, e.Applied) for p in device.pending)
     return f"{'is only on its way to' if changing else 'is at'} {device.state}"
 

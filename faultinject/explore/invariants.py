@@ -1,7 +1,7 @@
-"""What must hold in every state of a job, judged by devices and the register, not by what leaders believe.
+"""Invariants of every state of a job, checked against devices and the register, not leaders' views.
 
-The rest is judged where it happens: sums and bases at a device (``WorldDevice.wrong``), promises and records
-at a rank (``nodes.py``), what may follow a head (``registers.py``).
+Other checks run where the event happens: sums and bases at a device (``WorldDevice.wrong``), promises and
+records at a rank (``nodes.py``), head transitions at the store (``registers.py``).
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class Invariants:
         return (f"{node.at} holds {node.device.state}, which was never committed",)
 
     def at_rest(self, row: Row) -> tuple[str, ...]:
-        """Nothing is under way, and a watch tells of everything: so what leaders believe of the store is
-        true."""
+        """With nothing in flight, the watch has delivered every change: leaders' views must match the
+        store."""
         job, wrong = self._job, tuple[str, ...]()
         if job.bounds.losses:
             return ()
@@ -78,7 +78,7 @@ class Invariants:
     def committed(self, row: Row) -> tuple[str, ...]:
         """The open round is being committed: the committer and its right neighbour have all of it.
 
-        So one death after a commit never loses it (design 3.3, rule 3). Of the dead nothing is asked.
+        So one crash after a commit never loses it (design 3.3, rule 3). Dead members are exempt.
         """
         job = self._job
         head = job.registers.table[row[job.register]].head
@@ -116,7 +116,7 @@ class Invariants:
     # -- a replica that lacks a GPU ------------------------------------------------------------------
 
     def shares(self, row: Row, register: int) -> tuple[str, ...]:
-        """The open plan divides by the samples that it deals, and deals each life what its GPUs can train."""
+        """The open plan's divisor equals its sample count, and each member's share fits its GPUs."""
         job, head = self._job, self._job.registers.table[register].head
         if head is None:
             return ()
@@ -132,7 +132,8 @@ class Invariants:
         return tuple(wrong)
 
     def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """The life in ``seat`` exits to grow. Unless another fault has struck, others train without it."""
+        """The member in ``seat`` exits to grow. Unless another fault occurred, others must train without
+        it."""
         job, head = self._job, self._job.head(row)
         member = job.nodes.table[row[seat * job.width]].member
         if head is None or job.struck(row):
@@ -146,7 +147,7 @@ class Invariants:
     def cut(self, row: Row, lineages: tuple[Lineage, ...]) -> tuple[str, ...]:
         """Durability: ``lineages`` are being cut off, so no live member has them or can have them.
 
-        And of two contributors that committed together, one death alone loses nothing.
+        A step committed by two or more contributors must also survive a single crash.
         """
         job = self._job
         register = job.registers.table[row[job.register]]
@@ -169,8 +170,8 @@ class Invariants:
     # -- a store that lost its head ------------------------------------------------------------------
 
     def rebuilt(self, row: Row, register: int) -> tuple[str, ...]:
-        """Nothing that a living process has, and that was committed, is forgotten with the store's content.
-        One that was succeeded does not count: others speak for its replica."""
+        """The rebuilt head keeps every committed state that a live process holds. Superseded processes do not
+        count: their successors represent the replica."""
         job = self._job
         head, lost = job.registers.table[register].head, job.queues.items[row[job.lost]]
         assert head is not None

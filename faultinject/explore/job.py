@@ -1,6 +1,6 @@
 """A whole job as a row of small integers, and the moves that are possible in it.
 
-``layout.py`` says what stands where in the row, ``carry.py`` what a move leads to.
+``layout.py`` defines the slots of the row, ``carry.py`` the effect of each move.
 """
 
 from __future__ import annotations
@@ -112,10 +112,10 @@ class Job(Carrier):
 
         message (from, to), device (rank), timer (rank, name, tag), reset (rank)
         request, lose, answer, watch, orphan, crash (seat), restart, succeed (replica)
-        expire, lapse (replica, incarnation): the lease of a dead member, of one that lives, ends
-        sever, heal (replica, replica): nothing passes between them, and does again
+        expire, lapse (replica, incarnation): the lease of a dead member, or of a live one, ends
+        sever, heal (replica, replica): a partition between them begins, or ends
         forget (heads): the store comes back without its last heads; 0: without anything
-        confirm (seat): the operator's word to a leader
+        confirm (seat): the operator confirms the rebuild of a lost store
         shrink, repair (replica): it loses a GPU, and gets it back
         """
         found = self.progress(row)
@@ -192,7 +192,7 @@ class Job(Carrier):
         return found
 
     def _renewing(self, row: Row, seat: Seat) -> bool:
-        """A renewal is under way, or the answer that its life was succeeded."""
+        """Whether a renewal, or the answer that fences this incarnation, is in flight."""
         asked, answered = (self.queues.items[row[slot + seat]] for slot in (self.requests, self.answers))
         nodes = self.nodes
         return any(isinstance(nodes.requests[n], s.Renew) for _, n in asked) or any(

@@ -1,9 +1,8 @@
 """Canonical keys of protocol objects: equal keys mean that nothing later can tell the two apart.
 
-A key is the msgpack of all that an object holds, found by walking its slots, whatever they are called: what
-an object of the protocol does depends on nothing else, and a slot that is added is part of the key at once.
-What is left out cannot influence what the protocol does, only what it says to people (what a rank itself may
-forget, it has forgotten by ``Rank.simplify``):
+A key is the msgpack encoding of all of an object's slots. A protocol object's behaviour depends on nothing
+else, and a new slot is included automatically. ``Rank.simplify`` has already removed obsolete state. These
+items are omitted, because they can affect only diagnostics:
 
 * ``_config`` and ``geometry``, which are the same for all or follow from the task beside them
 * ``stale``, a count of messages without effect

@@ -1,4 +1,4 @@
-"""Where things stand in the row of a job.
+"""The layout of the row that encodes a job's state.
 
 A replica has one *seat*; where zombies are explored it has a second one, for a process that runs on beside
 its successor. A seat has as many nodes as a replica has ranks, and its own queues to and from the store.
@@ -19,12 +19,12 @@ CRASHES, RESTARTS, LOST, TIMERS, CLOSES, LAPSES, PARTITIONS, ZOMBIES, LOSSES, SH
 
 
 class Layout:
-    """Slots of a row, in this order: the node of each rank (0: dead); the link from each to each; per seat
-    the requests and answers of its leader, the changes that it is to be told, and requests of its dead
-    lives that the store may still carry out; the content of the store; per rank the connections that it is
-    to learn are reset; lives per replica; what is left of the budget; lineages that were committed and are
-    not on the chain any more; those that the store forgot; members that died; pairs of replicas between
-    which nothing passes; whether the operator has confirmed a rebuild; whether the last replica lacks a GPU.
+    """Slots of a row, in this order: the node of each rank (0: dead); the link between each ordered pair; per
+    seat, its leader's requests, answers and pending watch events, and requests of dead incarnations that the
+    store may still execute; the content of the store; per rank, pending connection resets; starts per
+    replica; the remaining fault budget; committed lineages that are no longer on the chain; those that the
+    store lost; members that died; partitioned pairs of replicas; whether the operator has confirmed a
+    rebuild; whether the last replica lacks a GPU.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -56,11 +56,11 @@ class Layout:
         return range(seat * self.width, (seat + 1) * self.width)
 
     def seats_of(self, replica: Replica) -> range:
-        """Its own, and that of a process which was succeeded and runs on."""
+        """The replica's own seat, and that of its zombie."""
         return range(replica, self.seats, self.replicas)
 
     def left_behind(self, i: int) -> bool:
-        """Whether node ``i`` belongs to a process that was succeeded."""
+        """Whether node ``i`` belongs to a superseded process."""
         return i >= self.replicas * self.width
 
     def link(self, i: int, j: int) -> int:

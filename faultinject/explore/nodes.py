@@ -1,4 +1,4 @@
-"""What one rank does with one event: the real protocol and device, run once and remembered.
+"""Memoised steps of one rank: the real protocol and the device run once for each state and event.
 
 A rank's step depends on nothing but the rank (protocol, device, timers that still mean something) and the
 event. So it is run in a world that holds this rank alone, and whatever it does there (messages,
@@ -33,7 +33,7 @@ from .tables import Table
 from .world import Action, World
 from .world_device import WorldDevice
 
-# Timers that mean nothing without a clock (they arm themselves anew), or that only repeat a read or a lease.
+# Timers that only re-arm themselves when there is no clock, or only repeat a read or a renewal.
 IDLE_TIMERS = frozenset({"chunk", "range", "renew", "poll", "store"})
 UNAWAITED = frozenset({"put", "renew"})
 BREAKDOWN_TIMERS = frozenset({"silent", "order"})
@@ -69,7 +69,7 @@ class Node:
 
     @property
     def member(self) -> MemberId | None:
-        """Under which name this replica is registered; only its leader knows."""
+        """The member id of this replica; None unless this node is a registered leader."""
         leader = self.rank.leader
         return None if leader is None or leader.session.me.incarnation == 0 else leader.session.me
 
@@ -94,7 +94,7 @@ class Nodes:
     def __init__(self, config: JobConfig) -> None:
         self.config = config
         self.table: Table[Node] = Table()
-        self.pending: list[bool] = [False]  # per node: its device has something to tell
+        self.pending: list[bool] = [False]  # per node: its device has a pending event
         self.calls: list[tuple[int, ...]] = [()]  # per node: its ``calls``
         self.messages: Table[m.Message] = Table()
         self.requests: Table[s.Request] = Table()
@@ -120,7 +120,7 @@ class Nodes:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
         timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()
-        Things stand by their numbers.
+        Messages, answers and changes are given by their table numbers.
         """
         found = self._steps.get((number, event))
         if found is None:
@@ -143,13 +143,13 @@ class Nodes:
         world.ranks, world.devices = {at: node.rank.clone()}, {at: node.device.clone()}
         world.timers = {at: node.timers}
         leader = node.rank.leader
-        if leader is not None and leader.session.client.head is not None:  # what is on record was written
+        if leader is not None and leader.session.client.head is not None:  # recorded checkpoints exist
             known = leader.session.client.head.checkpoints
             world.checkpoints = {c.name: Target(c.step, c.lineage) for c in known}
         world.requests, world.answers, world.watches = {at[0]: ()}, {at[0]: ()}, {at[0]: ()}
         try:
             self._happen(world, at, event)
-        except Exception as error:  # whatever the protocol raises here is what we are looking for
+        except Exception as error:  # any exception from the protocol is a violation
             return Outcome(0, (), (), (f"{type(error).__name__} at {at}: {error}",))
         return self._harvest(world, at, node, node.promised)
 

@@ -1,4 +1,4 @@
-"""What the store does with one request: the real register, run once and remembered."""
+"""Memoised steps of the store: the real register runs once for each content and request."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ FIRST = (1, 1)  # the order of a job's first head
 
 
 class Served(NamedTuple):
-    """``changes``: what every leader is told. ``cut``: lineages that a rollback took off the chain,
-    ``trimmed``: those that it is too long for. A store without
-    its head gets a new one: ``founded`` from nothing, or ``rebuilt`` from what members say."""
+    """``changes``: watch events for every leader. ``cut``: lineages that a rollback removed from the chain;
+    ``trimmed``: those dropped to limit its length. A store without a head gets a new one: ``founded`` from
+    nothing, or ``rebuilt`` from the members' records."""
 
     register: int
     answer: int
@@ -65,7 +65,7 @@ class Registers:
     # -- a store that loses its content ------------------------------------------------------------
 
     def memory(self, number: int) -> int:
-        """Without how many of its last heads the store may come back."""
+        """The most heads by which the store can revert."""
         return len(self.table[number].backups)
 
     def forget(self, number: int, heads: int, again: bool) -> tuple[int, tuple[Lineage, ...]]:
@@ -87,7 +87,7 @@ class Registers:
         return self.number(register), lost
 
     def worth_a_look(self, number: int, node: int, at_rest: bool) -> bool:
-        """Whether the leader ``node`` may come to know something of a store that lost its head."""
+        """Whether polling a store that lost its head may give the leader ``node`` new information."""
         found = self._looks.get((number, node, at_rest))
         if found is None:
             leader, head = self._nodes.table[node].rank.leader, self.table[number].head
@@ -226,7 +226,7 @@ def _cut(before: Head, after: Head) -> list[str]:
 
 
 def _add(plan: Plan) -> Ledger:
-    """The plan's ledger with its ranges added, each of which must begin where its stream stands."""
+    """The plan's ledger with its ranges added. Each range must begin at its stream's cursor."""
     cursors = list(plan.base.ledger)
     for r in sorted(r for ranges in plan.ranges for r in ranges):
         if cursors[r.stream] != r.start:

@@ -1,7 +1,7 @@
 """The search itself: breadth first, so the first violation found has a shortest path.
 
-Two states are one if their rows are equal; rows are kept as 16-byte digests. The path to a state is found by
-going back over who was reached from where.
+States are equal if their rows are; rows are stored as 16-byte digests. The path to a state is rebuilt from
+parent pointers.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Where explorations start: jobs that have come so far, by one order of events among many.
+"""Start states of explorations, each reached by one fixed order of events.
 
 training   all replicas have begun the same round
 returning  replica 1 died in it, was started again and has registered, while the others go on
 lagging    it is back, and its stream of the data lags by so much that others will train it if it leaves
-cut        replica 0 trained alone and lost its lease; the others, who know nothing of it, went on from the
-           beginning, and it is to learn that what it holds was cut off
-abandoned  replica 1 was coming back when it lost its lease, and replica 0, of which it learned, died: the job
-           began anew without it, and the store still has its word on what it is on the way from
+cut        replica 0 trained alone and lost its lease; the others restarted from the initial state, and
+           it has not yet seen that its state was cut off
+abandoned  replica 1 lost its lease while catching up, and its source, replica 0, died: the job
+           began again without it, and its record still names the state where its catch-up started
 succeeded  replica 1 was taken for dead and has a successor, with which all train; a chunk that the
            old process sent to replica 0 is still under way
 """
@@ -30,7 +30,7 @@ LIMIT = 10_000
 
 
 class NoWay(Exception):
-    """The job does not come to where the exploration is to start."""
+    """The job did not reach the requested start state."""
 
 
 def start_world(bounds: Bounds) -> World:
@@ -52,8 +52,8 @@ def start_world(bounds: Bounds) -> World:
 
 
 def start_row(job: Job) -> Row:
-    """The same as a row of ``job``, with the whole budget; some starts are played there, where there are
-    zombies. Raises NoWay."""
+    """The start state as a row of ``job``, with the full budget. Some starts are built on rows, which can
+    represent zombies. Raises NoWay."""
     row = job.row(start_world(job.bounds))
     if job.bounds.start == "abandoned":
         row = _abandon(job, row)
@@ -74,7 +74,7 @@ def _abandon(job: Job, row: Row) -> Row:
 
 
 def _half_way(job: Job, row: Row) -> bool:
-    """Replica 1 holds rounds that lead on from the state that it has, and has said so."""
+    """Whether replica 1's record shows held rounds that continue from its state."""
     for member, record in job.registers.table[row[job.register]].records.items():
         if (
             member.replica == 1
@@ -91,9 +91,7 @@ def _trains_anew(job: Job, row: Row) -> bool:
 
 
 def _succeed(job: Job, row: Row) -> Row:
-    old = (
-        job.replicas * job.width
-    )  # the node of replica 1's process, once it is left behind, follows that of 0
+    old = job.replicas * job.width  # replica 1's zombie seat follows that of replica 0
     old += job.width
     row = _play(job, row, lambda row: _sends_chunk(job, row))
     row, _ = job.do(row, ("succeed", 1), free=True)
@@ -115,7 +113,7 @@ def _successor_trains(job: Job, row: Row) -> bool:
 def _play(
     job: Job, row: Row, reached: Callable[[Row], bool], held: Callable[[Move], bool] = lambda move: False
 ) -> Row:
-    """Let everything happen in a fair order until ``reached``, but what is ``held``."""
+    """Run moves in a fair order, except those that are ``held``, until ``reached``."""
     fair = Fair(job, held)
     for _ in range(LIMIT):
         if reached(row):
@@ -169,8 +167,7 @@ def _lags(world: World) -> bool:
 
 
 def _run(world: World, reached: Callable[[], bool], without: Replica | None = None) -> None:
-    """Let everything happen until ``reached``, then only what the leaders have to say to the store; at the
-    replica ``without`` nothing happens."""
+    """Run all actions until ``reached``, then drain only the store traffic. Replica ``without`` is frozen."""
     last: dict[tuple[str, Address, Address], int] = {}  # when something of this kind last happened there
     for turn in range(LIMIT):
         actions = [a for a in world.actions() if without not in (a.at[0], a.to[0])]

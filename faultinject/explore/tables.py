@@ -1,4 +1,4 @@
-"""Numbers for things: equal things get equal numbers, so the state of a job is a row of small integers."""
+"""Interning: equal values get equal numbers, so the state of a job is a row of small integers."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class UnderWay(Layout):
         return self.registers.table[row[self.register]].head
 
     def seat(self, row: Row, member: MemberId) -> Seat | None:
-        """Where this life of a replica runs, if it does."""
+        """The seat of this incarnation, or None if it is not running."""
         for seat in self.seats_of(member.replica):
             number = row[seat * self.width]
             if number and self.nodes.table[number].member == member:
@@ -54,7 +54,7 @@ class UnderWay(Layout):
         return None
 
     def leader(self, row: Row, member: MemberId) -> Node | None:
-        """The node that leads ``member``, if this life of the replica is alive."""
+        """The leader node of ``member``, if that incarnation is alive."""
         seat = self.seat(row, member)
         return None if seat is None else self.nodes.table[row[seat * self.width]]
 
@@ -86,8 +86,7 @@ class UnderWay(Layout):
         return found
 
     def _looks(self, row: Row, at_rest: bool) -> list[Move]:
-        """Leaders that look at a store which lost something, of which no watch tells; and while it has no
-        head, those who wait for it look again and again."""
+        """Polls of a store that lost data, which no watch reports. They repeat while it has no head."""
         found = list[Move]()
         for seat in range(self.seats):
             number = row[seat * self.width]

@@ -1,11 +1,10 @@
 """Long random orders of events, where there are too many to take them all.
 
-Each walk gives every place at which something may happen (a link, a queue, a device, a timer) a priority of
-its own, and always lets the first in this order act; now and then the one that has just acted goes to the
-end. So some things wait for long while others go on, which a fair choice between all would hardly ever do,
-and a violation that takes few such changes is met soon (Burckhardt et al., "A randomized scheduler with
-probabilistic guarantees of finding bugs"). Faults come at moments drawn beforehand. At its end a walk must
-lead to a commit by all.
+Each walk gives every event source (a link, a queue, a device, a timer) a random priority and always runs the
+first in that order; occasionally the source that just ran moves to the end. Some events are thus delayed for
+a long time, which uniform choice would rarely do, and a violation that needs few priority changes is found
+quickly (Burckhardt et al., "A randomized scheduler with probabilistic guarantees of finding bugs"). Faults
+occur at a rate drawn for each walk. The final state must lead to a commit by all replicas.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from .job import Job, Move, Row
 FAULTS = frozenset({"crash", "restart", "succeed", "sever", "lapse", "forget", "lose", "shrink", "repair"})
 FREE_TIMERS = frozenset({"renew", "poll"})
 LENGTH = 600  # moves of one walk at most
-CHANGES = 24  # one in so many moves sends whoever acted to the end
+CHANGES = 24  # one in this many moves sends its source to the end of the order
 RATES = (0.01, 0.03, 0.1)  # of a fault at each move, as long as the budget lasts; one for each walk
 
 

@@ -25,15 +25,15 @@ from ftruntime.store import Register
 
 from .world_device import WorldDevice
 
-NOTES = 200  # what the protocol said of itself is kept only so far back
+NOTES = 200  # how many of the protocol's latest notes are kept
 
 
 class Action(NamedTuple):
     """Something that may happen next. ``kind`` is one of the names below; ``at`` and ``to`` say where.
 
     message  from ``at`` to ``to``      request  of the leader ``at``, at the store
-    answer   to the leader ``at``       watch    a change that the leader ``at`` is told
-    device   the rank ``at`` is told what its device finished
+    answer   to the leader ``at``       watch    a change delivered to the leader ``at``
+    device   a completion event for the rank ``at``
     timer    ``name``, ``tag`` at the rank ``at``
     """
 
@@ -45,16 +45,16 @@ class Action(NamedTuple):
 
 
 class World:
-    """``ranks`` of dead replicas are gone; ``notes`` is what the protocol said of itself, in order.
+    """``ranks`` holds live ranks only; ``notes`` is the protocol's log, in order.
 
     links:      messages under way, per (from, to)
     requests, answers, watches:  between each leader and the store, in order
     timers:     per rank: (name, tag) that may fire; time does not exist, so any order is possible
     until:      the last step that processes are asked for; 0: none
-    over:       (address, step) of processes that ended well, as the job is over
+    over:       (address, step) of processes that exited successfully at the end of the job
     exits:      (replica, reason, restart) of processes that ended by their own decision
     committed:  lineages that were ever on the chain
-    now:        seconds; stands still unless a script moves it, as some timers mean nothing before their time
+    now:        seconds; constant unless a script advances it, which timers that check the clock need
     """
 
     def __init__(self, config: JobConfig) -> None:
@@ -77,7 +77,7 @@ class World:
         self.now = 0.0
 
     def clone(self) -> World:
-        """An independent copy; ranks and devices are copied when they are touched (``_own``)."""
+        """An independent copy, including ranks, devices and the register."""
         other = copy.copy(self)
         for name, value in vars(self).items():
             if isinstance(value, dict):
@@ -124,7 +124,7 @@ class World:
             self.expire(life)
 
     def _finish(self, at: Address, step: Step) -> None:
-        """A process ends well: what it has sent arrives, and what its replica asked of the store is done."""
+        """A process exits successfully. Its messages still arrive, and its store requests are executed."""
         self.over = (*self.over, (at, step))
         del self.ranks[at], self.devices[at], self.timers[at]
         if at[1] == 0:
@@ -193,7 +193,7 @@ class World:
         self.tell(at, e.TimerFired(name, tag))
 
     def _take(self, source: Address, to: Address) -> m.Message:
-        """The next message of this link is under way no more."""
+        """Remove and return the next message of this link."""
         message, *rest = self.links.pop((source, to))
         if rest:
             self.links[source, to] = tuple(rest)
@@ -220,7 +220,7 @@ class World:
         self._publish()
 
     def late(self, request: s.Request) -> None:
-        """A request of a process that is gone arrives at the store; nobody hears the answer."""
+        """Execute a store request of a process that has exited, and discard the answer."""
         self.register.execute(request, self.now)
         self._publish()
 
@@ -238,7 +238,7 @@ class World:
         """Give the rank ``at`` an event and carry out what it asks for."""
         for effect in self.ranks[at].step(event, self.now):
             if at not in self.ranks:
-                return  # it ended itself half-way
+                return  # an earlier effect ended the process
             self._carry_out(at, effect, event)
 
     def _send(self, source: Address, to: Address, message: m.Message) -> None:

@@ -1,8 +1,7 @@
-"""A device for worlds without time: what is reduced is kept as who contributed it from which state.
+"""A symbolic device for ``World``: a sum records its contributors and their base states.
 
-A chunk is the sorted tuple of (replica, base lineage, ranges) that have been added to it, so a wrong
-sum shows as a wrong tuple. What a command answers is queued in ``pending`` and comes when the
-world lets it come.
+A chunk is the sorted tuple of (replica, base lineage, ranges) that have been added to it, so a wrong sum
+shows as a wrong tuple. Answers to commands are queued in ``pending`` until the world delivers them.
 """
 
 from __future__ import annotations

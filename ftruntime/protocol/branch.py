@@ -13,9 +13,9 @@ from .tree import children, parent
 
 
 class Branch:
-    """Gathers what the subtree of one rank says. A leaf keeps nothing and answers for itself.
+    """Aggregates the replies of one rank's subtree. A leaf keeps no state and replies directly.
 
-    ``up`` collects what the rank at position 0 tells the leader beside it.
+    ``up`` collects the messages from the rank at position 0 to the leader in the same process.
     """
 
     __slots__ = (
@@ -49,8 +49,8 @@ class Branch:
         other.up = list(self.up)
 
     def hear_only(self, children: tuple[Position, ...]) -> None:
-        """From here on only these ``children`` are told and heard: each answers for others that do the same.
-        For a driver that runs such positions once; not while answers are outstanding."""
+        """Exchange messages with these ``children`` only; each represents others that behave identically. For
+        drivers that fold such positions. Must not be called while answers are outstanding."""
         assert not self._calls, "whose answers are outstanding is not changed"
         self._children = children
         self._voters = (self.position, *children)
@@ -62,7 +62,7 @@ class Branch:
             out.append(Send((replica, child), message))
 
     def _tell(self, message: m.Message, out: list[Effect]) -> None:
-        """Say ``message`` to the parent; at the root, to the leader."""
+        """Send ``message`` to the parent; at the root, to the leader."""
         if self._parent is None:
             self.up.append(message)
         else:
@@ -77,7 +77,7 @@ class Branch:
         report: ErrorReport | None,
         out: list[Effect],
     ) -> None:
-        """Count a vote, and pass on what is new of the whole subtree."""
+        """Count a vote, and forward the subtree's result if it has changed."""
         if self._children:
             ballot = self._ballots.setdefault(("vote", round), Ballot(self._voters))
             news = ballot.cast(voter, yes, scalars, report)
@@ -92,7 +92,7 @@ class Branch:
     def _cast_seal(
         self, voter: Position, round: Round, complete: bool, scalars: m.Scalars, out: list[Effect]
     ) -> None:
-        """Count an answer to a seal: one rank without a bucket is enough to know."""
+        """Count an answer to a seal. One rank that lacks a bucket decides the result."""
         if self._children:
             ballot = self._ballots.setdefault(("seal", round), Ballot(self._voters))
             news = ballot.cast(voter, complete, scalars, None)

@@ -1,8 +1,8 @@
-"""A catcher's way to the end of the chain, seen by its leader (design 3.5).
+"""A catcher's path to the end of the chain, as tracked by its leader (design 3.5).
 
-A way starts at the state that the replica holds, or at one that it fetches, and goes on by the
-reduced gradients of the rounds since, which the ranks hold. It is used only where it has no gap:
-a held round is applied onto exactly its own base, complete at every rank, and on the chain (!).
+A path starts at the state that the replica holds or fetches, and continues through the reduced gradients of
+later rounds, which the ranks hold. It is used only if it has no gap: a held round is applied only to its own
+base, and must be complete at every rank and on the chain (!).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .plan import Base, Plan
 class Holding(enum.IntEnum):
     RECEIVING = 1
     COMPLETE = 2  # every rank of the replica holds every bucket
-    BROKEN = 3  # some rank never will
+    BROKEN = 3  # some rank will never get every bucket
 
 
 class HeldRound(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class CatchUpPath:
         self.target, self.staged = None, False
 
     def vote(self, round: Round, yes: bool, scalars: Scalars) -> None:
-        """The ranks' word on a held round. Complete and broken are both final."""
+        """Record the ranks' vote on a held round. Complete and broken are both final."""
         held = self.rounds.get(round)
         if held is None or held.holding is not Holding.RECEIVING:
             return
@@ -65,7 +65,7 @@ class CatchUpPath:
         self.rounds[round] = msgspec.structs.replace(held, holding=holding, scalars=scalars)
 
     def broken(self, round: Round) -> bool:
-        """Whether ``round`` is held and some rank will never have all of it: that is a no to it."""
+        """Whether ``round`` is held and some rank will never get all of it. This counts as a no vote."""
         held = self.rounds.get(round)
         return held is not None and held.holding is Holding.BROKEN
 
@@ -76,7 +76,7 @@ class CatchUpPath:
         return self.target.lineage if self.target is not None else held
 
     def gap(self, head: Head, held: Lineage) -> str:
-        """Why this way does not lead to the end of the chain, or "" if it does or still may."""
+        """Why this path cannot reach the end of the chain, or "" if it does or still may."""
         lineage = self.start(held)
         links = [c.lineage for c in head.chain]
         if lineage not in links:

@@ -1,8 +1,8 @@
 """A leader's view of the consensus store, and its requests in flight.
 
-The view only ever moves forward: a read older than one already seen is repeated linearizably,
-and a store that is really empty or older is reported as lost (design 3.2). Requests may stay
-unanswered for ever; a timer looks into each, and what it means is the leader's business.
+The view only moves forward: a read older than one already seen is repeated linearizably, and a store that is
+really empty or older is reported as lost (design 3.2). A request may never be answered, so each has a timer;
+the leader decides how to handle a timeout.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ NOTHING = (0, 0)  # the order of an empty register
 class Call(msgspec.Struct, frozen=True, array_like=True):
     """A request in flight. ``purpose`` is the leader's name for why it asked.
 
-    seen: ``known`` of the newest head when it was sent: what a linearizable read may not fall behind
-    news: how many changes the watch had brought when it was sent
+    seen: ``known`` of the newest head when it was sent: a linearizable read must not be older
+    news: how many changes the watch had delivered when it was sent
     """
 
     purpose: str
@@ -63,7 +63,7 @@ class StoreClient:
         self._news = 0
         self._records: dict[MemberId, Record] = {}
         self._leased: frozenset[MemberId] = frozenset()
-        self._touched: dict[tuple[str, MemberId], int] = {}  # what the watch brought, by the count of news
+        self._touched: dict[tuple[str, MemberId], int] = {}  # ``_news`` at each key's last watch event
         self.head: Head | None = None
         self.lost = False
         self.stored_head: Head | None = None
@@ -97,12 +97,12 @@ class StoreClient:
         return number in self._calls
 
     def renumber(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Give up the calls for these purposes, and let the next call follow the last of the others.
+        """Abandon the calls with these purposes, and continue numbering after the last remaining call.
 
-        Returns the numbers of those others: numbers are names, compared for equality alone.
+        Returns the numbers of the remaining calls. Call numbers are only compared for equality.
         """
         calls = {n: call for n, call in self._calls.items() if call.purpose not in unawaited}
-        sent = sorted({call.news for call in calls.values()})  # only what came before what matters
+        sent = sorted({call.news for call in calls.values()})  # only the relative order matters
         self._calls = {
             n: msgspec.structs.replace(c, news=bisect_left(sent, c.news)) for n, c in calls.items()
         }
@@ -122,7 +122,7 @@ class StoreClient:
         out.append(SetTimer("store", self._next, self._patience))
 
     def answered(self, number: int, answer: object, out: list[Effect]) -> Call | None:
-        """Take in an answer. None if the call was given up: what it shows is still news."""
+        """Process an answer. Returns None for an abandoned call; its head still updates the view."""
         call = self._calls.pop(number, None)
         if isinstance(answer, store.View):
             fits = self._see(answer.head, self._went_back(call, answer.head), out)
@@ -133,8 +133,8 @@ class StoreClient:
         return call
 
     def _take(self, view: store.View, sent: int) -> None:
-        """What the watch has brought since the read was sent may be newer than what the read shows, and
-        stays (!); of all else the read may know more."""
+        """Merge a read into the view. Entries that the watch updated after the read was sent may be newer and
+        are kept (!); all others come from the read."""
         watched = [thing for thing, at in self._touched.items() if at > sent]
         records, leases = (
             {member for kind, member in watched if kind == what} for what in ("record", "lease")
@@ -146,13 +146,13 @@ class StoreClient:
             self._forget(member)
 
     def overtaken(self, call: Call) -> bool:
-        """Whether the watch has brought something since ``call`` was sent."""
+        """Whether the watch has delivered a change since ``call`` was sent."""
         return call.news < self._news
 
     def _went_back(self, call: Call | None, head: Head | None) -> bool:
         """A linearizable read fell behind what was known when it was sent: the store lost its head.
 
-        What the watch brought since then is no proof: the store may have served the read before.
+        Heads delivered by the watch since then prove nothing: the read may have been served before them.
         """
         if call is None or not isinstance(call.request, store.Read) or not call.request.linearizable:
             return False
@@ -177,12 +177,12 @@ class StoreClient:
             self._leased = self._leased | {change.member} if change.live else self._leased - {change.member}
 
     def _forget(self, member: MemberId) -> None:
-        """Records of earlier lives are not kept: one per replica bounds the view."""
+        """Drop records of earlier incarnations, which bounds the view to one per replica."""
         for old in [m for m in self._records if m.replica == member.replica and m < member]:
             del self._records[old]
 
     def _see(self, head: Head | None, went_back: bool, out: list[Effect]) -> bool:
-        """Move forward to ``head``; whether the view may be taken from the same answer."""
+        """Advance to ``head``. Returns whether the records and leases of the same answer may be used."""
         if self.head is None or (head is not None and head.known >= self.head.known):
             branch = self.head is not None and head is not None and not descends(head, self.head)
             self.stored_head, self.lost = head, branch

@@ -1,26 +1,26 @@
-"""Whether the ranks of one position hold the same bits, found out before their gradients count (design 3.10).
+"""Checks that the ranks of one position hold the same bits before their gradients count (design 3.10).
 
-Equal lineage means equal bits, unless some memory or processor has changed one silently. So in every
-``checksum_every``-th step a contributor's rank has the state that it trains from summed up, part by part,
-beside the training, and tells its peers in the other replicas. It votes yes when it has heard all of them.
+Equal lineage means equal bits, unless a memory or processor fault has silently changed one. So in every
+``checksum_every``-th step a contributor's rank checksums each part of its base state while it trains, and
+sends the result to its peers in the other replicas. It votes yes only when it has all of theirs.
 
-    what it has heard                            verdict    what the rank does
+    checksums received                           verdict    what the rank does
     -------------------------------------------  ---------  --------------------------------------------
     not all, and nothing that differs from most  OPEN       waits; the round goes on meanwhile
-    not all, and nothing else was missing for    OPEN       votes no, and accuses who is silent: the step
-    two chunk time-outs; or the silent is lost              is tried again without it
-    all, and they are alike                      ALIKE      votes as ever
-    most are alike, it is one of them, and a     PEER       votes no, and accuses who is not: the step is
+    not all, and nothing else was missing for    OPEN       votes no, and accuses silent peers: the step
+    two chunk time-outs; or that peer is lost                is tried again without it
+    all, and they are alike                      ALIKE      votes normally
+    most are alike, it is one of them, and a     PEER       votes no, and accuses that peer: the step is
     peer is not                                             tried again without it
-    most are alike, and it is none of them       SELF       votes no, and ends when the round is given up:
-                                                            its replica comes back with their state
-    all, and no more than half are alike         UNDECIDED  says so, and votes as ever: of two nobody can
+    most are alike, and it is none of them       SELF       votes no, and exits when the round is given up:
+                                                            its replica returns with the majority's state
+    all, and no more than half are alike         UNDECIDED  warns, and votes normally: no majority can
                                                             tell which is right
-    the same, with ``compare_every``             SPLIT      votes no, and ends for good when the round is
+    the same, with ``compare_every``             SPLIT      votes no, and exits for good when the round is
                                                             given up: else several models are trained
 
-So what comes of a wrong state is never applied, where most can tell. A bit that flips later in the round is
-found the next time.
+With a majority, gradients from a corrupt state are therefore never applied. A bit that flips later in the
+round is found by the next comparison.
 
 A GPU may also compute wrongly from a right state. So in every ``recompute_every``-th step all contributors
 first compute the same microbatch, and the checksums of its gradients are compared in the same way. Replicas
@@ -38,11 +38,11 @@ from .ledger import SampleRange
 from .messages import Checksums
 from .plan import Plan
 
-EARLY = 2  # states of which peers sent checksums and this rank has not begun to train from
+EARLY = 2  # future base states for which peers' checksums are buffered
 WIDTH = 8  # bytes of one part's checksum
 GRADIENT = "the recomputed gradient"
 FIRST_STEPS = (1, 4, 16, 64)  # also compared under ``compare_every``: most mistakes of a script show at once
-NAMED = 3  # parts that differ, in a reason
+NAMED = 3  # differing parts listed in a message
 
 
 class Verdict(enum.IntEnum):
@@ -55,12 +55,12 @@ class Verdict(enum.IntEnum):
 
 
 class Comparison:
-    """Of one rank with its peers. ``every``: steps from one comparison to the next.
+    """One rank's comparison with its peers. ``every``: steps from one comparison to the next.
 
     strict:   ``every`` is the job's ``compare_every``
     verdict:  on the newest round that is compared
-    accused:      whose state differs from that of most, or who is silent for too long
-    reason:   what is wrong, for people; "" while nothing is known to be
+    accused:  members that differ from the majority, or whose checksums are overdue
+    reason:   a description of the problem; "" if none is known
     """
 
     __slots__ = (
@@ -102,7 +102,7 @@ class Comparison:
         self._names: tuple[str, ...] = ()
         self._by_state: dict[Lineage, dict[MemberId, bytes]] = {}
         self._alike_at = self._gradients_alike_at = self._awaited = -1
-        self._reported = ""  # of what nobody can decide: who, and in what
+        self._reported = ""  # ranks and parts of the last undecided mismatch that was reported
         self.verdict = Verdict.OPEN
         self.accused: tuple[MemberId, ...] = ()
         self.reason = ""
@@ -114,7 +114,7 @@ class Comparison:
 
     @property
     def round(self) -> Round:
-        """The newest that is compared; -1: there was none yet."""
+        """The newest round that is compared; -1 if there was none yet."""
         return -1 if self._plan is None else self._plan.round
 
     def concerns(self, plan: Plan) -> bool:
@@ -130,7 +130,7 @@ class Comparison:
 
     @property
     def silent(self) -> tuple[MemberId, ...]:
-        """Whose checksums on the newest round are missing, while nothing else is known to be wrong."""
+        """Contributors whose checksums of the newest round are missing, while the verdict is open."""
         if self._plan is None or self.verdict is not Verdict.OPEN:
             return ()
         checksums = self._by_state[self._plan.base.lineage]
@@ -143,7 +143,7 @@ class Comparison:
             out.append(SetTimer("checksums", self.round, seconds))
 
     def waited(self, round: Round) -> bool:
-        """The wait is over: whether anybody is still silent on ``round``."""
+        """Handle the timeout. Returns whether checksums of ``round`` are still missing."""
         if self._plan is None or self.round != round or not self.silent:
             return False
         self.accused, ranks = self.silent, ", ".join(map(self._rank, self.silent))
@@ -151,7 +151,7 @@ class Comparison:
         return True
 
     def lost(self, peer: MemberId, reason: str) -> bool:
-        """What ``peer`` has not said by now it never will: whether its checksums are missing."""
+        """``peer`` is lost and will send nothing more. Returns whether its checksums are missing."""
         if peer not in self.silent:
             return False
         self.accused, self.reason = (peer,), f"replica {peer.replica} is lost: {reason}"
@@ -180,7 +180,7 @@ class Comparison:
         self._judge(plan)
 
     def summed(self, lineage: Lineage, sums: bytes, names: tuple[str, ...], out: list[Effect]) -> None:
-        """The device has summed up the state ``lineage``: ``WIDTH`` bytes for each of the parts ``names``."""
+        """The device has checksummed the state ``lineage``: ``WIDTH`` bytes for each part in ``names``."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._state_sums, self._names = sums, names
@@ -205,7 +205,7 @@ class Comparison:
             self._judge(plan)
 
     def heard(self, message: Checksums) -> None:
-        """A peer may begin a round, and have its sums, sooner than this rank."""
+        """Store a peer's checksums. They may arrive before this rank begins the round."""
         own = None if self._plan is None else self._plan.base.lineage
         early = [lineage for lineage in self._by_state if lineage != own]
         if message.lineage not in self._by_state and len(early) >= EARLY:
@@ -217,21 +217,20 @@ class Comparison:
             self._judge(self._plan)
 
     def tell_again(self, replica: Replica, out: list[Effect]) -> None:
-        """The connection to ``replica`` is a fresh one: what was on its way may be lost."""
+        """Resend the checksums after reconnecting to ``replica``: messages in flight may be lost."""
         for peer in () if self._plan is None else self._plan.contributors:
             if peer.replica == replica:
                 self._tell(peer, out)
 
     def replaced(self) -> None:
-        """Another state was installed: what this rank found in earlier ones is not true of it (!). Peers may
-        have spoken on a state to come, so their checksums stay."""
+        """Another state was installed, so this rank's own checksums are invalid (!). Those of peers are kept,
+        because they may belong to a future state."""
         self._recomputing = ""
         for checksums in self._by_state.values():
             checksums.pop(self._me, None)
 
     def remark(self) -> str:
-        """What people are to know of an undecided round: once for as long as the same ranks differ in the
-        same."""
+        """The warning for an undecided round. Not repeated while the same ranks differ in the same parts."""
         if self.verdict is Verdict.ALIKE:
             self._reported = ""
         if self.verdict is not Verdict.UNDECIDED or self._reported == self._gist():
@@ -254,7 +253,7 @@ class Comparison:
             out.append(Send((peer.replica, self._position), message))
 
     def _judge(self, plan: Plan) -> None:
-        """Work out ``verdict``, ``accused`` and ``reason`` from what has been heard."""
+        """Compute ``verdict``, ``accused`` and ``reason`` from the checksums received."""
         checksums = self._by_state[plan.base.lineage]
         sums_of = {member: checksums[member] for member in plan.contributors if member in checksums}
         self.verdict, self.accused, self.reason = Verdict.OPEN, (), ""

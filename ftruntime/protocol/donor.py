@@ -1,4 +1,4 @@
-"""The donor's side of a fetch: frozen copies of states, and who may have ranges of them.
+"""The donor's side of a fetch: frozen copies of states, and which catchers may read them.
 
 A donor copies the state that its plan names to host before anything changes it, so that every
 range of one fetch comes from one (step, lineage) however long the fetch takes (design 3.5).
@@ -7,7 +7,7 @@ range of one fetch comes from one (step, lineage) however long the fetch takes (
     ----------------------------------  --------------------------------  -----------------------
     frozen here                         a catcher that the plan names     SendRange
     named by the plan, not frozen here  a catcher that the plan names     NotHere
-    any                                 an older life of a named catcher  NotHere
+    any                                 a named catcher's older process   NotHere
     any, of another position or         anyone                            NotHere
     beyond the last range
     any other                           anyone                            none yet: it waits for
@@ -76,7 +76,7 @@ class Donor:
         return twin
 
     def plan(self, wanted: Wanted, held: Target | None, out: list[Effect]) -> None:
-        """A new plan stands: freeze ``held`` if it is wanted, release what is wanted no more.
+        """Handle a new plan: freeze ``held`` if it is wanted, and release copies that no longer are.
 
         Call it before any other effect of the plan, with the state that this rank holds then (None
         without one): Freeze must come before whatever changes the state (!) (design 3.5). A wanted

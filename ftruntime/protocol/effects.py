@@ -83,11 +83,11 @@ class Connect(Effect, frozen=True, array_like=True, tag=True, gc=False):
 class Launch(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """Forward and backward of ``task.ranges`` on the current state; each bucket answers BucketReady.
 
-    Where ``ftar.sums`` is not ``ring``, the gradients are summed as they come, and Summed says how it ended.
-    With ``reuse`` the gradients of the last Launch, which had the same base and ranges, are wanted: those
-    that are there are used, and work that still goes on goes on (design 3.3). Without it, work that
-    still goes on is of no use any more, unless ``kept`` is above 0: then the last Launch had the same base
-    and the first ``kept`` of these ranges, and only the others need to be computed and added.
+    If ``ftar.sums`` is not ``ring``, gradients are summed as they become ready, and Summed reports the
+    result. With ``reuse``, the last Launch had the same base and ranges: its finished gradients are used and
+    its running work continues (design 3.3). Without it, running work is obsolete, unless ``kept`` is above 0:
+    then the last Launch had the same base and the first ``kept`` of these ranges, and only the others need to
+    be computed and added.
     """
 
     plan: Plan
@@ -104,8 +104,8 @@ class Hold(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Abort(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Stop the transfers of ``round``; nothing of them may land any more. What was launched for it may go
-    on: the next Launch says whether its gradients are wanted. A sum beside the protocol answers Summed."""
+    """Stop the transfers of ``round``; none may write to a buffer afterwards. Its computation may continue:
+    the next Launch says whether the gradients are needed. An external sum answers with Summed."""
 
     round: Round
 
@@ -210,8 +210,8 @@ class SaveShard(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Checksum(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Sum up the state ``lineage``, part by part, beside the training: no step waits for it but the vote on
-    the round that trains from it. Answered by Checksummed."""
+    """Checksum each part of the state ``lineage``, concurrently with training. Only the vote on the round
+    based on that state waits for it. Answered by Checksummed."""
 
     lineage: Lineage
 
@@ -251,15 +251,15 @@ class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Finish(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """The job is over, and this rank's state is its result: the process ends well, when what it was told to
-    send is on its way."""
+    """The job has ended, and this rank holds its final state. The process exits successfully once its pending
+    messages are sent."""
 
     step: Step
     lineage: Lineage
 
 
 class Note(Effect, frozen=True, array_like=True, tag=True):
-    """Something that people and logs want to know: a phase of the protocol was reached."""
+    """A log entry: the protocol has reached the phase ``what``."""
 
     what: str
     round: Round

@@ -6,12 +6,12 @@ are of kind CATCH_UP: replicas that have the final state serve it to the others.
     state      event                          next       what the leader does
     ---------  -----------------------------  ---------  ------------------------------------------
     WORKING    the head is final              LINGERING  waits for ``linger`` seconds at most
-    LINGERING  everybody has the last state,  OVER       tells its ranks, gives its lease up; the
-               or ``linger`` has passed                  processes end well
-    LINGERING  it has not the last state, and UNSERVED   exits for good, and says so
-               nobody can hand it over
-    LINGERING  a life has registered that is  WORKING    trains on
-               to go on beyond the end
+    LINGERING  everybody has the last state,  OVER       tells its ranks, releases its lease; the
+               or ``linger`` has passed                  processes exit successfully
+    LINGERING  it lacks the last state, and   UNSERVED   exits for good with an error
+               no source is left
+    LINGERING  a process has registered that  WORKING    trains on
+               asks for more steps
 
 Replicas wait ``PATIENCE`` times as long for a live replica that is fetching as for an absent one.
 """

@@ -19,10 +19,10 @@ class ErrorClass(enum.IntEnum):
 
 
 class ErrorReport(msgspec.Struct, frozen=True, array_like=True):
-    """Why a rank cannot finish a round, and whom it holds responsible.
+    """Why a rank cannot finish a round, and which replicas it blames.
 
     ``accused`` names replicas, seen from this rank: the neighbour whose connection was reset,
-    who never joined, or who joined and then stalled. It is empty when the fault is the rank's own.
+    that never joined, or that joined and then stalled. It is empty when the fault is the rank's own.
     """
 
     error_class: ErrorClass

@@ -35,7 +35,7 @@ class TimerFired(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The local gradient of ``bucket`` is there (buckets come in order 0, 1, ...).
+    """The local gradient of ``bucket`` is ready (buckets come in order 0, 1, ...).
 
     finite: False if some of it is infinite or not a number; only where ``not_finite`` asks for it
     """
@@ -46,10 +46,10 @@ class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """Forward and backward of ``samples`` in ``step`` took ``seconds``, whatever became of the round.
+    """Forward and backward of ``samples`` in ``step`` took ``seconds``, whatever the round's outcome.
 
     Only for a Launch that kept nothing, and not if ``stragglers`` is ``ignore``.
-    waited_s: of these seconds, for other ranks of the replica, as far as it is known
+    waited_s: the part of ``seconds`` spent waiting for other ranks of the replica, if known
     """
 
     step: Step
@@ -59,10 +59,10 @@ class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Summed(Event, frozen=True, array_like=True, tag=True):
-    """The sum of ``round`` that was made beside the protocol has ended (``external_sum.py``).
+    """The external sum of ``round`` has ended (``external_sum.py``).
 
     whole:   all sums are here
-    report:  why they are not, or why it is not known whether another member has them; None: it has
+    report:  why sums are missing here or unconfirmed at another member; None on success
     """
 
     round: Round
@@ -112,7 +112,7 @@ class Applied(Event, frozen=True, array_like=True, tag=True, gc=False):
 class Measured(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The answer to Measure: scalars of this rank's reduced shard, in the job's fixed order.
 
-    spoilt: what makes them infinite or not a number is, at least in part, this rank's own gradient
+    spoilt: this rank's own gradient is at least one cause of scalars that are infinite or NaN
     """
 
     round: Round
@@ -173,7 +173,7 @@ class Grow(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Pause(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The script begins other work than training, or ends it. A replica follows its leader's rank.
+    """The script pauses training for other work, or resumes. The leader's rank decides for the replica.
 
     final:  the script has left its loop, so the replica's other ranks may exit before this one
     """
@@ -183,8 +183,8 @@ class Pause(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Notice(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """To a leader: the processes of its replica will soon be ended. It leaves; and where nobody stays to hold
-    the newest state, that is written to a checkpoint first."""
+    """To a leader: its replica's processes will soon be terminated. The replica leaves; if no holder of the
+    newest state remains, that state is checkpointed first."""
 
 
 class Confirmed(Event, frozen=True, array_like=True, tag=True, gc=False):

@@ -1,20 +1,20 @@
-"""A sum across replicas that is made beside the protocol, as the rank sees it that wants it (design 3.4).
+"""One rank's view of a cross-replica sum that runs outside the protocol (design 3.4).
 
-Where ``ftar.sums`` is not ``ring``, no chunk passes through here. The driver has an all-reduce sum the round,
-and says once how that has ended (``Summed``).
+If ``ftar.sums`` is not ``ring``, the protocol handles no chunks. The driver runs an all-reduce for the round
+and reports its result once (``Summed``).
 
     state     event                                        next      what the member does
     --------  -------------------------------------------  --------  --------------------------------------
     SUMMING   all sums are here and at another member      FINISHED  votes yes
     SUMMING   all sums are here, elsewhere perhaps         COMPLETE  votes no, and keeps them
     SUMMING   a sum is missing                             FAILED    votes no
-    SUMMING   the leader seals the round                   LEAVING   has the all-reduce given up (Abort)
+    SUMMING   the leader seals the round                   LEAVING   aborts the all-reduce (Abort)
     LEAVING   all sums are here and at another member      FINISHED  answers the seal: every bucket is here
     LEAVING   all sums are here, elsewhere perhaps         COMPLETE  answers the same
     LEAVING   a sum is missing                             FAILED    answers: a bucket is missing (final)
 
-A seal is answered when the all-reduce has ended, not before (!): until then another member may be told that
-all sums are here, and count on it.
+A seal is answered only after the all-reduce has ended (!). Until then another member may still learn that all
+sums are here, and rely on it.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ExternalSum:
     """The sum of ``round``, which has ``chunks`` finished chunks for learners. ``copy.copy`` makes an
     independent copy.
 
-    failure:  why it has not ended well
+    failure:  why the sum did not succeed
     """
 
     __slots__ = ("_chunks", "_round", "failure", "state")
@@ -70,13 +70,13 @@ class ExternalSum:
         return self._chunks if self.complete else 0
 
     def leave(self, out: list[Effect]) -> None:
-        """The leader seals the round: what becomes of it is to be known soon."""
+        """The leader seals the round: abort the all-reduce to get its result quickly."""
         if self.state is ExternalSumState.SUMMING:
             self._move(ExternalSumState.LEAVING)
             out.append(Abort(self._round))
 
     def summed(self, whole: bool, report: ErrorReport | None) -> None:
-        """It has ended. ``report``: why not well; ``whole``: all sums are here."""
+        """The all-reduce has ended. ``report``: its error, if any; ``whole``: all sums are here."""
         assert whole or report is not None, "who lacks a sum says why"
         self.failure = report
         self._move(

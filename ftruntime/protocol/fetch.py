@@ -117,7 +117,7 @@ class Fetch:
         self._lost: tuple[MemberId, ...] = ()  # donors of this plan whose connection was lost
         self._have = 0  # bit i: range i is staged
         self._next = 0  # ranges from here on were never asked for
-        self._retry: dict[int, MemberId] = {}  # ranges to ask for again -> who failed with it
+        self._retry: dict[int, MemberId] = {}  # ranges to request again -> the donor that failed
         self._armed = False
 
     # -- read-only --------------------------------------------------------------------------
@@ -200,8 +200,8 @@ class Fetch:
     def donors_changed(self, donors: tuple[MemberId, ...], now: float, out: list[Effect]) -> None:
         """A new plan names ``donors`` for the same target. Nothing that arrived is lost.
 
-        A donor that the plan names again is believed to have its copy. Strikes stay, unless that
-        would leave nobody: a bad donor is better than none, and the checksum guards against it.
+        A donor that the plan names again is assumed to have its copy. Strikes are kept unless no donor would
+        be usable: a bad donor is better than none, and checksums catch corrupt data.
         """
         assert self._me not in donors, "a catcher is not its own donor"
         if not self._running():
@@ -219,15 +219,15 @@ class Fetch:
         self._settle(now, out)
 
     def timer(self, tag: int, now: float, out: list[Effect]) -> None:
-        """Late ranges move to another donor; with no other they stay, as links lose nothing.
+        """Move late ranges to another donor. If there is none, keep waiting: links do not drop messages.
 
-        A donor gets one strike a time, however many of its ranges are late.
+        A donor gets one strike per timeout, however many of its ranges are late.
         """
         if tag != self.tag:
             return
         self._armed = False
         for source in self._usable():
-            # Nothing is due later than a time-out from now, unless the clock went back: late, too (!).
+            # A deadline more than one timeout ahead means that the clock went backwards: count it late (!).
             beyond = now + self._range_timeout
             late = tuple(index for index, due in source.asked.items() if due <= now or due > beyond)
             if late:
@@ -256,8 +256,8 @@ class Fetch:
         return self._donors.get(MemberId(message.replica, message.incarnation))
 
     def _stage(self, source: _Source, index: int, out: list[Effect]) -> None:
-        # An intact range makes up for one strike: a long fetch outlives rare faults of a good
-        # donor, and a donor that fails more often than not still goes.
+        # An intact range cancels one strike. A long fetch thus tolerates rare faults of a good donor, and a
+        # donor that fails more often than not is still dropped.
         source.strikes = max(0, source.strikes - 1)
         self._have |= 1 << index
         self._retry.pop(index, None)
@@ -267,7 +267,7 @@ class Fetch:
         return [s for s in self._donors.values() if s.here and s.strikes < self._max_strikes]
 
     def _take_back(self, source: _Source, indices: tuple[int, ...]) -> None:
-        """``source`` no longer owes ``indices``; those still missing are asked for again."""
+        """Withdraw the requests for ``indices`` from ``source``, and queue the missing ones for a retry."""
         for index in indices:
             del source.asked[index]
             if not self._has(index):
@@ -281,7 +281,7 @@ class Fetch:
             source.asked[index] = now + self._range_timeout
 
     def _settle(self, now: float, out: list[Effect]) -> None:
-        """Draw the conclusions of an event: finish, starve, or keep every window full."""
+        """Update after an event: become COMPLETE or STARVED, or refill every donor's window."""
         if not self._running():
             return
         if self.fetched == self._ranges:
@@ -318,7 +318,7 @@ class Fetch:
             out.append(Send((source.member.replica, self._position), request))
 
     def _pick(self, source: _Source, alone: bool) -> int | None:
-        """The first missing range that nobody owes and that ``source`` did not just fail with."""
+        """The first missing range that is not requested and that ``source`` did not just fail to send."""
         again = [i for i, failed in self._retry.items() if alone or failed != source.member]
         if again:
             index = min(again)

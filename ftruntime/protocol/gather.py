@@ -1,4 +1,4 @@
-"""What a rank of the tree has heard from its subtree: answers come up once, votes may change.
+"""Aggregation of a subtree's replies. Answers are given once; votes may change.
 
 Only ranks with children keep any of this; a leaf answers for itself alone.
 """
@@ -41,7 +41,7 @@ class Ballot:
         return other
 
     def cast(self, voter: Position, yes: bool, scalars: Scalars, report: ErrorReport | None) -> bool | None:
-        """Count a vote; what to pass on of it, as the class says."""
+        """Count a vote and return what to forward (see the class)."""
         if not yes:
             self._yes.pop(voter, None)
             if self._said_no:
@@ -57,7 +57,7 @@ class Ballot:
 
 
 class RollCall:
-    """Who of a subtree has answered a question that has one answer."""
+    """Tracks which ranks of a subtree have acknowledged a request."""
 
     __slots__ = ("_missing",)
 

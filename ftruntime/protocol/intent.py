@@ -1,8 +1,8 @@
-"""What a leader wants of the head, and the head that would grant it.
+"""A change that a leader requests, and the head that results from it.
 
 An intent is evaluated against the newest head that the leader has seen, again after every failed
-compare-and-set, and always with the same round: so a lost answer or a lost race ends in what
-became of that round, never in a second commit (!).
+compare-and-set, and always with the same round. A lost answer or a lost race therefore yields that round's
+outcome, never a second commit (!).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Intent(msgspec.Struct, frozen=True):
     """``fresh``: read the head, then the records, before deciding; a commit needs no such read.
 
     waited, rested: see ``advice.should_close``
-    finite: of a commit: whether its gradients are
+    finite: for a commit, whether its gradients are finite
     """
 
     want: Want
@@ -51,9 +51,9 @@ class Intent(msgspec.Struct, frozen=True):
 def evaluate(
     config: JobConfig, client: StoreClient, intent: Intent, me: MemberId, members: Members | None = None
 ) -> Advance:
-    """The head to write for ``intent``, or what makes it needless or too early.
+    """The head to write for ``intent``, or why the intent is obsolete or must wait.
 
-    members: as they were just read, if they were; else as the watch has brought them
+    members: the result of a fresh read; by default, the view maintained by the watch
     """
     head, members = client.head, members or client.members
     if head is None:
@@ -61,7 +61,7 @@ def evaluate(
     if intent.want is Want.COMMIT:
         return advance(config, head, intent.round, Fate.COMMITTED, me, members, intent.finite)
     if intent.want is Want.CLOSE:
-        # Advised by what the watch had brought: who has just begun to watch may not know who is there.
+        # Check again: the intent came from the watched view, which may lack members just after startup.
         advised = should_close(config, head, me, members, intent.waited, intent.rested)
         if intent.round == head.round and not advised:
             return NotYet(f"nothing speaks for closing round {intent.round} yet")

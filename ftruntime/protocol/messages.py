@@ -1,4 +1,4 @@
-"""Everything that one rank says to another.
+"""All messages between ranks.
 
 Three kinds of link carry them, each FIFO: the tree inside a replica, the ring at one position,
 and the catch-up links between equal positions. A message that crosses replicas carries the
@@ -49,7 +49,7 @@ class Verdict(enum.IntEnum):
 
 
 class Outcome(Message, frozen=True, array_like=True, tag=True):
-    """What became of a round: the only thing that makes a rank apply or drop (design 3.3).
+    """The outcome of a round: the only message that makes a rank apply or drop (design 3.3).
 
     ``order`` numbers what a leader asks of its ranks; ``Done`` answers it.
     """
@@ -100,7 +100,7 @@ class WriteCheckpoint(Message, frozen=True, array_like=True, tag=True):
 
 
 class RollCall(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """Say that you are there: no round asks it of you, and one that hangs is not seen otherwise."""
+    """A liveness check, answered by ``Done``. It detects hung ranks in a replica that is not voting."""
 
     order: int
 
@@ -113,7 +113,7 @@ class Evict(Message, frozen=True, array_like=True, tag=True):
 
 
 class Finish(Message, frozen=True, array_like=True, tag=True):
-    """The job is over with this state, which every rank of the replica has: end well."""
+    """The job has ended with this state, which every rank of the replica has: exit successfully."""
 
     step: Step
     lineage: Lineage
@@ -147,7 +147,7 @@ class Sealed(Message, frozen=True, array_like=True, tag=True):
 
 
 class Done(Message, frozen=True, array_like=True, tag=True):
-    """A whole subtree has carried out order number ``order``; or a rank could not write a shard: why."""
+    """A whole subtree has completed ``order``, or ``failure`` says why a rank could not write its shard."""
 
     order: int
     failure: str = ""
@@ -170,7 +170,7 @@ class Prepared(Message, frozen=True, array_like=True, tag=True):
 
 
 class Remark(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """Something that a rank has found and that people want to know: the leader makes a Note of it."""
+    """A rank's diagnostic for the operator. The leader logs it as a Note."""
 
     round: Round
     what: str
@@ -181,8 +181,8 @@ class Remark(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Join(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To the left neighbour: I am in round ``round``; you may use all my receive slots. ``received``: chunks
-    that have come, to whom says it again."""
+    """To the left neighbour: the sender has entered ``round`` and grants all its receive slots. ``received``:
+    in a repeated Join, the number of chunks that have already arrived."""
 
     round: Round
     replica: Replica
@@ -197,7 +197,7 @@ class Chunk(Message, frozen=True, array_like=True, tag=True, gc=False):
     incarnation: Incarnation
     seq: int
     push: bool
-    data: object = None  # the device's business; the protocol never looks inside
+    data: object = None  # payload for the device; opaque to the protocol
 
 
 class Ack(Message, frozen=True, array_like=True, tag=True, gc=False):
@@ -209,7 +209,7 @@ class Ack(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Probe(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To a neighbour that is late: are you there, and whom are you waiting for?"""
+    """Asks a late neighbour whether it is alive and which replica it is waiting for."""
 
     round: Round
     incarnation: Incarnation
@@ -224,7 +224,7 @@ class Waiting(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To the peers of this position: what the state that we train from sums up to, part by part."""
+    """To the peers of this position: the checksum of each part of the round's base state."""
 
     lineage: Lineage
     replica: Replica

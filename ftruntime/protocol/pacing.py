@@ -1,4 +1,4 @@
-"""A leader's view of its own replica's speed: it measures, says when it is a straggler, and gives way."""
+"""A leader's view of its replica's speed: measures it, reports a straggler, and orders its eviction."""
 
 from __future__ import annotations
 

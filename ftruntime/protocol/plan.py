@@ -1,7 +1,7 @@
-"""The plan of a round: who trains what on which state, and who catches up from whom.
+"""The plan of a round: its base state, the contributors and their samples, the catchers and their donors.
 
-A plan is immutable and complete: two members that hold the same plan need no further word to
-do the same thing. ``planner.py`` makes plans; this file says what one is.
+A plan is immutable and complete: members that hold the same plan act consistently without further messages.
+``planner.py`` makes plans; this file defines them.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state that one fetch brings. All its ranges carry this one name (design 3.5)."""
+    """The state to fetch. All ranges of one fetch carry this identifier (design 3.5)."""
 
     step: Step
     lineage: Lineage
 
 
 class Catcher(msgspec.Struct, frozen=True, array_like=True):
-    """A member that is not (yet) a contributor, and how it gets there.
+    """A member that is not (yet) a contributor, and how it catches up.
 
-    fetch:   the state to fetch; None when the member is level or goes on by held gradients alone
+    fetch:   the state to fetch; None when the member is up to date or needs only held gradients
     donors:  members that keep a frozen copy of ``fetch`` while they are named here
     tap:     the contributor whose ranks forward finished chunks; None without contributors
     zeros:   it is a member of the ring, and sends zeros
@@ -53,7 +53,7 @@ class Catcher(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def holds(self) -> bool:
-        """Whether the reduced gradients of the round come to it, one way or the other."""
+        """Whether it receives the round's reduced gradients, through a tap or in the ring."""
         return self.zeros or self.tap is not None
 
 
@@ -87,7 +87,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     reason: str = ""
 
     def ring(self) -> tuple[MemberId, ...]:
-        """Members of the ring in order: contributors first, so that zeros never part them."""
+        """Members of the ring in order: contributors first, so that no catcher sits between them."""
         return self.contributors + tuple(c.member for c in self.catchers if c.zeros)
 
     def catcher(self, member: MemberId) -> Catcher | None:
@@ -108,7 +108,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
         return Base(self.base.step + 1, self.lineage_after, ledger)
 
     def gist(self) -> object:
-        """What the plan makes anyone do, less its number."""
+        """The work that the plan assigns, without the round number, for comparing plans."""
         return self.kind, self.base.lineage, self.contributors, self.catchers, self.restore
 
 
@@ -119,7 +119,7 @@ def lineage_root(job: str, initial_digest: str) -> Lineage:
 
 
 def beginning(config: JobConfig) -> Base:
-    """The state before any commit. What another job has trained of it is part of its name (design 3.9)."""
+    """The state before any commit. Its lineage covers progress inherited from another job (design 3.9)."""
     origin, digest = config.origin, config.initial_digest
     if origin.step or origin.ledger:
         digest = f"{digest}\0{origin.step}\0{origin.ledger}"

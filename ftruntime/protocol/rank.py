@@ -52,9 +52,9 @@ class Rank:
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Forget what nothing that may still happen depends on, for a driver that compares ranks: notices of
-        rounds that are over, how calls and orders are counted, and store calls for ``unawaited`` purposes,
-        whose answers the driver will not bring. Returns the numbers of the calls still waited for."""
+        """Discard state that cannot affect future behaviour, for drivers that compare ranks: markers of past
+        rounds, the counters of calls and orders, and store calls for ``unawaited`` purposes, which the driver
+        will not answer. Returns the numbers of the calls that are still pending."""
         return () if self.leader is None else self.leader.simplify(unawaited)
 
     def step(self, event: e.Event, now: float) -> list[Effect]:
@@ -79,13 +79,13 @@ class Rank:
         return out
 
     def awaits(self, name: str, tag: int) -> bool:
-        """Whether a timer that was set still means anything; firing one that does not is harmless."""
+        """Whether a timer is still relevant. Firing an obsolete one is harmless."""
         if name in LEADER_TIMERS:
             return self.leader is not None and self.leader.awaits(name, tag)
         return self.member.awaits(name, tag)
 
     def _talk(self, leader: Leader, now: float, out: list[Effect]) -> None:
-        """Leader and member of position 0 talk until neither has anything more to say."""
+        """Deliver messages between the leader and the member at position 0 until both queues are empty."""
         member = self.member
         while member.up or leader.down:
             if member.up:

@@ -1,4 +1,4 @@
-"""How a job and its members come into being: genesis and ``register`` (design 3.2).
+"""Creating a job and registering its members: ``genesis`` and ``register`` (design 3.2).
 
 Pure functions over the head. A new incarnation fences the old one; the nonce makes a repeat
 after a lost answer return the same incarnation: a member must not fence itself.
@@ -50,8 +50,9 @@ def genesis(config: JobConfig, until: Step = 0) -> Head:
 def superseded(head: Head, replica: Replica, nonce: str, attempt: int) -> bool:
     """Whether a later process of ``replica`` than that of ``attempt`` has registered.
 
-    The first process registers as incarnation 1 at least, the next as 2, so an incarnation beyond our turn
-    is that of a later one: whoever was taken for dead, and comes late, must not fence its successor (!).
+    The first process registers as incarnation 1 or higher, the next as 2 or higher, so an incarnation above
+    ``attempt`` belongs to a later process. A process that was presumed dead and registers late must not fence
+    its successor (!).
     """
     incarnation, registered = head.incarnations[replica]
     return incarnation > attempt and registered != nonce
@@ -60,12 +61,12 @@ def superseded(head: Head, replica: Replica, nonce: str, attempt: int) -> bool:
 def register(
     config: JobConfig, head: Head, replica: Replica, nonce: str, attempt: int = 0, until: Step = 0
 ) -> tuple[Head, Incarnation]:
-    """Enter a new life of ``replica``. Returns the head to write and the incarnation.
+    """Register a new incarnation of ``replica``. Returns the head to write and the incarnation.
 
     ``attempt``: how many processes of this replica there were before. The incarnation is above it too: in a
-    store that came back older, the head's count alone would name two lives alike.
-    until: the last step that this life was asked for. The job goes on to the largest that anybody brings: one
-    that is over goes on when it is started again with a larger one, and with no other.
+    store that came back older, the head's count alone could give two processes the same one.
+    until: the last step that this process was asked for. The job runs to the largest of all, so a finished
+    job resumes only if it is restarted with a larger one.
     The same nonce returns the same incarnation and the head unchanged (!). Raises ConfigError if
     the member was configured for another job: it must stop, both values are named.
     """

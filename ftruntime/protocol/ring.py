@@ -11,9 +11,9 @@
     SEALED     sealed while incomplete: takes nothing    -
                and acknowledges nothing any more
 
-JOINING and RUNNING leave to SEALED by ``seal``. A COMPLETE ring that is sealed stays what it is: it can still
-finish, and it tells the left neighbour nothing further. Patience (``ring_patience``) is a second
-machine beside this one: a late or failed ring is still in one of these states, and what arrives counts.
+``seal`` moves JOINING and RUNNING to SEALED. A COMPLETE ring keeps its state when sealed: it can still
+finish, but acknowledges nothing more to the left neighbour. Timeouts (``ring_timeouts``) are a separate state
+machine: a late or failed ring is still in one of these states and still processes what arrives.
 
 Slots and credits are in ``ring_flow``, numbers and bytes in ``geometry``. Every input takes the time ``now``
 (seconds) and appends to ``out`` what it wants done; inputs that may be stale return False when ignored.
@@ -108,8 +108,8 @@ class Ring(RingTimeouts):
         return self.state is RingState.FINISHED
 
     def image(self) -> tuple[object, ...]:
-        """All that this ring is, but for its position. Rings with equal images do the same from here on.
-        Written out, here and in ``become``: it is done for every rank of a job, some times a round."""
+        """This ring's state without its position. Equal images mean equal future behaviour. The fields are
+        spelled out here and in ``become`` for speed: both run several times per rank and round."""
         return (
             self._ack_at, self._ack_every, self._asked, self._chunk_timeout, self._credit_end,
             self._culprit, self._fill_piece, self._forward_end, self._heard_left, self._highest,
@@ -123,7 +123,7 @@ class Ring(RingTimeouts):
         )  # fmt: skip
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Be what a ring with ``image`` is, at the own position."""
+        """Take on the state in ``image``, keeping this ring's position."""
         (
             self._ack_at, self._ack_every, self._asked, self._chunk_timeout, self._credit_end,
             self._culprit, self._fill_piece, self._forward_end, self._heard_left, self._highest,
@@ -150,7 +150,7 @@ class Ring(RingTimeouts):
         self._arm(self._chunk_timeout, out)
 
     def bucket_ready(self, bucket: int, now: float, out: list[Effect]) -> None:
-        """The local gradient of ``bucket`` is there. Raises ProtocolError out of order."""
+        """The local gradient of ``bucket`` is ready. Raises ProtocolError if it is out of order."""
         if self.state is RingState.SEALED:
             return
         if bucket != self.ready or bucket >= len(self.geometry.buckets):
@@ -183,7 +183,7 @@ class Ring(RingTimeouts):
     # -- neighbours --------------------------------------------------------------------------
 
     def handle(self, source: Replica, message: RingMessage, now: float, out: list[Effect]) -> bool:
-        """Any message of the ring. False: of another round or life, or known already, and ignored."""
+        """Handle any ring message. False: ignored as a duplicate, or from another round or incarnation."""
         if isinstance(message, Chunk):
             known = self.is_left(source, message.round, message.incarnation)
             return known and self.chunk(message.seq, message.push, now, out)
@@ -198,9 +198,9 @@ class Ring(RingTimeouts):
         return self.waiting(source, message, now, out)
 
     def join(self, message: Join, now: float, out: list[Effect]) -> bool:
-        """The right neighbour grants its slots; said again, it wants again what it has not acknowledged.
+        """The right neighbour grants its slots. A repeated Join requests all unacknowledged chunks again.
 
-        A single slot keeps nothing to send again: it was free as soon as the transfer had ended.
+        With a single slot nothing can be resent: the slot is freed as soon as its transfer ends.
         """
         if not self.is_right(message.replica, message.round, message.incarnation):
             return False
@@ -217,7 +217,7 @@ class Ring(RingTimeouts):
         return True
 
     def chunk(self, seq: int, push: bool, now: float, out: list[Effect]) -> bool:
-        """Chunk ``seq`` of this round came from the left neighbour's current life: the caller has checked.
+        """Chunk ``seq`` came from the left neighbour. The caller has checked round and incarnation.
 
         False: a duplicate, a gap, or sealed. Raises ProtocolError beyond the end of the round.
         This is the hot path: 22 calls a rank and round in a ring of 12, for 98,304 ranks.
@@ -259,7 +259,7 @@ class Ring(RingTimeouts):
         return True
 
     def _unexpected_chunk(self, seq: int, now: float, out: list[Effect]) -> bool:
-        """Sealed, or not the next one: what is known is acknowledged again, a gap breaks the link."""
+        """Sealed, or out of sequence: a duplicate is acknowledged again, and a gap is a link error."""
         if seq > self.received and not self.sealed and self.left_up:
             reason = f"sent chunk {seq} where {self.received} was due"
             self.transient(self.left.replica, reason, now, out)
@@ -298,7 +298,7 @@ class Ring(RingTimeouts):
     def transient(self, peer: Replica, reason: str, now: float, out: list[Effect]) -> bool:
         """A transfer to or from ``peer`` failed in a way that a fresh connection may fix.
 
-        False: not a neighbour, or its connection is being made anew already.
+        False: not a neighbour, or already reconnecting.
         """
         left = peer == self.left.replica and self.left_up
         right = peer == self.right.replica and self.right_up
@@ -339,7 +339,7 @@ class Ring(RingTimeouts):
     def peer_lost(
         self, replica: Replica, incarnation: Incarnation, reason: str, now: float, out: list[Effect]
     ) -> bool:
-        """The connection to a neighbour is gone for good. False: not a neighbour, or another life of it."""
+        """The connection to a neighbour is gone for good. False: not a neighbour, or another incarnation."""
         left = self.is_left(replica, self.round, incarnation)
         right = self.is_right(replica, self.round, incarnation)
         self.left_up &= not left
@@ -349,7 +349,7 @@ class Ring(RingTimeouts):
         return left or right
 
     def _lost(self, left: bool, right: bool, peer: Replica, reason: str) -> None:
-        """A neighbour that is not needed any more may go."""
+        """Fail the round only if the lost neighbour is still needed."""
         if (left and not self.complete) or (right and not self.acked_all):
             self._fail(WaitEvent.FAULT, peer, reason)
 

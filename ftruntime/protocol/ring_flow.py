@@ -246,7 +246,7 @@ class Flow:
             self._ack(out)
 
     def _ack(self, out: list[Effect]) -> None:
-        """Tell the left neighbour what is consumed, if it may know.
+        """Acknowledge the consumed chunks to the left neighbour, if that is allowed.
 
         A sealed rank acknowledges nothing further. A member that does not contribute withholds its last
         ack until its right neighbour has acknowledged everything (!): so a contributor's yes means that

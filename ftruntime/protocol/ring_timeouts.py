@@ -1,6 +1,6 @@
-"""When a rank loses patience with its ring, and whom it then holds responsible (design 3.4).
+"""Ring timeouts: when a rank gives up waiting, and which replica it accuses (design 3.4).
 
-    mood      leaves to   when
+    state      leaves to   when
     --------  ----------  ---------------------------------------------------------------------
     ON_TIME   LATE        no progress for ``chunk_timeout``, and it is a neighbour that is waited for: Probe
               FAILED      a neighbour is lost, or its retries are used up
@@ -8,9 +8,9 @@
               FAILED      no progress for another ``chunk_timeout``; or as above
     FAILED    -           the report is made once; the flow itself goes on, a later yes overwrites a no
 
-The clock of a rank whose own bucket is not ready accuses no one. A probed neighbour answers with the culprit:
-itself if it is the slow one, otherwise whom it waits for in turn. It asks on in that direction, and passes on
-what it learns, so the name of the one that hangs travels along the chain of those who wait. Who hears nothing
+A rank whose own bucket is not ready makes no accusation. A probed neighbour answers with the culprit: itself
+if it is the slow one, otherwise the replica that it waits for. It then probes in that direction and relays
+the answer, so the hung replica's id travels along the chain of waiting ranks. A rank that gets no answer
 accuses the silent neighbour.
 """
 
@@ -53,7 +53,7 @@ WAIT_MOVES: Final = {
 
 
 class Side(enum.Enum):
-    """Where the one is that a rank waits for."""
+    """The side that a rank is waiting for."""
 
     SELF = enum.auto()
     LEFT = enum.auto()
@@ -77,10 +77,10 @@ TIMEOUT_SLOTS: Final = (
 
 
 class RingTimeouts(Flow):
-    """The clock of one rank's ring.
+    """Timeouts and probes of one rank's ring.
 
     progress_at:  when something last moved (seconds)
-    failure:      why this rank cannot finish the round, once it thinks so
+    failure:      why this rank cannot finish the round, once that is detected
     """
 
     __slots__ = TIMEOUT_SLOTS
@@ -119,12 +119,12 @@ class RingTimeouts(Flow):
         if self.failure is not None or self.total == 0 or self._has_ended():
             return
         self._settle()
-        # Nothing was in the future, unless the clock went back: no patience is longer for that (!).
+        # Clamp future timestamps: a clock that went backwards must not lengthen a timeout (!).
         self.progress_at, self._late_at = min(now, self.progress_at), min(now, self._late_at)
         since = self._late_at if self._wait_state is WaitState.LATE else self.progress_at
         rest = since + self._chunk_timeout - now
         if self._waits_for() is Side.SELF or not (self.contributing or self.received or self.acked):
-            # Who sends zeros is ready from the start: its clock runs only when the ring has begun to move.
+            # A zeros member is ready from the start, so its timeout begins only once chunks move.
             self._arm(self._chunk_timeout, out)
         elif rest > EARLY:
             self._arm(rest, out)
@@ -157,23 +157,23 @@ class RingTimeouts(Flow):
                 self._enter(WaitEvent.PROGRESS)
 
     def _forget(self) -> None:
-        """Who asked and what was answered means nothing after progress."""
+        """Discard probes and their answers: progress makes them obsolete."""
         self._asked = Side.SELF  # the neighbour that was sent a Probe; SELF for none
-        self._culprit: Replica | None = None  # whom it named
+        self._culprit: Replica | None = None  # the replica named in its answer
         self._left_asks = self._right_asks = False
         self._relays = 0
 
-    # -- who waits for whom ------------------------------------------------------------------
+    # -- wait dependencies -------------------------------------------------------------------
 
     def _waits_for(self) -> Side:
-        """Whom this rank waits for, on its own account."""
+        """The side that blocks this rank's own progress."""
         no_credit = not self.joined and self.filled > 0
         if self.consumed == self.total or no_credit:
             return Side.RIGHT
         return self._take_waits_for()
 
     def _take_waits_for(self) -> Side:
-        """Who keeps this rank from consuming (and acknowledging) its next chunk."""
+        """The side that keeps this rank from consuming (and acknowledging) its next chunk."""
         if self.consumed == self.total:
             return Side.RIGHT if self.withholding else Side.SELF
         if self.sealed:
@@ -183,7 +183,7 @@ class RingTimeouts(Flow):
         return Side.LEFT if self.consumed == self.received else Side.RIGHT
 
     def _give_waits_for(self) -> Side:
-        """Who keeps this rank from sending its next chunk."""
+        """The side that keeps this rank from sending its next chunk."""
         if self.posted < self.filled or self.filled == self.total:
             return Side.RIGHT
         if self.sealed:
@@ -196,7 +196,7 @@ class RingTimeouts(Flow):
         return Side.SELF if self._own_end == self._own_first else Side.RIGHT
 
     def _blamed(self, side: Side) -> Replica:
-        """The replica to name when ``side`` is waited for, by the best knowledge there is."""
+        """The replica to blame for a wait on ``side``: the probe's answer if any, else that side itself."""
         if side is Side.SELF:
             return self.me.replica
         if side is self._asked and self._culprit is not None:
@@ -217,7 +217,7 @@ class RingTimeouts(Flow):
         return round == self.round and incarnation == self.right.incarnation and source == self.right.replica
 
     def probe(self, source: Replica, message: Probe, now: float, out: list[Effect]) -> bool:
-        """A neighbour asks whom this rank waits for. False: it is stale, and ignored."""
+        """Answer a neighbour's probe. False: it is stale, and ignored."""
         left = self.is_left(source, message.round, message.incarnation)
         right = self.is_right(source, message.round, message.incarnation)
         if not (left or right):
@@ -229,7 +229,7 @@ class RingTimeouts(Flow):
             self._remind_left(out)
         side = self._answer_to(left, right)
         self._answer(side, self._to_left if left else self._to_right, out)
-        # The one that is waited for may know more; but the asker itself cannot.
+        # Probe the blocking neighbour in turn, unless it sent this probe.
         if (side is Side.LEFT and not left) or (side is Side.RIGHT and not right):
             self._ask_once(side, out)
         return True
@@ -252,7 +252,7 @@ class RingTimeouts(Flow):
         return True
 
     def _answer_to(self, left: bool, right: bool) -> Side:
-        """Whom the asker is to blame: left waits for acks, right for chunks, a ring of two for both."""
+        """The side that blocks the prober: left waits for acks, right for chunks, a ring of two for both."""
         take, give = self._take_waits_for(), self._give_waits_for()
         if left and right:
             return take if take is Side.SELF and not self.complete else give
@@ -262,9 +262,9 @@ class RingTimeouts(Flow):
         out.append(Send(to, Waiting(self.round, self.me.incarnation, self._blamed(side))))
 
     def _repeat(self, left: bool, right: bool, out: list[Effect]) -> None:
-        """A neighbour waits for this rank, which waits for it: a broken link lost something. Say it again.
+        """This rank and a neighbour wait for each other, so a broken link lost a message. Resend.
 
-        If that does not help, the neighbour (or the link) is at fault, for all that this rank can know.
+        If that does not help, this rank can only conclude that the neighbour or the link is at fault.
         """
         if left:
             self._remind_left(out)
@@ -273,9 +273,9 @@ class RingTimeouts(Flow):
             self._post_filled(out)
 
     def _remind_left(self, out: list[Effect]) -> None:
-        """Say again what the left neighbour may have missed: the Join, or the last ack.
+        """Resend what the left neighbour may have missed: the Join, or the last ack.
 
-        Not an ack ahead of time: a neighbour would take it for progress, and forget who asked it.
+        Never a newer ack: the neighbour would count it as progress and discard its pending probes.
         """
         if self.acknowledged > 0:
             out.append(Send(self._to_left, Ack(self.round, self.me.incarnation, self.acknowledged)))
@@ -286,7 +286,7 @@ class RingTimeouts(Flow):
         return Join(self.round, self.me.replica, self.me.incarnation, self.received)
 
     def _relay(self, out: list[Effect]) -> None:
-        """Pass a better answer on to who asked before; names go once round the ring at most."""
+        """Relay an updated answer to the neighbour that probed. Answers circle the ring at most once."""
         if self._relays == self.geometry.members:
             return
         self._relays += 1
@@ -331,7 +331,7 @@ class RingTimeouts(Flow):
             self.failure = ErrorReport(ErrorClass.PEER_LOST, f"replica {accused} {reason}", (accused,))
 
     def _give_up(self, reason: str) -> None:
-        """The round cannot be finished, and that is nobody's fault."""
+        """Fail the round without accusing any replica."""
         if self.failure is None:
             self._settle()
             self._enter(WaitEvent.FAULT)

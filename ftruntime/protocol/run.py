@@ -1,4 +1,4 @@
-"""A contributor's round, seen by its leader: from the plan to what became of it (design 3.3).
+"""A contributor's round, as tracked by its leader from the plan to the outcome (design 3.3).
 
     state      event                        next       what the leader does
     ---------  ---------------------------  ---------  ------------------------------------------
@@ -53,7 +53,7 @@ WHOLE = (RunState.KEPT, RunState.COMPLETE)  # every rank has every bucket
 
 class Run:
     """One contributor's round. ``report`` is the first reason why it may not finish; ``yes``: all
-    ranks have voted yes, which a seal that is under way does not undo; ``late``: nobody is waited for."""
+    ranks have voted yes, which a seal that is under way does not undo; ``late``: the late timer fired."""
 
     __slots__ = ("late", "plan", "report", "scalars", "state", "yes")
 

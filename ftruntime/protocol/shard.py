@@ -1,4 +1,4 @@
-"""A rank's shard: whether it is changing, and how it comes from and goes to others (design 3.5).
+"""A rank's shard: changing, fetching, serving and saving it (design 3.5).
 
     phase      event                next      what the rank does
     ---------  -------------------  --------  ----------------------------------------------------
@@ -80,11 +80,11 @@ class Shard(Branch):
         self._fetch: Fetch | None = None
         self._fetch_number = 0
         self._restoring: Target | None = None
-        self._slow = 0  # fetches in a row that struck all donors out
+        self._slow = 0  # consecutive fetches in which every donor failed
         self._staged = False
         self._saving: tuple[int, str] | None = None
         self._checkpoint = 0  # the order to write the newest checkpoint
-        self._passed_over = 0  # and the one before it, for which nobody waits any more
+        self._passed_over = 0  # the previous such order, which is abandoned
         self._warm = False
 
     def _clone_shard(self, other: Shard) -> None:
@@ -123,7 +123,7 @@ class Shard(Branch):
         return self._donor
 
     def _freeze(self, task: Task, out: list[Effect]) -> None:
-        """Before anything of the round can change the state (!)."""
+        """Freeze the states that catchers need, before the round can change anything (!)."""
         if self._donor is not None or task.wanted:
             wanted = {lineage: frozenset(catchers) for lineage, catchers in task.wanted}
             self._donor_machine().plan(wanted, Target(self.step, self.lineage), out)
@@ -155,7 +155,7 @@ class Shard(Branch):
         self._fetch_progress(out)
 
     def _new_fetch(self, target: Target, donors: tuple[MemberId, ...]) -> Fetch:
-        """Links may be slower than expected: with the same patience every fetch would fail."""
+        """Double the timeout after each failed fetch; on slow links a fixed one would fail every time."""
         c = self._config.catch_up
         return Fetch(
             target,
@@ -173,7 +173,7 @@ class Shard(Branch):
         self._stop(out)
 
     def _stop(self, out: list[Effect]) -> None:
-        """Throw away what is staged, and what the subtree has said of it."""
+        """Discard the staged shard and the subtree's replies about it."""
         if self._fetch is not None and self._fetch.state is not FetchState.CANCELLED:
             self._slow += self._fetch.starved and bool(self._fetch.struck)
             self._fetch.cancel(out)
@@ -193,7 +193,7 @@ class Shard(Branch):
             self._fetch_progress(out)
 
     def _fetch_progress(self, out: list[Effect]) -> None:
-        """Tell the leader that the shard is staged, once, or that no donor can be had."""
+        """Report to the leader, once, that the shard is staged, or that no donor is available."""
         fetch = self._fetch
         if fetch is None or self._staged:
             return
@@ -238,13 +238,13 @@ class Shard(Branch):
         self, source: Address, message: m.WriteCheckpoint, now: float, out: list[Effect]
     ) -> None:
         self._passed_over, self._checkpoint = self._checkpoint, message.order
-        # If some shard of the last one failed, its roll would stay open here for ever.
+        # If a shard of the previous checkpoint failed, its roll call would never complete.
         self._forget_call("done", self._passed_over)
         self._saving = (message.order, message.name)
         out.append(SaveShard(message.name, self.step, self.lineage))
 
     def saved(self, name: str, ok: bool, reason: str, out: list[Effect]) -> None:
-        """The shard of checkpoint ``name`` is durable. One that is not is never put on record."""
+        """Report whether the shard of checkpoint ``name`` is durable. If not, it is never recorded."""
         if self._saving is not None and self._saving[1] == name:
             order, self._saving = self._saving[0], None
             if ok:

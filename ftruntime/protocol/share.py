@@ -1,4 +1,4 @@
-"""One rank's share in one round: what it reduces or holds, and what it has said of it.
+"""One rank's share in one round: what it reduces or holds, and how it has voted.
 
 state     event                                    next      what the member does
 --------  ---------------------------------------  --------  -------------------------------------
@@ -95,8 +95,8 @@ class Share:
         return other
 
     def image(self) -> tuple[object, ...]:
-        """How far this share is, beside its ring and its scalars' values. Shares of equal place in the tree
-        that have equal images, and rings with equal images, do the same from here on."""
+        """This share's progress, without its ring and the values of its scalars. Shares at equivalent places
+        in the tree behave identically if their images and those of their rings are equal."""
         source = None if self.source is None else self.source.image()
         return (
             self.state,
@@ -109,7 +109,7 @@ class Share:
         )
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Be as far as a share of another position that has done the same; the scalars stay one's own."""
+        """Copy the progress of an equivalent share at another position, but not its scalars."""
         self.state, self.said_no, self.sealing, self.spoilt, _, source, self.whole_at = image
         if self.source is not None:
             self.source.become(source)
@@ -132,18 +132,18 @@ class Share:
 
     @property
     def acknowledged(self) -> bool:
-        """Another member has every chunk too (!): what a yes needs."""
+        """Whether another member has every chunk too, which a yes vote requires (!)."""
         if self.external is not None:
             return self.external.state is Sum.FINISHED
         return self.ring is None or self.ring.finished
 
     @property
     def served(self) -> bool:
-        """Nobody takes a chunk from here any more."""
+        """Whether no neighbour needs any more chunks from this rank."""
         return self.external is not None or self.acknowledged
 
     def lacks(self, out: list[Effect]) -> bool:
-        """Sealed: whether some bucket is missing for good. A sum beside the protocol may still end well."""
+        """Seal, and return whether a bucket is permanently missing. An external sum may still succeed."""
         if self.external is not None:
             self.external.leave(out)
             return self.external.state is Sum.FAILED

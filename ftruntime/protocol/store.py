@@ -34,13 +34,13 @@ class Cas(Request, frozen=True, array_like=True, tag=True):
 
 
 class Put(Request, frozen=True, array_like=True, tag=True):
-    """Overwrite the record of ``record.member``; refused for an incarnation that was succeeded."""
+    """Overwrite the record of ``record.member``; refused for a superseded incarnation."""
 
     record: Record
 
 
 class Renew(Request, frozen=True, array_like=True, tag=True):
-    """Take or prolong the lease of ``member`` for ``ttl`` seconds; refused for a succeeded one."""
+    """Take or extend the lease of ``member`` for ``ttl`` seconds; refused for a superseded incarnation."""
 
     member: MemberId
     ttl: float
@@ -61,7 +61,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class CasDone(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Answer to Cas: whether it was taken, and the head that stands now."""
+    """Answer to Cas: whether it succeeded, and the current head."""
 
     taken: bool
     head: Head | None

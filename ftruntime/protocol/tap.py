@@ -97,12 +97,12 @@ class TapSource:
         return twin
 
     def image(self) -> tuple[object, ...]:
-        """All that this source is, but for its position: what ``become`` takes."""
+        """This source's state without its position, for ``become``."""
         learners = tuple((x.member, x.opened, x.posted, x.acked) for x in self._learners.values())
         return self._finished, self._ended, self._lost, learners
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Be what a source with ``image`` is, at the own position."""
+        """Take on the state in ``image``, keeping this source's position."""
         self._finished, self._ended, self._lost, learners = image
         for member in self._lost:
             self._learners.pop(member, None)
@@ -122,7 +122,7 @@ class TapSource:
         member = MemberId(message.replica, message.incarnation)
         learner = self._learners.get(member)
         if member in self._lost and message.round == self.round and message.count == 0:
-            # It lives, and its connection was reset before it asked: it must not wait for nothing.
+            # The learner is alive, but its connection was reset before it asked. End its wait.
             self._tell_end(_Learner(member), out)
         if learner is None or message.round != self.round or message.count > learner.posted:
             return
@@ -134,14 +134,14 @@ class TapSource:
             self._tell_end(learner, out)
 
     def learner_lost(self, replica: Replica, incarnation: Incarnation) -> None:
-        """Forget a learner, but that it was one."""
+        """Stop serving a learner, but remember it so that a later request gets a TapEnd."""
         if self._learners.pop(MemberId(replica, incarnation), None) is not None:
             self._lost = (*self._lost, MemberId(replica, incarnation))
 
     def end(self, out: list[Effect]) -> None:
         """The reduced buffer is about to be reused: nothing more can be posted from it.
 
-        Learners to which every chunk was posted need no word.
+        Learners to which every chunk was posted need no TapEnd.
         """
         if self._ended:
             return

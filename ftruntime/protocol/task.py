@@ -29,7 +29,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
     tap:             for LEARN: whose ranks forward finished chunks
     learners:        members that tap this replica's ranks
     wanted:          states to keep frozen, and which catchers may fetch each
-    strict:          a gradient that is not finite is not summed: who has one fails the round (design 3.11)
+    strict:          a rank with a non-finite gradient votes no instead of summing it (design 3.11)
     patience_s:      seconds by which a member of the ring may be late, on top of the usual timeouts
     """
 

@@ -1,9 +1,9 @@
-"""A rank's twin at another position of its replica: for a driver that runs alike positions once.
+"""Copies a rank to another position of its replica, for drivers that fold equivalent positions.
 
-Positions of a replica differ in their place in the tree, and in what happens to them. Two ranks that have
-heard the same and stand alike in the tree are equal but for the position, so the one can be made of the
-other. Only while a rank *rests* with a change of its state under way: it has voted, every neighbour has what
-it needs, and nothing is on its way to or from it but the device's answer.
+Positions of a replica differ in their place in the tree and in the events they receive. If both are
+equivalent, two ranks differ only in position, so one can be built from the other. The rank must be *resting*
+during a state change: it has voted, every neighbour has what it needs, and only the device's answer is in
+flight.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .ring import Ring
 from .shard import Phase
 from .share import Share, ShareState
 
-# What two ranks may hold that is not the position's own. Ballots name children, and are over by then.
+# Attributes that do not depend on the position. Ballots name children, but are finished by then.
 _SAME = (
     "me", "phase", "step", "lineage", "_change", "_fetch_number", "_warm",
     "_begun", "_launched", "_window", "_checkpoint", "_passed_over",
@@ -41,13 +41,13 @@ def resting(member: Member) -> bool:
 
 
 def _whole(share: Share) -> bool:
-    """Nothing of the round is wanted from here any more."""
+    """Whether this rank has nothing left to send for the round."""
     alone = share.source is None and share.sink is None and not share.sealing
     return alone and share.state is ShareState.VOTED and share.ring is not None and share.acknowledged
 
 
 def image(member: Member) -> tuple[object, ...]:
-    """All that a resting ``member`` is, but for its position: equal images do the same from here on."""
+    """The state of a resting ``member`` without its position. Equal images mean equal future behaviour."""
     change = member._change
     assert change is not None and resting(member), "only a rank that rests can be compared"
     order = (change.order, change.step, change.lineage, change.round)
@@ -55,7 +55,7 @@ def image(member: Member) -> tuple[object, ...]:
 
 
 def twin(rank: Rank, position: Position) -> Rank:
-    """A rank at ``position`` that is as far as ``rank``, which rests."""
+    """A copy of the resting ``rank`` at ``position``."""
     member = rank.member
     assert rank.leader is None and position != 0, "there is one leader, and it is nobody's twin"
     assert resting(member), "what is under way to a rank cannot be doubled"

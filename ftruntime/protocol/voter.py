@@ -1,6 +1,6 @@
 """When a rank votes on a round, and how: yes, no, or the answer to a seal (design 3.3).
 
-``share.py`` has the table of states. ``member.py`` opens the shares and carries out what became of them.
+``share.py`` has the table of states. ``member.py`` opens the shares and applies or drops them.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Voter(Shard):
             self._cast_seal(source[1], message.round, message.complete, message.scalars, out)
 
     def _retire_before(self, share: Share, right: MemberId, out: list[Effect]) -> None:
-        """A neighbour that contributed to this round holds its base: it is past whatever came before."""
+        """Stop serving older rounds to a neighbour that contributed to this one: it holds this base."""
         if right in share.plan.contributors:
             for round, older in list(self.shares.items()):
                 past = round < share.plan.round and older.state is ShareState.APPLIED
@@ -108,7 +108,7 @@ class Voter(Shard):
         return None
 
     def summed(self, round: Round, whole: bool, report: ErrorReport | None, out: list[Effect]) -> None:
-        """The sum that was made beside the protocol has ended, well or not."""
+        """The external sum has succeeded or failed."""
         share = self.shares.get(round)
         if share is None or share.external is None:
             return
@@ -120,7 +120,7 @@ class Voter(Shard):
             self._answer_seal(share, out)
 
     def measured(self, round: Round, scalars: m.Scalars, out: list[Effect], spoilt: bool = False) -> None:
-        """The scalars of this rank's reduced shard are known. Said again, it changes nothing."""
+        """The scalars of this rank's reduced shard are known. A repeated call does not change them."""
         share = self.shares.get(round)
         if share is None:
             return
@@ -165,7 +165,7 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Once all chunks are here, the wait for the last acknowledgement is that for one window to leave."""
+        """Time the link: from the last chunk received to the last acknowledgement, one window is sent."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
@@ -187,7 +187,7 @@ class Voter(Shard):
         return self._comparison
 
     def checksummed(self, lineage: Lineage, sums: bytes, names: tuple[str, ...], out: list[Effect]) -> None:
-        """The state ``lineage`` is summed up."""
+        """The checksums of the state ``lineage`` are ready."""
         self._compare().summed(lineage, sums, names, out)
         self._compared(out)
 
@@ -196,18 +196,18 @@ class Voter(Shard):
         self._compared(out)
 
     def _checksums(self, source: Address, message: m.Checksums, now: float, out: list[Effect]) -> None:
-        """For an earlier life, if this one is not registered yet: it has no name to compare under (!)."""
+        """Ignored before registration (!): they are for an earlier incarnation, and this one has no id."""
         if self._config.compares and self.phase is not Phase.NEW:
             self._compare().heard(message)
             self._compared(out)
 
     def tell_again(self, peer: Replica, out: list[Effect]) -> None:
-        """The connection to ``peer`` was made anew."""
+        """Resend the checksums after reconnecting to ``peer``."""
         if self._comparison is not None:
             self._comparison.tell_again(peer, out)
 
     def _compared(self, out: list[Effect]) -> None:
-        """Act on what the comparison has come to."""
+        """Act on the verdict of the comparison."""
         found = self._compare()
         share = self.shares.get(found.round)
         if share is None:
@@ -224,7 +224,8 @@ class Voter(Shard):
         self._progress(share, out)
 
     def _leave_if_outvoted(self, out: list[Effect]) -> None:
-        """Once the round is given up all others know, too: come back with their state."""
+        """Exit only once the round is given up, when all peers know of the mismatch too. An outvoted replica
+        restarts and fetches the majority's state."""
         found = self._comparison
         if (
             found is not None

@@ -1,8 +1,8 @@
 """The register: the head, the records and the leases, with no time-outs, no faults and no network.
 
-The head changes by compare-and-set of the whole; records and leases are keyed by member. Whoever was
-succeeded, by a registration in the head or by a later life that has written already, is refused (design
-3.2). Life 0 is a process that has no incarnation yet: it may write a record, which fences no one.
+The head is replaced whole by compare-and-set; records and leases are keyed by member. A member's writes are
+refused once a later incarnation has registered in the head or has written (design 3.2). Incarnation 0 is a
+process that has not registered yet: it may write a record, which fences no other.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import Record
 
 EMPTY = (0, 0)  # the (epoch, version) that a Cas expects of an empty register
-BACKUPS = 64  # earlier heads, with the records of their time, that the store can come back with
+BACKUPS = 64  # earlier heads, with their records, to which the store can revert
 
 
 class Lease(NamedTuple):
@@ -67,7 +67,7 @@ class Register:
         return store.View(self.head, records, tuple(sorted(self.leases)))
 
     def cas(self, request: store.Cas) -> store.CasDone:
-        """Take the head if it stands on the one that is here; who it succeeds loses the lease."""
+        """Accept the new head if it follows the stored one. Members that it supersedes lose their leases."""
         expected = EMPTY if self.head is None else self.head.order
         if (request.epoch, request.version) != expected:
             return store.CasDone(False, self.head)
@@ -82,7 +82,7 @@ class Register:
         return store.CasDone(True, request.head)
 
     def put(self, record: Record) -> store.PutDone:
-        """Overwrite a record; those of earlier lives go, which bounds what is kept."""
+        """Overwrite a record and delete those of earlier incarnations, which bounds the storage."""
         member = record.member
         if member.incarnation > 0 and self.succeeded(member):
             return store.PutDone(True)
@@ -118,7 +118,7 @@ class Register:
         self.changes.append(store.LeaseChanged(member, False))
 
     def succeeded(self, member: MemberId) -> bool:
-        """Whether a later life of its replica is known."""
+        """Whether a later incarnation of the member's replica is known."""
         latest = 0 if self.head is None else self.head.incarnations[member.replica][0]
         lives = [m.incarnation for m in (*self.records, *self.leases) if m.replica == member.replica]
         return member.incarnation < max(latest, *lives, 0)
@@ -126,7 +126,7 @@ class Register:
     # -- after a restart --------------------------------------------------------------------------
 
     def prolong(self, now: float) -> None:
-        """Every lease runs anew: the store cannot know who renewed while it was away."""
+        """Restart every lease: the store cannot know which members tried to renew while it was down."""
         for member, lease in self.leases.items():
             self.leases[member] = Lease(now + lease.ttl, lease.ttl)
 
