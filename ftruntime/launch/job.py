@@ -121,9 +121,7 @@ class Job:
 
     def _succeeded(self) -> bool:
         """A script with a handler of its own may exit with 0 at an interruption."""
-        return (
-            self._states() == {ProcessState.DONE} and not self._was_interrupted and not self._never_joined()
-        )
+        return self._states() == {ProcessState.DONE} and not self._was_interrupted
 
     def _never_joined(self) -> bool:
         """A short job may end before this process hears from the store, so the folder is asked too."""
@@ -236,7 +234,7 @@ class Job:
     def _explain_failures(self) -> None:
         """One line for all replicas that were given up for the same reason."""
         if self._states() == {ProcessState.DONE} and self._never_joined():
-            say("nothing was trained: the script ended without a fthsdp.Trainer; see docs/train.md")
+            say("warning: the script made no fthsdp.Trainer, so replicas shared nothing (docs/train.md)")
         away: dict[str, list[str]] = {}
         for replica in range(self._options.replicas):
             if self._launcher.state(replica) is ProcessState.AWAY:

@@ -57,15 +57,15 @@ def _launch(folder, code):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("code", "expected"),
+    ("code", "status", "expected"),
     [
-        ("pass", "nothing was trained: the script ended without a fthsdp.Trainer"),
-        (f"{TRAIN}; sys.exit(3)", "given up after 2 lives that failed at step 2: rank 0 exited with 3"),
+        ("pass", 0, "warning: the script made no fthsdp.Trainer"),
+        (f"{TRAIN}; sys.exit(3)", 1, "given up after 2 lives that failed at step 2: rank 0 exited with 3"),
     ],
 )
-def test_a_script_without_training_or_with_a_failing_exit_fails_the_job(tmp_path, code, expected):
+def test_a_script_that_never_joins_or_always_exits_is_reported(tmp_path, code, status, expected):
     done = subprocess.run(_launch(tmp_path, code), capture_output=True, text=True, timeout=120, cwd=ROOT)
-    assert done.returncode == 1 and expected in done.stderr.splitlines()[-1]
+    assert done.returncode == status and expected in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.slow
