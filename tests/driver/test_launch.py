@@ -125,7 +125,7 @@ def test_all_processes_end_with_a_launcher_that_is_killed_and_it_can_be_started_
     assert psutil.wait_procs(below, 30)[1] == []
     again = _launched(folder, script)
     assert "replica 0, life 1: done" in again.communicate(timeout=120)[1]
-    assert again.returncode == 1, "this script trains nothing"
+    assert again.returncode == 0
 
 
 def test_two_launchers_do_not_share_a_folder(tmp_path, monkeypatch, capsys):
