@@ -24,6 +24,7 @@ class Corrupt:
         self._ranks: dict[tuple[Member, int], bool] = {}  # -> whether it was seen
         self._in_doubt: set[tuple[Member, int]] = set()
         self._positions: set[int] = set()
+        self._deferred: dict[tuple[Member, int], tuple[str, int]] = {}  # -> lineage, digest
         self.seen = 0
 
     def plant(self, fault: dict[str, Any], registered: list[int]) -> None:
@@ -55,13 +56,27 @@ class Corrupt:
         self._ranks[life, position] = True
         self._in_doubt.discard((life, position))
 
+    def defer(self, life: Member, position: int, lineage: str, digest: int) -> None:
+        """Keep the digest of a corrupt rank that reached ``lineage`` before any healthy rank."""
+        self._deferred[life, position] = lineage, digest
+
+    def compare_deferred(self, position: int, lineage: str, healthy_digest: int) -> None:
+        """Compare the kept digests with that of the first healthy rank to reach ``lineage``."""
+        for rank, (reached, digest) in list(self._deferred.items()):
+            if (rank[1], reached) == (position, lineage):
+                del self._deferred[rank]
+                if digest != healthy_digest:
+                    self.differs(*rank)
+
     def repaired(self, life: Member, position: int) -> None:
         """The rank is seen to hold what its peers have."""
         self._ranks.pop((life, position), None)
+        self._deferred.pop((life, position), None)
         self._in_doubt.discard((life, position))
 
     def forget(self, life: Member) -> None:
         """The life is over."""
         for rank in [rank for rank in self._ranks if rank[0] == life]:
             del self._ranks[rank]
+            self._deferred.pop(rank, None)
             self._in_doubt.discard(rank)

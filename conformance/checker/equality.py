@@ -120,8 +120,11 @@ class Equality(Invariant):
         if first is None:
             if life is not None and copied and corrupt.may_spread(position):
                 corrupt.doubt(life.key, position)
-            elif not known:
+            elif life is not None and known:
+                corrupt.defer(life.key, position, lineage, digest)
+            else:
                 table[position] = digest
+                corrupt.compare_deferred(position, lineage, digest)
             return
         self.checked += 1
         if known or (copied and corrupt.may_spread(position)):

@@ -70,6 +70,16 @@ def test_without_the_fault_in_the_log_the_same_state_is_a_violation(kind: Any) -
     assert found.invariants["equality"].violated and not found.corruptions_seen
 
 
+@pytest.mark.parametrize("replica", range(3))
+def test_a_corrupt_state_is_counted_whichever_replica_logs_that_step_first(replica: int) -> None:
+    log = [list(entry) for entry in run([], replicas=3, steps=4).entries]
+    last = max(i for i, e in enumerate(log) if e[0] == "applied" and (e[2], e[4]) == (replica, 1))
+    log[last][15] ^= 1
+    log.insert(last, ["fault", log[last][1], {"kind": "corrupt_parameter", "rank": [replica, 1]}])
+    found = check(log)
+    assert found.corruptions_seen == 1 and not found.invariants["equality"].violated
+
+
 def test_a_corrupt_state_spreads_to_who_fetches_it() -> None:
     """The replica that comes back has some ranges from a donor that is well, and some from the other."""
     faults = [v.CorruptParameter(rank=(1, 1), at=50.0), v.Crash(rank=(2, 0), at=80.0)]
