@@ -1,5 +1,6 @@
 """What goes wrong is found, has its class, and changes no sum; the next round goes well without anybody."""
 
+import gc
 import os
 import subprocess
 import threading
@@ -305,6 +306,7 @@ def test_two_hundred_reconfigurations_leave_nothing_behind(ring, loop):
     process = psutil.Process(os.getpid())
 
     def held():
+        gc.collect()  # garbage of earlier tests holds descriptors
         return process.num_fds(), threading.active_count()
 
     members.check(members.reduce(1, sizes))
@@ -315,7 +317,8 @@ def test_two_hundred_reconfigurations_leave_nothing_behind(ring, loop):
             members.reduce(round, sizes, members=present, given_up=lambda: True)
         else:
             members.check(members.reduce(round, sizes, members=present, seed=round))
-    assert held() == before
+    descriptors, threads = held()
+    assert descriptors <= before[0] and threads <= before[1]
     for one in members.all.values():
         assert len(one.grants.reserved) + len(one.grants.spare) <= len(ids), "slots do not pile up"
         assert len(one._windows) <= len(ids) and len(one._early) <= communicators.EARLY_WORDS
