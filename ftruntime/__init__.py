@@ -1,4 +1,4 @@
-"""FT-HSDP: a runtime that trains on while replicas die. ``ftruntime.protocol`` is its heart, without I/O."""
+"""FT-HSDP: a runtime that keeps training while replicas fail. Its I/O-free core is ``ftruntime.protocol``."""
 
 from . import compiled
 

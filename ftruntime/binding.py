@@ -1,10 +1,9 @@
-"""Names of other modules, bound once, for the compiled core.
+"""Rewrites source for the compiled core so that names from other modules are looked up only once.
 
-A compiled function that comes by ``m.Vote`` asks the module for it each time, by name; likewise for an
-imported ``Send`` and for a member of an enum. That is a tenth of the time of a run. A ``Final`` of the module
-itself is a variable of C. So ``bound`` rewrites a module's source before it is compiled: such names become
-Finals, which hold the very same objects, also where somebody puts another function into that module later.
-Nobody reads what it makes but the compiler.
+A compiled function looks up ``m.Vote`` by name on every use; likewise an imported ``Send`` or an enum member.
+That costs a tenth of a run's time. A ``Final`` of the module itself compiles to a C variable, so ``bound``
+turns such names into Finals. They keep the original objects even if the other module is patched later. Only
+the compiler reads the rewritten source.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 PREFIX = "_bound_"
-NAMING = (ast.ExceptHandler, ast.MatchAs, ast.MatchStar)  # statements that call something by a name
+NAMING = (ast.ExceptHandler, ast.MatchAs, ast.MatchStar)  # nodes that bind a name
 
 
 class Edit(NamedTuple):
-    """``text`` instead of the bytes ``start`` .. ``end - 1`` of a line, the first of which is 1."""
+    """Replace bytes ``start`` .. ``end - 1`` of ``line`` (counted from 1) with ``text``."""
 
     line: int
     start: int
@@ -66,7 +65,7 @@ def _functions(tree: ast.Module) -> Iterator[ast.FunctionDef]:
 
 
 def _assigned(tree: ast.Module) -> set[str]:
-    """What any function calls something of its own. One name too many does no harm."""
+    """All names that may shadow an import. Extra names are harmless."""
     nodes = list(ast.walk(tree))
     names = {node.arg for node in nodes if isinstance(node, ast.arg)}
     names |= {node.name for node in nodes if isinstance(node, NAMING) and node.name}
@@ -84,10 +83,10 @@ def _assigned(tree: ast.Module) -> set[str]:
 
 
 class _Names(ast.NodeVisitor):
-    """Collects what to bind in the bodies of functions.
+    """Collects the names to bind in function bodies.
 
-    imported, own: name of the Final -> what it holds, as the source spells it. Enums of the module itself are
-                   ``own``: they are there only at its end
+    ``imported`` and ``own`` map the name of a Final to its source expression. ``own`` has the module's own
+    enums, which can only be bound at the end of the module.
     """
 
     def __init__(self, space: dict[str, Any], hidden: set[str], compiled: Collection[str]) -> None:
@@ -97,10 +96,10 @@ class _Names(ast.NodeVisitor):
         self.own: dict[str, str] = {}
 
     def visit_JoinedStr(self, node: ast.JoinedStr) -> None:
-        """Not every Python tells the right places inside of a formatted string."""
+        """Skip f-strings: some Python versions report wrong positions inside them."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> None:
-        """A type stays a type."""
+        """Leave the annotation unchanged."""
         if node.value is not None:
             self.visit(node.value)
 
@@ -114,7 +113,7 @@ class _Names(ast.NodeVisitor):
             return
         owner, path = self._known(node.value.id), f"{node.value.id}.{node.attr}"
         if isinstance(owner, ModuleType):
-            # The compiler knows numbers, such as math.inf, by itself.
+            # The compiler inlines numbers such as math.inf.
             if owner.__name__ not in self._compiled and callable(getattr(owner, node.attr)):
                 self._bind(node, path, self.imported)
         elif isinstance(owner, enum.EnumMeta) and node.attr in owner.__members__:

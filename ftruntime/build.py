@@ -1,6 +1,6 @@
-"""Compile the core: ``python -m ftruntime.build FOLDER`` (``compiled.py`` says how it is used).
+"""Compile the core: ``python -m ftruntime.build FOLDER`` (see ``compiled.py`` for its use).
 
-It takes mypy, a C compiler and the headers of this Python.
+Needs mypy, a C compiler and the headers of this Python.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from .binding import bound
 from .compiled import CORE, LIBRARY, ROOT, STAMP, VARIABLE, CompiledCore, fingerprint
 
-# Types that the core does not lean on are not looked into: torch alone would take a minute.
+# Skip libraries whose types the core does not need: torch alone would take a minute.
 MYPY = """\
 [mypy]
 follow_imports = silent
@@ -26,7 +26,7 @@ follow_imports = skip
 
 
 def build(folder: Path, opt_level: str = "3") -> None:
-    """Compile the modules of ``CORE`` into ``folder``. Exits with mypy's word if they do not pass it.
+    """Compile the modules of ``CORE`` into ``folder``. Exits with mypy's message on a type error.
 
     Raises ImportError without mypyc or setuptools, setuptools' CompileError without a compiler.
     """
@@ -46,7 +46,7 @@ def build(folder: Path, opt_level: str = "3") -> None:
         extensions = mypycify(
             [*options, *files], opt_level=opt_level, target_dir=f"{temporary}/c", group_name=LIBRARY
         )
-        for extension in extensions:  # some processors fuse a * b + c, and round it otherwise than Python
+        for extension in extensions:  # a fused multiply-add would round differently from Python
             extension.extra_compile_args.append("-ffp-contract=off")
         command = build_ext(Distribution({"name": "fthsdp", "ext_modules": extensions}))
         command.build_lib, command.build_temp = str(folder), f"{temporary}/objects"
@@ -57,7 +57,7 @@ def build(folder: Path, opt_level: str = "3") -> None:
 
 
 def _sources(folder: Path) -> Path:
-    """A copy of the packages in ``folder``, whose compiled modules have what they take from others bound."""
+    """Copy the packages to ``folder``, and rewrite the core's modules with ``bound``."""
     for package in ("ftruntime", "emulator", "faultinject", "conformance"):
         shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
     for name in CORE:
@@ -67,7 +67,7 @@ def _sources(folder: Path) -> Path:
 
 
 def main() -> None:
-    """The command line: builds, and says how to use it."""
+    """Build the core, and print how to use it."""
     parser = argparse.ArgumentParser(prog="python -m ftruntime.build", description="Compile the core.")
     parser.add_argument("folder", type=Path, help="where to, for example build/compiled")
     parser.add_argument("--opt-level", default="3", choices="0123", help="of the C compiler (default: 3)")

@@ -32,8 +32,8 @@ _EMULATOR = (
     "job.fault_state job.hosts job.hub job.process job.process_faults job.process_state job.ring_buffers "
     "shortcuts.lockstep"
 )
-# What every event passes through. Structs of msgspec stay Python, for mypyc does not hand on the options
-# of a class, such as ``frozen``; an interpreted class cannot inherit from a compiled one.
+# Modules on the path of every event. msgspec structs stay interpreted, because mypyc drops class options such
+# as ``frozen``. An interpreted class cannot inherit from a compiled one.
 CORE = (
     "ftruntime.log.eventlog",
     "ftruntime.store.register",
@@ -44,7 +44,7 @@ CORE = (
 
 
 def fingerprint(root: Path = ROOT) -> str:
-    """A digest of all sources that the compiled core was made of, or leans on, and of what built it."""
+    """A digest of the core's sources, the packages that they depend on, and the build scripts."""
     digest = hashlib.sha256()
     leant_on = [file for package in PACKAGES for file in sorted((root / package).rglob("*.py"))]
     for file in [*leant_on, *(root / name for name in BUILDERS)]:
@@ -55,7 +55,7 @@ def fingerprint(root: Path = ROOT) -> str:
 
 
 class NoCore(ImportError):
-    """The compiled core that was asked for is not there, or is of other sources. One line, with a remedy."""
+    """The requested core is missing or stale. The message is one line with a remedy."""
 
 
 class CompiledCore:

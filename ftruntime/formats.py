@@ -1,9 +1,9 @@
-"""Numbers of stored formats: how a file says which one it has, and how one that is too new is refused.
+"""Version numbers of stored formats, and messages that refuse a format that is too new.
 
-The first release wrote no number into most of its files, so a file without one has format 1. Who changes what
-a file means writes a higher number, and reads the lower ones as before: no release loses what an earlier one
-stored. JSON has the number under a key. A log of blocks begins with ``header(number)`` from format 2 on: the
-first release takes that for a block of impossible length.
+A file without a number has format 1, because the first release numbered few of its files. A change to a
+file's meaning needs a higher number, and lower numbers must stay readable. JSON has the number under a key.
+From format 2 on, a block log begins with ``header(number)``, which the first release reads as a block of
+impossible length.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ HEADER_BYTES: Final = _HEADER.size
 
 
 def refusal(number: object, known: int, key: str = "format") -> str:
-    """Why a file whose format has this number cannot be read, to be put after its name; "" if it can.
+    """Why format ``number`` cannot be read, to be appended to the file's name; "" if it can.
 
-    known: the highest number that the reader knows
+    known: the highest format that the reader supports
     """
     if type(number) is not int or number < FIRST:
         shown = msgspec.json.encode(number).decode()
@@ -34,7 +34,7 @@ def refusal(number: object, known: int, key: str = "format") -> str:
 
 
 def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
-    """The same for the text of a JSON object. What is no object is left to whoever reads the rest."""
+    """``refusal`` for the text of a JSON object. Other content gives "": the caller's parser reports it."""
     try:
         number = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).get(key)
     except (msgspec.DecodeError, RecursionError):
@@ -43,12 +43,12 @@ def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
 
 
 def header(number: int) -> bytes:
-    """With which a log of blocks begins."""
+    """The first bytes of a block log of format ``number``."""
     return _HEADER.pack(MARK, number)
 
 
 def refusal_of_blocks(start: bytes, known: int) -> str:
-    """The same for a log of blocks, by its first ``HEADER_BYTES``."""
+    """``refusal`` for a block log, given its first ``HEADER_BYTES``."""
     if len(start) < HEADER_BYTES or not start.startswith(MARK):
         return ""
     return refusal(_HEADER.unpack_from(start)[1], known)

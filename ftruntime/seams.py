@@ -28,15 +28,15 @@ Ranges = tuple[SampleRange, ...]
 
 
 class Corpus(NamedTuple):
-    """What a rank reads for its ranges: the 64-bit digest of the tokens, and the tokens on demand."""
+    """The data of a rank's sample ranges: a 64-bit digest of the tokens, and the tokens on demand."""
 
     digest: int
     tokens: Callable[[], bytes]
 
 
 class Launched(NamedTuple):
-    """ready: when each bucket's gradient is there. reused: nothing was computed.
-    finite: False when the gradient is not a number, which the device sees when it looks."""
+    """ready: when each bucket's gradient is complete. reused: nothing was computed. finite: False if the
+    gradient is NaN."""
 
     ready: tuple[float, ...]
     reused: bool
@@ -44,14 +44,14 @@ class Launched(NamedTuple):
 
 
 class Exchange(Protocol):
-    """The ring buffers of one round at one rank. Chunks are numbered as in ``protocol.geometry``;
-    what a chunk holds is the device's business."""
+    """The ring buffers of one round at one rank. Chunks are numbered as in ``protocol.geometry``; their
+    content is opaque to the caller."""
 
     def produce(self, number: int) -> Any:
-        """The own share of chunk ``number``, a first share (ring step 0)."""
+        """This rank's contribution to chunk ``number``, sent in ring step 0."""
 
     def take(self, number: int, data: Any) -> Any:
-        """Consume received chunk ``number``, in order; returns what is passed on, if anything is."""
+        """Consume received chunk ``number``, in order. Returns the data to forward, if any."""
 
     def finished(self, index: int) -> Any:
         """Finished chunk ``index``, in the order of finishing."""
@@ -81,7 +81,7 @@ class Device(Protocol):
         """Forward and backward; allocates."""
 
     def computed(self) -> None:
-        """The last bucket is there: activations are free."""
+        """The last bucket is complete: free the activations."""
 
     def abort(self, now: float) -> None:
         """Stop what was launched."""
@@ -98,7 +98,7 @@ class Device(Protocol):
         """A learner's buffer, fed by ring member ``index``; allocates."""
 
     def measure(self, round: Round) -> tuple[float, ...]:
-        """The scalars that ride on the vote."""
+        """The scalars that are sent with the vote."""
 
     def apply(
         self,
@@ -124,7 +124,7 @@ class Device(Protocol):
         """A range of a frozen copy with its checksum; None when it is not here."""
 
     def intact(self, index: int, data: Any) -> bool:
-        """Whether a range that has arrived fits its checksum."""
+        """Whether a received range matches its checksum."""
 
     def stage(self, lineage: Lineage, index: int, data: Any) -> None:
         """Keep a range that has arrived; allocates."""
@@ -136,23 +136,23 @@ class Device(Protocol):
         """Stage a whole snapshot; allocates."""
 
     def install(self, step: Step, lineage: Lineage, now: float) -> float:
-        """Make the staged state the state."""
+        """Replace the current state with the staged one."""
 
     def snapshot(self) -> Any:
         """The state, for a checkpoint."""
 
 
 class Summing(NamedTuple):
-    """One round of sums across replicas, as one rank has it summed.
+    """One rank's request to sum the gradients of a round across replicas.
 
-    round:        rounds grow
-    members:      in ring order; this rank is one of them
+    round:        increases from call to call
+    members:      in ring order, including this rank
     sizes:        bytes of each bucket
-    grads, sums:  a tensor of bytes for each, padded to 16; no grads: this rank contributes nothing
-    given_up:     asked often; when it says so the round ends here: someone else has failed
-    begins:       an event of the device after which ``sums`` may be written; None: they may be now
-    events:       for each gradient an event of the device after which it is there (None: it is there). The
-                  sequence grows while later gradients are computed. No sequence: all of them are there
+    grads, sums:  a byte tensor for each bucket, padded to 16; ``grads`` None: this rank contributes nothing
+    given_up:     poll it often; True: another member has failed, so abort the round
+    begins:       a device event after which ``sums`` may be written; None: immediately
+    events:       for each gradient, a device event after which it is complete (None: it already is). The
+                  sequence grows while later gradients are computed. No sequence: all are complete
     patience_s:   seconds by which a member may be late in this round, on top of the usual timeouts
     """
 
@@ -168,18 +168,18 @@ class Summing(NamedTuple):
 
     @property
     def ready(self) -> int:
-        """Gradients 0 .. n-1 are there, or will be after their events."""
+        """How many leading gradients are complete, or will be after their events."""
         return len(self.sums) if self.events is None else len(self.events)
 
     def event(self, bucket: int) -> Any:
-        """After which the gradient of ``bucket``, which is ready, is there; None: it is."""
+        """The device event to wait for before reading a ready ``bucket``; None: no wait is needed."""
         return None if self.events is None else self.events[bucket]
 
 
 class Failure(Exception):
-    """A round cannot be summed by this rank. ``report`` has the class, the reason and the accused.
+    """This rank cannot complete a round. ``report`` has the error class, the reason and the accused replicas.
 
-    whole:  all sums are here nonetheless, and another member may count on that (!)
+    whole:  this rank has all sums nonetheless, and another member may rely on that (!)
     """
 
     def __init__(self, report: ErrorReport) -> None:
@@ -188,30 +188,30 @@ class Failure(Exception):
 
 
 class AllReduce(Protocol):
-    """One rank's sums across replicas (design 3.4). Calls are made by one thread.
+    """One rank's all-reduce across replicas (design 3.4). All calls come from one thread.
 
-    notices:  it notices by itself when a member dies; else who calls it has rounds given up for that
+    notices:  it detects a member's death itself; if False, the caller signals that through ``given_up``
     """
 
     notices: bool
 
     @property
     def card(self) -> bytes:
-        """What another member needs to reach this one."""
+        """The connection details that other members pass to ``meet``."""
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Know how to reach ``peer``. Raises Failure if that cannot be."""
+        """Register the connection details of ``peer``. Raises Failure if they are unusable."""
 
     def all_reduce(self, wanted: Summing) -> None:
-        """Sum the gradients of all members. Returns when all sums are here, and at another member too (!).
-        Raises Failure; the next round may begin then."""
+        """Sum the gradients of all members. Returns once this rank and a second member have all sums (!).
+        Raises Failure, after which the next round may begin."""
 
     def close(self) -> None:
-        """Give everything back."""
+        """Release all resources."""
 
 
 class AllReduceOptions(NamedTuple):
-    """What a job tells the factory of an all-reduce.
+    """The options passed to the factory of an all-reduce.
 
     dtype:   of the gradients, as torch names it: "float32", "bfloat16" or "float16"
     host:    the address at which other members reach this rank
@@ -244,10 +244,10 @@ class ConsensusStore(Protocol):
     def submit(
         self, replica: Replica, request: store.Request, reply: Callable[[store.Answer, float], object]
     ) -> None:
-        """Ask on behalf of ``replica``; ``reply(answer, now)`` is called later, or never."""
+        """Submit a request of ``replica``; ``reply(answer, now)`` is called later, or never."""
 
     def watch(self, replica: Replica, deliver: Callable[[store.Change, float], object]) -> None:
         """Call ``deliver(change, now)`` for every change from now on, in order."""
 
     def unwatch(self, replica: Replica) -> None:
-        """No more changes for ``replica``."""
+        """Stop delivering changes to ``replica``."""

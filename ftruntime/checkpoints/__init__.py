@@ -1,4 +1,4 @@
-"""Checkpoints of real processes: how they are written, found, read and thrown away."""
+"""Writing, finding, reading and deleting the checkpoints of real jobs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Which checkpoints of a folder count: those that the head has had on record. The others are thrown away.
+"""The checkpoint folder. A checkpoint is valid once the head has listed it; obsolete ones are deleted.
 
-    checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when it is whole
-                                     recorded.json   put there once the head has it on record
+    checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
+                                     recorded.json   added once the head lists the checkpoint
                                      format.json     the number of the format; the first release wrote none
                     initial/                     the state with which the job began
 
@@ -26,7 +26,7 @@ from ftruntime.protocol.ids import Lineage, Step
 
 RECORDED = "recorded.json"
 NUMBER = "format.json"
-# Of the names and parts in a checkpoint. 2 may have the keys "state", "buffers" and "rank", which 1 has not.
+# Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
 FORMAT = 2
 
 
@@ -35,7 +35,7 @@ class BadCheckpoint(ValueError):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """What the head says of a checkpoint: enough to go on from it without the head."""
+    """The head's entry for a checkpoint: enough to resume from it without the head."""
 
     step: Step
     lineage: Lineage
@@ -48,9 +48,10 @@ def folder_of(checkpoints: Path, root: Lineage) -> Path:
 
 
 def durable(path: Path, *parts: Any) -> None:
-    """Write ``parts`` to ``path``: whole and on the disk, or not there. Raises OSError.
+    """Write ``parts`` to ``path`` atomically and durably. Raises OSError.
 
-    Several replicas may write the same at once, in containers where all have one process id (!).
+    The temporary name is random: replicas in containers with equal process ids may write the same file at
+    once (!).
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}.new")
@@ -76,10 +77,10 @@ def flush(folder: Path) -> None:
 
 
 def settle(folder: Path, recorded: Sequence[Checkpoint], kept: int) -> None:
-    """Mark what the head has on record, of ``kept`` checkpoints at most, and delete what it never will have.
+    """Mark the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
 
-    Only when as many are on record as are kept, what is older than all of them can never come on record any
-    more. So the newest one is safe, and one that is still being written. Raises OSError.
+    Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
+    protects the newest one and any that is still being written. Raises OSError.
     """
     for c in recorded:
         if (folder / c.name).is_dir() and not (folder / c.name / RECORDED).exists():
@@ -92,13 +93,13 @@ def settle(folder: Path, recorded: Sequence[Checkpoint], kept: int) -> None:
 
 
 def delete(path: Path) -> None:
-    """First what makes it count: half of a checkpoint must not pass for one."""
+    """Remove the marker first, so that a half-deleted checkpoint is never taken as valid."""
     (path / RECORDED).unlink(missing_ok=True)
     shutil.rmtree(path, ignore_errors=True)
 
 
 def newest(path: Path) -> Path:
-    """The checkpoint at ``path``, or the one below it that was recorded with the highest step and is whole.
+    """The checkpoint at ``path``, or the intact recorded one with the highest step below it.
 
     Raises BadCheckpoint if there is none.
     """
@@ -113,7 +114,7 @@ def newest(path: Path) -> Path:
 
 
 def whole(path: Path) -> bool:
-    """Whether the files of torch in the checkpoint at ``path`` are just what its ranks have written."""
+    """Whether the checkpoint has exactly the torch files that its ranks wrote, with matching checksums."""
     sums: dict[str, str] = {}
     try:
         for file in path.glob("sums-*.json"):
@@ -125,7 +126,7 @@ def whole(path: Path) -> bool:
 
 
 def write_format(path: Path) -> None:
-    """Say in the checkpoint at ``path`` which format it has. Raises OSError."""
+    """Write the format number into the checkpoint at ``path``. Raises OSError."""
     durable(path / NUMBER, msgspec.json.encode({"format": FORMAT}))
 
 
@@ -148,7 +149,7 @@ def checksum(file: Path) -> str:
 
 
 def manifest(path: Path) -> Manifest:
-    """Of the checkpoint at ``path``. Raises BadCheckpoint."""
+    """Read the manifest of the checkpoint at ``path``. Raises BadCheckpoint."""
     check_format(path)
     try:
         return msgspec.json.decode((path / RECORDED).read_bytes(), type=Manifest)

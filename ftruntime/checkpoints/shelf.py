@@ -1,4 +1,4 @@
-"""Where a rank's part of a checkpoint goes, and comes from."""
+"""The interface of the storage for one rank's part of each checkpoint."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ NO_COPY = "there is no copy of the state"
 
 
 class Shelf(Protocol):
-    """The checkpoints of one job, for one rank. ``state``: bytes of the whole state of the rank, in the order
-    of ``Trainee.state``.
+    """Checkpoint storage of one rank. ``state`` is the rank's whole state as bytes, in the order of
+    ``Trainee.state``.
 
-    Everything is called on one thread, which may wait for the disk. All ranks of a replica are asked for the
-    same in the same order, so they may talk to each other.
+    All calls come from one thread and may block on the disk. All ranks of a replica get the same calls in the
+    same order, so they may communicate.
     """
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
-        """Return when this rank's part is durable. None: this rank passes, and so must all of its replica;
-        ``why`` says the reason.
+        """Return when this rank's part is durable. ``state`` None: this rank skips the checkpoint, for the
+        reason ``why``, and so must its whole replica.
 
-        Raises OSError; then the checkpoint does not count, whatever lies on the disk.
+        Raises OSError; the checkpoint is then invalid, even if files were written.
         """
 
     def read(self, name: str, size: int) -> Bytes:
-        """The state, ``size`` bytes. Raises BadCheckpoint: not there, not whole, damaged, another model's."""
+        """The state, ``size`` bytes. Raises BadCheckpoint if missing, partial, damaged or of another
+        model."""
 
     def settle(self, recorded: Any, kept: int) -> None:
-        """The head has these ``head.Checkpoint``s on record, of ``kept`` at most. Raises OSError."""
+        """Called with the ``head.Checkpoint``s that the head lists, at most ``kept``. Raises OSError."""

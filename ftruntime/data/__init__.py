@@ -1,4 +1,4 @@
-"""Data that obeys the ledger: sources of samples, the sampler, and the loader (design 3.6)."""
+"""Reading samples in the ledger's order: sources, the sampler and the loader (design 3.6)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Reads the samples of a plan, and reads ahead what the next plan will most likely ask for.
+"""Reads the samples of a plan, and prefetches those that the next plan will probably assign.
 
-Reading ahead is speculation (design 3.6): it is never the position. The plan alone says what is
-trained, and a sample that was guessed wrong is thrown away unseen.
+Prefetching never advances the position (design 3.6). Only the plan determines what is trained, and
+mispredicted samples are discarded.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ class StatefulLoader:
 
     @property
     def ahead(self) -> frozenset[SampleId]:
-        """The samples that have been read, or are being read, ahead of need."""
+        """The samples that are prefetched or being prefetched."""
         return frozenset(self._ahead)
 
     def read(self, ranges: Sequence[SampleRange]) -> list[bytes]:
-        """The tokens of every sample of ``ranges``, in order; as often as asked.
+        """The tokens of every sample of ``ranges``, in order; the call can be repeated.
 
         Raises ProtocolError if the ranges are not those of a plan on the held state.
         """
         return [self.sample(i) for i in self._sampler.take(ranges)]
 
     def speculate(self, plan: Plan) -> None:
-        """Read ahead as if ``plan`` will commit and its contributors will stay.
+        """Prefetch on the assumption that ``plan`` commits and keeps its contributors.
 
-        Samples read ahead for another guess are thrown away, except those of this one.
+        Prefetched samples outside this prediction are discarded.
         """
         ledger = advance(plan.base.ledger, plan.ranges_by_replica())
         guess = self._sampler.guess(ledger, [m.replica for m in plan.contributors])
@@ -72,26 +72,26 @@ class StatefulLoader:
                 self._ahead[sample] = self._start(sample)
 
     def follow(self, ledger: Ledger) -> None:
-        """The held state is now one with this ledger. What was read ahead stays until it is wrong."""
+        """Move to the ledger of the new held state. Prefetched samples stay until the next prediction."""
         self._sampler.follow(ledger)
 
     def close(self) -> None:
-        """Throw away all that was read ahead."""
+        """Discard all prefetched samples."""
         self._discard(keep=frozenset())
 
     def state_dict(self) -> dict[str, Any]:
-        """The position only: never what was read ahead."""
+        """The position, without prefetched samples."""
         return self._sampler.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go to a position that any replica's ``state_dict`` gave."""
+        """Restore a position from any replica's ``state_dict``."""
         self._sampler.load_state_dict(state)
         self.close()
 
     def sample(self, sample: SampleId) -> bytes:
-        """The tokens of one sample, from what was read ahead if it is there."""
+        """The tokens of one sample, prefetched if available."""
         ahead = self._ahead.pop(sample, None)
-        # A guess that failed or was cancelled is only a guess: read again, and let that one fail.
+        # After a failed or cancelled prefetch, read again. Only an error of that read is raised.
         if ahead is None or ahead.cancel() or ahead.exception() is not None:
             return self._source.tokens(*sample)
         return ahead.result()

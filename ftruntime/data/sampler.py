@@ -1,4 +1,4 @@
-"""Which samples come next. The ledger decides, and this only obeys it (design 3.6)."""
+"""Derives the next samples from the ledger (design 3.6)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .source import SampleId, sample_ids
 class LedgerSampler:
     """Turns the ranges of a plan into sample ids, for the state that this replica holds.
 
-    ``ledger`` is the position, all of it: the cursor of each stream in the held state. Taking
+    ``ledger`` is the complete position: the cursor of each stream in the held state. Taking
     samples does not move it, because a round may be closed and tried again. Only ``follow`` does.
 
     replicas, samples_per_step, max_stream_lag: as in the job's configuration; used by ``guess``.
@@ -74,9 +74,9 @@ class LedgerSampler:
         return tuple(sample_ids(ranges))
 
     def follow(self, ledger: Ledger) -> None:
-        """The held state is now one with this ledger: after a commit, an install or a rollback.
+        """Move to the ledger of the new held state, after a commit, an install or a rollback.
 
-        Cursors may go either way. The number of streams is fixed for a job: ProtocolError.
+        Cursors may move in either direction. Raises ProtocolError if the number of streams differs.
         """
         if len(ledger) != len(self._ledger):
             raise ProtocolError(f"ledger has {len(ledger)} streams, this job has {len(self._ledger)}")
@@ -102,5 +102,5 @@ class LedgerSampler:
         return {"ledger": list(self._ledger)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go to a position that any replica's ``state_dict`` gave."""
+        """Restore a position from any replica's ``state_dict``."""
         self.follow(tuple(state["ledger"]))

@@ -1,4 +1,4 @@
-"""Where samples come from: the seam between the ledger and a corpus (design 2 and 3.6)."""
+"""The interface between the ledger and a corpus (design 2 and 3.6)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def sample_ids(ranges: Iterable[SampleRange]) -> Iterator[SampleId]:
 
 
 def corpus_digest(source: SampleSource, ranges: Iterable[SampleRange]) -> int:
-    """64 bits over the tokens of ``ranges`` in order: what a device says that it has read."""
+    """A 64-bit digest of the tokens of ``ranges`` in order. Devices report it for the data that they read."""
     digest = hashlib.blake2b(digest_size=8)
     for stream, index in sample_ids(ranges):
         digest.update(source.tokens(stream, index))

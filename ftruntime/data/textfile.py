@@ -1,4 +1,4 @@
-"""A corpus out of text files that a user has."""
+"""A corpus made of the user's text files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftruntime.protocol.ledger import SampleRange
 
 from .source import corpus_digest
 
-_SMALLEST_DOCUMENT = 16  # a longest UTF-8 sequence has 4 bytes: a cut always leaves something
+_SMALLEST_DOCUMENT = 16  # a UTF-8 sequence has at most 4 bytes, so no cut leaves an empty piece
 
 
 class TextFileCorpus:
@@ -56,7 +56,7 @@ class TextFileCorpus:
         return len(self._starts)
 
     def tokens(self, stream: int, index: int) -> bytes:
-        """The bytes of one document. Raises ConfigError if its file has changed or gone since."""
+        """The bytes of one document. Raises ConfigError if its file has become unreadable or too short."""
         if not 0 <= stream < self._streams:
             raise ConfigError(f"no stream {stream}; the corpus has 0 to {self._streams - 1}")
         return self._cached((index * self._streams + stream) % len(self._starts))
@@ -109,7 +109,7 @@ def _documents(path: Path, file: BinaryIO, limit: int) -> Iterator[tuple[int, in
 
 
 def _pieces(path: Path, file: BinaryIO, limit: int) -> Iterator[bytes]:
-    """Lines, long ones cut between two letters."""
+    """The file's lines; long ones are split at a character boundary."""
     offset = 0
     while piece := file.readline(limit):
         try:

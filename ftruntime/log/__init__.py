@@ -1,4 +1,4 @@
-"""The event log: what happened, for the checker, whoever drives the protocol (design 4)."""
+"""The event log that every driver of the protocol writes for the checker (design 4)."""
 
 from __future__ import annotations
 

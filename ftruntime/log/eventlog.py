@@ -2,7 +2,7 @@
 
 On disk: blocks of a 4-byte little-endian length and that many bytes of zlib (level 1) over the
 msgpack array of up to 65,536 entries. Memory is bounded: the block being filled, and a few that a thread
-compresses and writes while the run goes on (zlib lets go of the interpreter).
+compresses and writes while the run goes on (zlib releases the GIL).
 
 ``trace_hash`` must be the same however the ranks are split over workers, even when workers own
 slices of one replica. So it does not depend on the order of entries: every entry, which carries
@@ -28,8 +28,8 @@ from ftruntime.protocol.errors import ConfigError
 
 SCHEMA = 1
 BLOCK_ENTRIES = 65_536
-BLOCKS_WAITING = 4  # full blocks that may wait for the disk: a whole wave of ranks logs at one instant
-JOB = -1  # where entries are summed that belong to no replica
+BLOCKS_WAITING = 4  # full blocks that may be queued for the disk: many ranks log at the same instant
+JOB = -1  # key of the sum of entries that belong to no replica
 REPLICA_KINDS = frozenset(
     "start crash exit register fenced computed reused applied dropped installed initial shard"
     " resources".split()
@@ -83,8 +83,7 @@ class EventLog:
             self._flush()
 
     def flush(self) -> None:
-        """Have everything so far with the operating system: it is kept even if this process is killed. Raises
-        LogError."""
+        """Pass all entries to the operating system, so that they survive a kill. Raises LogError."""
         if self._block:
             self._flush()
             self._collect(0)
@@ -114,7 +113,7 @@ class EventLog:
         return 4 + len(payload)
 
     def _collect(self, left: int) -> None:
-        """Wait until at most ``left`` blocks are still to be written, and learn of errors."""
+        """Wait until at most ``left`` blocks are still to be written, and raise any write error."""
         while self._writing and (len(self._writing) > left or self._writing[0].done()):
             try:
                 self.bytes_written += self._writing.popleft().result()
@@ -174,9 +173,8 @@ def combine(parts: Sequence[Sums]) -> str:
 
 
 def whole_blocks(path: Path) -> None:
-    """Take away the last block of a log if whoever wrote it was killed in the midst of it, and the zeros that
-    a machine without power may leave instead. Raises ConfigError for a log of a newer format, which is left
-    as it is."""
+    """Truncate a log after its last complete block: a killed writer leaves a partial block, and a power loss
+    may leave zeros. Raises ConfigError for a log of a newer format, which is left unchanged."""
     if not path.exists():
         return
     with path.open("r+b") as file:

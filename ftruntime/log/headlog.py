@@ -1,4 +1,4 @@
-"""What the event log says of the head: who registered, what became of rounds, which plan is next."""
+"""Event log entries derived from heads: registrations, outcomes of rounds, and plans."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class HeadLog:
         last = self._last
         found = self._registered(after, now)
         if last is not None and (after.known < last.known or not descends(after, last)):
-            return found  # what a store that went back is made to say counts for nobody who knows more
+            return found  # a head of a reverted store, which members that saw a newer one ignore
         if last is not None and (after.epoch > last.epoch or before is None):
             before = last
         self._last = after
@@ -35,14 +35,14 @@ class HeadLog:
         return found + self._ended(after, now)
 
     def _ended(self, after: Head, now: float) -> list[Fields]:
-        """The job is over with this head, or is to go on after all."""
+        """An entry if this head finishes the job, or extends a finished job."""
         was, self._final = self._final, after.finished
         if after.finished and not was:
             return [["final", now, after.end.step, after.end.lineage]]
         return [["goes_on", now, after.until]] if was and not after.finished else []
 
     def _registered(self, after: Head, now: float) -> list[Fields]:
-        """New lives. One whose registration the store forgot registers again, and is none."""
+        """Entries for new incarnations. Registering again after the store lost data adds none."""
         found: list[Fields] = []
         for replica, life in enumerate(after.incarnations):
             known = self._lives.get(replica, (0, ""))

@@ -1,4 +1,4 @@
-"""The entry of the event log for a life that lacks GPUs."""
+"""The event log entry for an incarnation that lacks GPUs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeing what a job does: structured log, metrics, spans, ``fthsdp status`` (docs/operate.md). No torch."""
+"""Observability: structured log, metrics, spans, ``fthsdp status`` (docs/operate.md). Imports no torch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``fthsdp status``: how a job of real processes stands, once or live."""
+"""``fthsdp status``: the status of a real job, once or live."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Examples:
     "--serve", metavar="[HOST:]PORT", help="Go on showing it on a page; other machines need its token."
 )
 def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve: str | None) -> None:
-    """Show how a job stands: replicas, step, lineage, who catches up and how far, last failures.
+    """Show a job's status: replicas, step, lineage, catch-up progress, recent failures.
 
     STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN; RUN is the folder
     of a run.
@@ -61,7 +61,7 @@ def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve
 
 
 def _watch(at: Connect, as_json: bool, every: float) -> None:
-    """A store that is away is waited for."""
+    """Show the status repeatedly, and keep trying while the store is unavailable."""
     if as_json:
         while True:
             print(json.dumps(_tried(at)), flush=True)
@@ -86,7 +86,7 @@ def _serve(at: Connect, where: str, every: float) -> None:
 
 
 def frame(found: dict[str, Any]) -> dict[str, Any]:
-    """What a page shows of a job's status."""
+    """Convert a job's status to a frame of the live page."""
     failures = found["failures"]
     return {
         "states": [replica["state"] for replica in found["replicas"]],
@@ -111,7 +111,7 @@ def _tried(at: Connect) -> dict[str, Any]:
 
 
 def shown(found: dict[str, Any]) -> Group:
-    """For people."""
+    """Render a job's status for the terminal."""
     up = sum(replica["state"] == "up" for replica in found["replicas"])
     lost = ", ".join(f"{phase} {seconds:.1f}" for phase, seconds in found["lost_seconds"].items() if seconds)
     lines = [
@@ -139,8 +139,7 @@ def shown(found: dict[str, Any]) -> Group:
 
 
 def _cells(*values: object) -> list[Text]:
-    """As they are: rich would take "[batch, seq]" in an error for its markup, and a terminal obeys
-    escapes."""
+    """Literal text: rich would parse "[batch, seq]" as markup, and a terminal would interpret escapes."""
     return [Text(plain(str(value))) for value in values]
 
 

@@ -1,4 +1,4 @@
-"""The structured log: one happening a line, as JSON or for people."""
+"""The structured log: one event a line, as JSON or human-readable text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prometheus metrics of one process, from its happenings. Needs prometheus_client (``fthsdp[observe]``)."""
+"""Prometheus metrics of one process, from its events. Needs prometheus_client (``fthsdp[observe]``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the log, the metrics and the spans hear of: derived from the protocol's events and effects."""
+"""The input of log, metrics and spans, derived from the protocol's events and effects."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Watches one rank's events and effects, and derives what people want to know. It changes nothing.
+"""Derives monitoring data from one rank's events and effects, without affecting the protocol.
 
-The driver shows it every event and every effect; without an observer it does not even look. What is derived
-goes to sinks (log, metrics, spans) and, of a leader, into the report that the store keeps for ``fthsdp
-status``.
+The driver passes every event and effect to the observer, if there is one. Results go to the sinks (log,
+metrics, spans) and, at a leader, into the report that the store keeps for ``fthsdp status``.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from .observed_event import ObservedEvent, Sink
 from .report import FAILURES, Failure, Report, short
 from .stalls import StallClock
 
-# Effects that say by themselves what a rank is at; the rest of the phases come as Notes.
+# Effects that imply a phase. The other phases arrive as Notes.
 PHASES: Final[dict[type[f.Effect], str]] = {
     f.Launch: "compute",
     f.Measure: "vote",
@@ -35,7 +34,7 @@ PHASES: Final[dict[type[f.Effect], str]] = {
     f.SaveShard: "checkpoint",
 }
 
-# Notes of what went wrong without failing a round; whether it is the own replica's.
+# Notes about problems that fail no round -> whether this replica is the culprit.
 NOTICES: Final = {
     "unsaved": True,
     "outrun": True,
@@ -47,11 +46,11 @@ NOTICES: Final = {
 
 
 class Observer:
-    """Of the rank at ``replica``/``position``.
+    """Observes the rank at ``replica``/``position``.
 
-    me:         as whom it is registered
-    ranges:     of a whole state
-    now, wall:  seconds of the loop, and Unix seconds
+    me:         returns its current member id
+    ranges:     number of ranges in a whole state
+    now, wall:  the loop's clock and Unix time, in seconds
     """
 
     def __init__(
@@ -71,14 +70,14 @@ class Observer:
         self.changed = False  # since the last report
         self._head: Head | None = None
         self._logged_plan: tuple[list[str], list[str]] = ([], [])
-        self._given_up = ""  # why the last round was
+        self._given_up = ""  # why the last round was given up
         self._slow = ""  # what makes this replica a straggler
         self._waiting = ""
         self._fetch: Lineage = ""
         self._staged: set[int] = set()
         self._failures: deque[Failure] = deque(maxlen=FAILURES)
 
-    # -- what the driver shows -----------------------------------------------------------------
+    # -- called by the driver ------------------------------------------------------------------
 
     def event(self, event: e.Event) -> None:
         act = EVENTS.get(type(event))
@@ -99,13 +98,13 @@ class Observer:
         self._failed("absent", self._replica, cause)
 
     def waiting(self, cause: str) -> None:
-        """Why this rank makes no progress; "": it does."""
+        """Record why this rank makes no progress; "" when it resumes."""
         if cause or self._waiting:
             self._waiting = short(cause)
             self._emit("waiting" if cause else "resumed", cause=self._waiting)
 
     def report(self) -> Report:
-        """How it stands now."""
+        """The current report. Resets ``changed``."""
         self.changed = False
         head = self._head
         end = None if head is None else head.end
@@ -117,7 +116,7 @@ class Observer:
             waiting=self._waiting,
         )  # fmt: skip
 
-    # -- telling -------------------------------------------------------------------------------
+    # -- output --------------------------------------------------------------------------------
 
     def _emit(self, event: str, **more: Any) -> None:
         self.changed = True
@@ -136,7 +135,7 @@ class Observer:
             self._emit("phase", phase=phase)
 
     def _failed(self, event: str, culprit: Replica, cause: str, round: Round = -1) -> None:
-        """A failure is told, counted, and remembered. The same one heard again, of two lanes say, is one."""
+        """Emit and record a failure. An immediate repetition, for example from a second lane, is dropped."""
         self.stalls.fault(self._now())
         self._remember(event, culprit, short(cause), round)
 
@@ -186,7 +185,7 @@ class Observer:
             self._recorded(change.record)
 
     def _recorded(self, record: Record) -> None:
-        """A member could not finish a round, because of others. Why, this one's last Note has said."""
+        """Handle a record that blames others for a failed round. The cause comes from the "sealing" Note."""
         if record.stance is not Stance.NO or not record.accuses:
             return
         if record.member.replica == self._replica:
@@ -201,7 +200,7 @@ class Observer:
         self._failed("lease-ended", member.replica, f"replica {member}: its lease ended, its process is gone")
 
     def _seen(self, head: Head) -> None:
-        """A head, perhaps newer than the last one that was seen."""
+        """Emit the outcome of the previous round, if ``head`` is newer than the last one seen."""
         before = self._head
         if before is not None and head.order <= before.order:
             return
@@ -221,7 +220,7 @@ class Observer:
         self._planned(head)
 
     def _planned(self, head: Head) -> None:
-        """Who trains and who catches up, whenever it differs in more than the step."""
+        """Emit the plan whenever its contributors or catchers change."""
         plan = head.plan
         who = [str(member) for member in plan.contributors]
         catching = [str(catcher.member) for catcher in plan.catchers]
@@ -241,7 +240,7 @@ class Observer:
             return
         if effect.what == "slow":
             self._slow = short(effect.detail)
-        if effect.what in NOTICES:  # that costs nobody a step
+        if effect.what in NOTICES:  # not counted as a stall
             culprit = self._replica if NOTICES[effect.what] else -1
             self._remember(effect.what, culprit, short(effect.detail), effect.round)
             return
@@ -249,7 +248,7 @@ class Observer:
         if effect.what == "sealing":
             self.stalls.close(self._now(), effect.round)
             self._given_up = short(effect.detail)
-            self._emit("sealing", cause=self._given_up)  # whom it accuses stands in its record
+            self._emit("sealing", cause=self._given_up)  # the accused follow in the record
             return
         self._emit("phase", phase=effect.what, detail=effect.detail)
 

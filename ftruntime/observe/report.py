@@ -1,7 +1,7 @@
-"""What a leader, or a launcher, tells the store about itself for people to look at: small, and not for ever.
+"""Small status reports that leaders and launchers publish to the store for operators.
 
-Nothing in the protocol reads it. A store keeps the newest of each source in memory only, and takes no more
-than ``MOST_BYTES`` of one and ``MOST_SOURCES`` in all.
+The protocol never reads them. A store keeps the newest of each source. The embedded store holds them in
+memory only (``Board``), with at most ``MOST_BYTES`` for each and ``MOST_SOURCES`` sources.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .stderr import plain
 
 MOST_BYTES: Final = 8 << 10
 MOST_SOURCES: Final = 16_384
-FAILURES: Final = 8  # that a source remembers
+FAILURES: Final = 8  # kept for each source
 WORDS: Final = 240  # characters of a cause
 
 
@@ -24,7 +24,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     """Something that went wrong, as its observer saw it.
 
     time:     Unix seconds
-    culprit:  the replica held responsible, -1 where it is nobody's or the observer's own fault
+    culprit:  the replica held responsible, -1 if there is none
     """
 
     time: float
@@ -38,8 +38,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     source:   "leader", "launcher", or "store" for one that refuses writes; with ``replica`` it is the key
     time:     Unix seconds at which it was made
-    phase:    what the replica is at, by the protocol's own names; a launcher's: how the processes fare
-    staged, ranges:  of the state that is being fetched: ranges that are there, and of how many
+    phase:    the replica's protocol phase; from a launcher, the state of the processes
+    staged, ranges:  of the state that is being fetched: ranges received, and their total
     step_seconds:    an undisturbed step, as far as it is known
     lost:     seconds by phase of a stall (``stalls.PHASES``)
     slow:     what makes the replica a straggler, while it is one
@@ -68,19 +68,19 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 def short(cause: str) -> str:
-    """One line of ``cause``, not too long."""
+    """``cause`` as one line of at most ``WORDS`` characters."""
     line = plain(" ".join(cause.split()))
     return line if len(line) <= WORDS else line[: WORDS - 1] + "…"
 
 
 class Board:
-    """The newest report of each source; what is too large or too much is not taken."""
+    """The newest report of each source, within ``MOST_BYTES`` and ``MOST_SOURCES``."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, Replica], Report] = {}
 
     def put(self, report: Report) -> bool:
-        """Whether it was taken."""
+        """Store ``report``; returns whether it was accepted."""
         known = report.key in self._reports or len(self._reports) < MOST_SOURCES
         small = len(msgspec.msgpack.encode(report)) <= MOST_BYTES
         if known and small:

@@ -1,4 +1,4 @@
-"""A page that follows a running job: read-only, over server-sent events, with nothing from outside.
+"""A page that follows a running job: read-only, over server-sent events, without external resources.
 
 It listens on loopback unless a host is named; then requests need the token in the printed address. The server
 keeps the changes of replicas' states, so a page that is opened late shows the whole run.
@@ -24,9 +24,9 @@ from ftruntime.protocol.errors import ConfigError
 from .http_server import BoundedServer
 
 LOOPBACK = "127.0.0.1"
-MOST_CHANGES = 20_000  # that are kept: older ones fall off the page
+MOST_CHANGES = 20_000  # older state changes are dropped
 MOST_READERS = 64
-BEAT_S = 10.0  # between signs of life, by which a reader that is gone is noticed
+BEAT_S = 10.0  # keep-alive interval, which detects disconnected readers
 HEADERS = {
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
@@ -49,10 +49,10 @@ def address(text: str) -> tuple[str, int]:
 
 
 class LivePage:
-    """Serves the page from threads of its own, until it is closed. A context.
+    """A context manager that serves the page from background threads until it is closed.
 
-    url: where it is, with the token if there is one
-    Raises ConfigError where the address cannot be had.
+    url: the page's address, with the token if there is one
+    Raises ConfigError if the address cannot be bound.
     """
 
     def __init__(self, where: str) -> None:
@@ -84,9 +84,9 @@ class LivePage:
         self.close()
 
     def publish(self, time: float, states: list[str], **facts: Any) -> None:
-        """The job stands so at ``time`` (seconds).
+        """Publish the job's status at ``time`` (seconds).
 
-        states: of each replica: "up", "down" or "restarting"; any other is one on its way back
+        states: of each replica: "up", "down" or "restarting"; any other value means recovering
         facts:  the rest of a frame: title, step, steps (if they are known), facts (name -> text)
         """
         with self._news:
@@ -97,16 +97,16 @@ class LivePage:
             self._news.notify_all()
 
     def close(self) -> None:
-        """Tell all readers that there is no more to come."""
+        """Send all readers the final frame, and stop the server."""
         with self._news:
             self._closed = True
             self._news.notify_all()
         self._server.close()
 
     def after(self, number: int) -> tuple[int, Frame | None]:
-        """The newest frame if it is newer than ``number``, with its own; None where nothing came for a while.
+        """Wait for a frame newer than ``number``. Returns its number and the frame, or None after ``BEAT_S``.
 
-        To a new reader (number 0) all changes are told. The last frame has "ended".
+        A new reader (number 0) also gets all kept state changes. The last frame has "ended".
         """
         with self._news:
             self._news.wait_for(lambda: self._number > number or self._closed, BEAT_S)
@@ -152,8 +152,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
 
     def _may(self, token: str) -> bool:
-        """On this machine a page of another site must not read along by a name of its own for this
-        address."""
+        """Check the token. On loopback, check the Host header instead, against DNS rebinding."""
         page = self.server.page
         if page.token:
             return hmac.compare_digest(token.encode(), page.token.encode())
@@ -183,11 +182,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Standard error belongs to the job."""
+        """Keep request logs out of the job's standard error."""
 
 
 def style() -> str:
-    """The look of all pages of this project."""
+    """The style sheet shared by all HTML pages of the project."""
     return files("ftruntime.observe").joinpath("page", "page.css").read_text(encoding="utf-8")
 
 

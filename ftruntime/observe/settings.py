@@ -1,4 +1,4 @@
-"""What of a process is to be observed, and how: read from the environment, nothing but status by default."""
+"""Observability settings of a process, read from the environment. By default only status reports are on."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class Observe(msgspec.Struct, frozen=True):
     """How one process is observed.
 
     log:           file for the structured log, "-" for standard error, "" for none
-    form:          of the log: JSON lines, or for people
+    form:          of the log: JSON lines, or human-readable
     metrics_port:  of Prometheus' page; 0: none
     metrics_host:  where it is served
     spans:         OpenTelemetry spans, by whatever provider the process has set up
-    publish_s:     a leader tells the store how it fares, at most this often; 0: never
+    publish_s:     minimum seconds between a leader's reports to the store; 0: never
     """
 
     log: str = ""

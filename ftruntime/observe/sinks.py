@@ -1,4 +1,4 @@
-"""The sinks that a process has asked for, opened together and closed together."""
+"""The configured sinks of a process, opened and closed together."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .spans import Spans
 
 
 class Sinks:
-    """Empty where nothing was asked for. Raises ConfigError in one line for what cannot be had."""
+    """Empty if none is configured. Raises a one-line ConfigError if one cannot be opened."""
 
     def __init__(self, wanted: Observe, replica: Replica, position: Position) -> None:
         self.all: list[Log | Metrics | Spans] = []

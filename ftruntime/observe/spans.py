@@ -16,7 +16,7 @@ FAILURES = ("round-failed", "peer-lost", "lease-ended", "own-fault", "absent", "
 
 
 class Spans:
-    """``provider``: of tracers; None: the process' own. Raises ConfigError where the API is missing."""
+    """``provider``: a tracer provider; None: the global one. Raises ConfigError if the API is missing."""
 
     def __init__(self, provider: Any = None) -> None:
         try:
@@ -62,5 +62,5 @@ class Spans:
         self._phase = self._round = None
 
     def close(self) -> None:
-        """The round that is open ends with the process."""
+        """End the span of the open round."""
         self._end(None, "open")

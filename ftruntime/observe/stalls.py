@@ -1,4 +1,4 @@
-"""Where the time goes: the one rule by which lost time belongs to a phase (``docs/emulate.md``).
+"""The rule that attributes lost time to the phases of a stall (``docs/emulate.md``).
 
 The time between two commits is a *gap*. Its first part, as long as an undisturbed step, is the step that was
 due; the rest is lost, and belongs to the phase that it falls in. ``StallClock`` applies that live, commit by
@@ -17,9 +17,9 @@ from ftruntime.protocol.ids import MemberId, Round
 PHASES: Final = ("detect", "reconfigure", "retry", "join", "other")
 TOLERANCE: Final = 0.1  # share of a step by which a gap may be longer before its excess counts as lost
 REMEMBERED: Final = 64  # undisturbed steps whose median is the expected one
-MARKS: Final = 256  # of one gap; a job that fails this often between two commits is lost to the first of them
+MARKS: Final = 256  # kept for one gap; later ones are ignored
 
-# (time, what, round). "close": nobody commits the round any more; "work": a gradient of it is there.
+# (time, kind, round). "close": the round was closed or given up; "work": one of its gradients is ready.
 Mark: TypeAlias = tuple[float, Literal["fault", "close", "work"], Round]
 
 
@@ -66,7 +66,8 @@ def _stretches(
             found.append((since, time, phase))
             phase, since = after, time
     found.append((since, end, phase))
-    # Without a close nothing was detected: the round was only slow. Nor was a fault after the last close.
+    # Without a close the round was only slow, so no time counts as detection. Nor does time after a fault
+    # that follows the last close.
     for number, (since, until, phase) in enumerate(found, 1):
         if phase == "detect" and closed < 0:
             yield since, until, "other"
@@ -77,7 +78,7 @@ def _stretches(
 
 
 class StallClock:
-    """Told in the order of happening; all times in seconds of one clock.
+    """Accumulates lost time. Call it in chronological order, with seconds of one clock.
 
     lost:     seconds by phase, all gaps together
     expected: seconds of an undisturbed step, 0 before the first
@@ -99,11 +100,11 @@ class StallClock:
         self._mark((now, "fault", -1))
 
     def close(self, now: float, round: Round) -> None:
-        """``round`` was closed or given up: nobody commits it."""
+        """``round`` was closed or given up."""
         self._mark((now, "close", round))
 
     def work(self, now: float, round: Round) -> None:
-        """A gradient of ``round`` is there."""
+        """A gradient of ``round`` is ready."""
         if self._marks:
             self._mark((now, "work", round))
 

@@ -1,4 +1,4 @@
-"""How a job stands: what the store shows and what leaders and launchers have published, made sense of."""
+"""Derives a job's status from the store's content and the reports of leaders and launchers."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
 
 
 def _current(view: View, report: Report) -> bool:
-    """False for what the leader of a life that is over left behind."""
+    """False for a stale report of a leader whose incarnation has ended."""
     if report.source != "leader":
         return True
     if report.incarnation:
@@ -107,7 +107,7 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
 
 
 def _cause(failures: list[dict[str, Any]], replica: Replica) -> str:
-    """The newest; but what its launcher saw at about that time says more than what its peers saw."""
+    """The replica's latest failure cause. A launcher's report of about that time is preferred to a peer's."""
     own = [failure for failure in failures if failure["culprit"] == replica]
     recent = [failure for failure in own if failure["time"] > own[0]["time"] - SAME_S]
     first = [failure for failure in recent if "launcher" in failure["seen_by"]] or recent
@@ -125,7 +125,7 @@ def _state(head: Head, view: View, member: MemberId, catcher: Catcher | None) ->
 
 
 def _failures(reports: Iterable[Report]) -> list[dict[str, Any]]:
-    """The last ones, newest first; what several saw alike is one, with all who saw it."""
+    """The latest failures, newest first. Those with equal culprit and cause are merged."""
     seen: dict[tuple[Replica, str], dict[str, Any]] = {}
     every: list[tuple[Failure, Report]] = [(f, report) for report in reports for f in report.failures]
     for failure, report in sorted(every, key=lambda pair: pair[0].time):

@@ -1,4 +1,4 @@
-"""Asking a store how its job stands: one connection, one question."""
+"""A single query to a store for the status of its job."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     token: str
 
     def write(self, folder: Path) -> None:
-        """For the owner's eyes only: into a file that nobody can have prepared. Raises OSError."""
+        """Write atomically to a newly created file that only its owner can read. Raises OSError."""
         file, fresh = tempfile.mkstemp(prefix=f"{CONNECT}.", dir=folder)
         try:
             with os.fdopen(file, "wb") as out:
@@ -65,7 +65,7 @@ def kept_token(folder: Path, job: str) -> str:
 
 
 def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> Connect:
-    """Of a store as FTHSDP_STORE names it, with FTHSDP_TOKEN; or of a run's folder. Raises ConfigError."""
+    """Resolve a run's folder, or an FTHSDP_STORE address with FTHSDP_TOKEN. Raises ConfigError."""
     folder = Path(where)
     if folder.is_dir():
         path = folder / CONNECT
@@ -87,7 +87,7 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
 
 
 def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
-    """How the job stands now (``status``). Raises Unreachable, ConfigError."""
+    """The job's current ``status``. Raises Unreachable, ConfigError."""
     store, token = parsed(at.store), checked_token(at.token)
     who = PeerIdentity("observer", at.job)
     try:

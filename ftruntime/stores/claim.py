@@ -1,4 +1,4 @@
-"""A folder in which one process at a time may work: two that wrote one log would ruin it."""
+"""An exclusive lock on a folder: two processes writing one log would corrupt it."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from ftruntime.observe import say
 from ftruntime.wire import closed_in_children
 
 LOCK: Final = "lock"
-PATIENCE_S: Final = 5.0  # a process that was killed lets go when the kernel has cleared it away
+PATIENCE_S: Final = 5.0  # a killed process holds the lock until the kernel has cleaned it up
 LOOK_S: Final = 0.02
-NONE: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK})  # as of a Lustre without flock
+NONE: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK})  # e.g. Lustre without flock
 
 
 class Claim:
-    """Holds ``folder`` until ``close`` or the end of the process, however it ends.
+    """Locks ``folder`` until ``close`` or the end of the process, however it ends.
 
-    Where the file system has no locks it says so, and nobody holds anything.
-    Raises OSError that names who has it.
+    On a file system without locks it warns and continues unlocked. If another process has the lock, raises an
+    OSError that names it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -34,7 +34,7 @@ class Claim:
         except OSError:
             self.close()
             raise
-        with contextlib.suppress(OSError):  # on a full disk it is held by somebody without a name
+        with contextlib.suppress(OSError):  # on a full disk the lock holds, but without the owner's pid
             os.ftruncate(self._file, 0)
             os.pwrite(self._file, str(os.getpid()).encode(), 0)
 

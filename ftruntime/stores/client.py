@@ -1,7 +1,7 @@
-"""A member's side of the embedded store: one connection, made anew whenever it breaks.
+"""The client of the embedded store: one connection, reopened whenever it breaks.
 
-What was asked on a connection that broke stays unanswered, as the protocol expects of a store. What a watch
-missed is told when the store is there again: what stands, and which leases have ended meanwhile.
+Requests on a broken connection stay unanswered, which the protocol allows. After reconnecting, the watch
+delivers the current state and the leases that have ended meanwhile.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from .messages import (
 from .seam import StoreCallbacks
 from .watch_delivery import WatchDelivery
 
-FIRST_REST_S, LAST_REST_S = 0.02, 1.0  # between attempts to reach a store that is away
-SILENT_S = 10.0  # a store whose host acknowledges nothing for this long has vanished, and is dialled anew
+FIRST_REST_S, LAST_REST_S = 0.02, 1.0  # back-off between connection attempts
+SILENT_S = 10.0  # reconnect if the store's host acknowledges nothing for this long
 
 decode_answers = decoder(StoreReply, Changed, RankEndpoints, CurrentState)
 
 
 class EmbeddedClient:
-    """Asks the store at ``endpoint``, and hears of changes.
+    """Sends requests to the store at ``endpoint``, and watches its changes.
 
     source:  the address to dial from
-    of:      the only rank whose seat is of interest; None: all are
+    of:      the only rank whose endpoint is of interest; None: all are
     """
 
     def __init__(
@@ -60,23 +60,24 @@ class EmbeddedClient:
         self.reason = ""  # why it is not up
         self._dial()
 
-    # -- what is asked -------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------
 
     def ask(self, call: int, request: Any) -> None:
-        """Ask; what is asked before the first connection waits for it, later it is lost with the store."""
+        """Send a request. During the first connection attempt it is queued; during an outage it is
+        dropped."""
         if self._connection is not None:
             self._connection.send(Frame(StoreRequest(call, request)))
         elif not self.reason:
             self._unsent.append(StoreRequest(call, request))
 
     def announce(self, seat: RankEndpoint) -> None:
-        """Say where a rank listens, now and to every store that comes back without knowing."""
+        """Publish a rank's endpoint, now and after every reconnection."""
         self._seats[seat.replica, seat.position] = seat
         if self._connection is not None:
             self._connection.send(Frame(Announce(seat)))
 
     def publish(self, report: Report) -> None:
-        """For people who look at the job; lost where the store is away."""
+        """Publish a status report; it is dropped while the store is unavailable."""
         if self._connection is not None:
             self._connection.send(Frame(Publish(report)))
 
@@ -111,14 +112,14 @@ class EmbeddedClient:
         self._rest = min(LAST_REST_S, 2 * self._rest)
 
     def drain(self, seconds: float) -> None:
-        """What was asked has been given to the socket already."""
+        """Nothing to do: requests are passed to the socket immediately."""
 
     def close(self) -> None:
         self._closed = True
         if self._connection is not None:
             self._connection.close()
 
-    # -- what comes ----------------------------------------------------------------------------
+    # -- incoming messages ---------------------------------------------------------------------
 
     def _heard(self, message: StoreReply | Changed | RankEndpoints | CurrentState, payload: object) -> None:
         if isinstance(message, StoreReply):

@@ -20,7 +20,7 @@ _body = msgspec.msgpack.Decoder(tuple[Snapshot, list[float]]).decode  # and when
 class StoreContent:
     """Load it from ``stored``, change it, and if it is ``modified`` save ``bytes(content)``, all atomically.
 
-    news:  what watchers must receive of the changes since it was loaded
+    news:  the changes since it was loaded, to be delivered to watchers
     Times are seconds on a clock that all clients share. Raises StoreUnavailable if ``stored`` is unreadable.
     """
 

@@ -1,4 +1,4 @@
-"""The register on disk: every change is in the write-ahead log before anyone hears."""
+"""The register on disk: every change is in the write-ahead log before any client sees it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from .messages import RankEndpoint
 from .snapshot import Seats, Snapshot, sit, snapshot
 from .wal import DamagedLog, WriteAheadLog, is_known, read_records
 
-KEPT = "store.history"  # a file that says so: whoever starts the store again need not know of it
-COMPACT = 64 << 20  # bytes of log after which it begins anew with what stands
+KEPT = "store.history"  # marker file, so that a restart without --history still keeps the history
+COMPACT = 64 << 20  # log size at which it is replaced by a snapshot
 CHANGING = (store.Cas, store.Put, store.Renew, store.Expire)
 
 
@@ -33,7 +33,7 @@ class LoggedEndpoint(msgspec.Struct, frozen=True, array_like=True, tag="Sat"):
 
 
 class LoggedBatch(msgspec.Struct, frozen=True, array_like=True, tag="Together"):
-    """Changes that became durable at once: a power cut leaves all of them or none, so they are one record."""
+    """Changes of one commit. They form one record, so that a power loss keeps all or none."""
 
     changes: tuple[LoggedRequest | LoggedEndpoint, ...]
 
@@ -43,11 +43,10 @@ _decode = msgspec.msgpack.Decoder(Snapshot | LoggedRequest | LoggedEndpoint | Lo
 
 
 class DurableRegister:
-    """A register and the seats of ranks, kept in ``folder``, which is its own until ``close``.
+    """A register and the ranks' endpoints, stored in ``folder``, which is locked until ``close``.
 
-    Changes are collected until ``commit`` has made them durable: answer nobody before.
-    history: never begin the log anew, so that the whole past can be read off it (``history_of``); also not
-             when the folder is opened again without it
+    Changes are buffered until ``commit`` makes them durable: send no reply before that.
+    history: never compact the log, so that ``history_of`` can read all changes. The folder keeps this setting
     Raises DamagedLog and OSError.
     """
 
@@ -55,7 +54,7 @@ class DurableRegister:
         folder.mkdir(parents=True, exist_ok=True)
         self.register = Register()
         self.seats: Seats = {}
-        self._claim = Claim(folder)  # before the log is read, and its end cut off (!)
+        self._claim = Claim(folder)  # before the log is read and its tail truncated (!)
         self._log = WriteAheadLog(folder / "store.wal")
         self._pending: list[LoggedRequest | LoggedEndpoint] = []
         try:
@@ -78,7 +77,7 @@ class DurableRegister:
             self.seats[record.seat.replica, record.seat.position] = record.seat
 
     def execute(self, request: store.Request, now: float) -> store.Answer:
-        """Carry ``request`` out in memory; it counts once it is committed."""
+        """Execute ``request`` in memory; it is durable after ``commit``."""
         register, before = self.register, len(self.register.changes)
         answer = register.execute(request, now)
         if isinstance(request, CHANGING) and len(register.changes) > before:
@@ -91,14 +90,14 @@ class DurableRegister:
             self.execute(store.Expire(member), now)
 
     def sit(self, seat: RankEndpoint) -> bool:
-        """A rank says where it listens. False: it is known, or a later life has said so."""
+        """Record a rank's endpoint. False if it is unchanged, or a later life has announced one."""
         if not sit(self.seats, seat):
             return False
         self._pending.append(LoggedEndpoint(seat))
         return True
 
     def take_changes(self) -> list[store.Change]:
-        """What a watch has to show since the last call; show it once it is committed."""
+        """The changes since the last call. Deliver them to watchers only after ``commit``."""
         changes, self.register.changes = self.register.changes, []
         return changes
 
@@ -118,7 +117,7 @@ class DurableRegister:
 
 def history_of(folder: Path) -> Iterator[LoggedRequest]:
     """All changes that a store has made durable, in order. Raises DamagedLog, OSError, and ConfigError if its
-    log has begun anew since."""
+    log has been compacted."""
     path = folder / "store.wal"
     content = path.read_bytes()
     if is_known(content, path):
@@ -130,7 +129,7 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
 
 
 def _decoded(bodies: list[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:
-    """What was written, change by change. Raises DamagedLog."""
+    """Decode records into single changes. Raises DamagedLog."""
     for body in bodies:
         try:
             record = _decode(body)

@@ -1,8 +1,8 @@
 """The embedded store: the register served over TCP by one process, durable on its disk.
 
-Requests that arrive in one turn of the loop are carried out together and made durable by one fsync; then
-they are answered and the watchers are told. A store that cannot write stops: what it has told nobody of has
-not happened. After a restart, or a pause, every lease runs anew: nobody can know who renewed meanwhile.
+Requests that arrive in one loop iteration share one fsync; replies and watch events are sent after it. If the
+write fails the store stops, and no client has seen those changes. After a restart or a pause every lease gets
+its full time again, because renewals may have been missed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _Guest:
         self.subscribed, self.asked = False, Subscribe(False)
 
     def hears(self, reply: Reply) -> bool:
-        """Whether ``reply`` is news that it watches for."""
+        """Whether this client is subscribed to ``reply``."""
         if isinstance(reply, Changed):
             return self.subscribed and self.asked.changes
         return self.subscribed and isinstance(reply, RankEndpoints) and bool(self.wanted(reply.seats))
@@ -58,7 +58,7 @@ class _Guest:
 class EmbeddedStore:
     """Serves the register in ``folder`` at ``host``:``port`` (0: any free port; see ``endpoint``).
 
-    Raises DamagedLog, and OSError when the folder or the address cannot be had.
+    Raises DamagedLog, and OSError when the folder or the address is unavailable.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class EmbeddedStore:
         self._work.append((guest, message))
 
     def _serve(self) -> None:
-        """Everything that has arrived: carry it out, make it durable, and only then say so, in order."""
+        """Execute all pending requests, make them durable, and only then send the replies, in order."""
         work, self._work = self._work, []
         out: list[tuple[_Guest | None, Reply]] = []
         now = self._loop.now()
@@ -127,7 +127,8 @@ class EmbeddedStore:
         self._arm()
 
     def _carry_out(self, guest: _Guest, message: Request, now: float) -> list[tuple[_Guest | None, Reply]]:
-        """What is to be said of it: the answer to who asked first, then the changes to who watches."""
+        """Execute ``message``. Returns (recipient, reply): the answer first, then changes for watchers
+        (None)."""
         if isinstance(message, StoreRequest):
             answer = self._durable.execute(message.request, now)
             return [(guest, StoreReply(message.call, answer)), *self._changes()]
@@ -146,8 +147,8 @@ class EmbeddedStore:
         return [(None, Changed(change)) for change in self._durable.take_changes()]
 
     def _addressed(self, out: Iterable[tuple[_Guest | None, Reply]]) -> Iterable[tuple[_Guest, list[Frame]]]:
-        """What each guest is to hear, in order; what many hear is encoded once. A guest that begins to watch
-        is told what stands before it hears of changes."""
+        """The frames for each client, in order; broadcasts are encoded once. A new subscriber gets the
+        current state before any change."""
         heard: dict[int, list[Frame]] = {number: [] for number in self._guests}
         numbers = {guest: number for number, guest in self._guests.items()}
         for guest, reply in out:

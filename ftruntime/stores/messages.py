@@ -1,4 +1,4 @@
-"""What a member and the embedded store say to each other, over ``ftruntime.wire``."""
+"""Messages between a member and the embedded store, sent over ``ftruntime.wire``."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class StoreReply(msgspec.Struct, frozen=True, array_like=True, tag="Answered"):
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Show what stands (``CurrentState``), and every change from then on.
+    """Request the ``CurrentState``, and every later change.
 
     changes:  of the head, records and leases, too, not only endpoints
-    of:       tell the endpoint of this rank alone; None: of all
+    of:       send only this rank's endpoint; None: of all
     """
 
     changes: bool
@@ -47,7 +47,7 @@ class RankEndpoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Announce(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Tell everybody of ``seat``; ignored if a later life of the rank has announced itself."""
+    """Broadcast the endpoint ``seat``; ignored if a later life of the rank has announced itself."""
 
     seat: RankEndpoint
 
@@ -57,20 +57,20 @@ class RankEndpoints(msgspec.Struct, frozen=True, array_like=True, tag="Seated"):
 
 
 class CurrentState(msgspec.Struct, frozen=True, array_like=True, tag="Standing"):
-    """What the register shows at the moment of ``Subscribe``; ``view`` None if changes were not asked for."""
+    """The store's content at the moment of ``Subscribe``; ``view`` is None if changes were not requested."""
 
     view: store.View | None
     seats: tuple[RankEndpoint, ...]
 
 
 class Publish(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Keep ``report`` for people who look; it is kept in memory, and answered by nothing."""
+    """Keep ``report`` in memory for ``fthsdp status``. There is no reply."""
 
     report: Report
 
 
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="Look"):
-    """Show what stands and what was published; answered by ``StatusReply``."""
+    """Request the register's content and the published reports; answered by ``StatusReply``."""
 
 
 class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag="Looked"):

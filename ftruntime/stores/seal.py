@@ -1,6 +1,6 @@
-"""Values in stores that anybody may write to: only those that bear the seal of the job's token are read.
+"""Authenticates values in shared stores with a MAC (the *seal*) keyed by the job's token.
 
-The seal shows who wrote a value, and under which key. It hides nothing, and cannot keep others from deleting.
+The seal covers the key and the value. It does not encrypt, and cannot prevent deletion.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SIZE: Final = 16
 
 
 class Unsealed(StoreUnavailable):
-    """A value that nobody with this job's token has written. The message names the key and the remedy."""
+    """A value that was not written with this job's token. The message names the key and the remedy."""
 
 
 class Seal:

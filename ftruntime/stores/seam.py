@@ -13,7 +13,7 @@ from .messages import RankEndpoint
 
 
 class StoreUnavailable(Exception):
-    """The store cannot be reached; the message says where it is looked for, and why not."""
+    """The store cannot be reached. The message gives its address and the reason."""
 
 
 class StoreCallbacks(NamedTuple):
@@ -30,18 +30,18 @@ class StoreCallbacks(NamedTuple):
 
 
 class Client(Protocol):
-    """One member's connection to a store. It is made anew whenever it breaks; nothing here blocks or raises.
+    """One member's connection to a store. It reconnects by itself. No method raises; only ``drain`` blocks.
 
-    up:      whether the store can be asked now
-    reason:  why it is not up, "" before the first attempt has failed; or, of one that is up, why it does not
-             carry out what it is asked for, as an etcd without room does
+    up:      whether the store is reachable now
+    reason:  why it is not up, "" before the first attempt has failed; or, while it is up, why it refuses
+             requests, as a full etcd does
     """
 
     up: bool
     reason: str
 
     def ask(self, call: int, request: store.Request) -> None:
-        """Have ``request`` carried out. What is asked of a store that is away stays unanswered."""
+        """Submit ``request``. If the store is unavailable, it stays unanswered."""
 
     def announce(self, seat: RankEndpoint) -> None:
         """Publish where a rank listens, and again whenever the store has restarted. The first rank of a
@@ -51,14 +51,14 @@ class Client(Protocol):
         """Keep ``report`` for ``fthsdp status``; it may be lost."""
 
     def drain(self, seconds: float) -> None:
-        """Return when what was asked is on its way, or after ``seconds``: the process is about to end."""
+        """Before the process exits: wait until all requests are sent, for at most ``seconds``."""
 
     def close(self) -> None:
         """End the connection; no callback is called after this."""
 
 
 class StoreOptions(NamedTuple):
-    """What a job tells a store from another package, for ``FTHSDP_STORE=KIND://[HOST:PORT,...][PATH]``.
+    """The options passed to a plug-in store, for ``FTHSDP_STORE=KIND://[HOST:PORT,...][PATH]``.
 
     job:    the job's name, for a store that serves several jobs
     token:  the job's secret, for stores that authenticate

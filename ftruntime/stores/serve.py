@@ -75,7 +75,7 @@ def serve(arguments: argparse.Namespace) -> None:
 
 
 def serve_tcpstore(port: int, interface: str = "lo") -> None:
-    """Serve a TCPStore at ``interface`` until SIGTERM. It keeps nothing. Raises ConfigError, OSError."""
+    """Serve a TCPStore at ``interface`` until SIGTERM. It is not durable. Raises ConfigError, OSError."""
     from .tcp.serving import serve_at
 
     ends = (signal.SIGTERM, signal.SIGINT)

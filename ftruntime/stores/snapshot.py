@@ -15,7 +15,7 @@ Seats = dict[Address, RankEndpoint]
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What stands. Leases are (member, ttl in seconds): how long they have run is nobody's memory."""
+    """The store's content. Leases are (member, ttl in seconds); their elapsed time is not stored."""
 
     head: Head | None = None
     records: tuple[Record, ...] = ()
@@ -23,7 +23,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=True):
     seats: tuple[RankEndpoint, ...] = ()
 
     def restored(self) -> tuple[Register, Seats]:
-        """A register and seats with this content; leases run from second 0 on."""
+        """A register and endpoints with this content; leases start at time 0."""
         register = Register()
         register.head = self.head
         register.records = {r.member: r for r in self.records}
@@ -37,7 +37,7 @@ def snapshot(register: Register, seats: Seats) -> Snapshot:
 
 
 def sit(seats: Seats, seat: RankEndpoint) -> bool:
-    """A rank says where it listens. False: it is known, or a later life has said so."""
+    """Record a rank's endpoint. False if it is unchanged, or a later life has announced one."""
     address = (seat.replica, seat.position)
     known = seats.get(address)
     if known is not None and (known == seat or known.life > seat.life):

@@ -1,7 +1,7 @@
-"""A client of a store whose library blocks: one thread asks, another watches, the loop hears of both.
+"""A client for a blocking store library: a request thread and a watch thread, which report to the loop.
 
-Requests are carried out one after the other, in their order. When one fails, those that were waiting behind
-it are given up with it: they stay unanswered, as the protocol expects of a store that is away.
+Requests run one at a time, in order. When one fails, those queued behind it are dropped. They stay
+unanswered, which the protocol allows during an outage.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ from .messages import Changed, CurrentState, RankEndpoint, RankEndpoints
 from .seam import StoreCallbacks, StoreUnavailable
 from .watch_delivery import WatchDelivery
 
-FIRST_REST_S: Final = 0.02  # between attempts to reach a store that is away
+FIRST_REST_S: Final = 0.02  # back-off between connection attempts
 LAST_REST_S: Final = 1.0
 
 
 class Backend(Protocol):
-    """A store as its library offers it. All of it blocks and raises Away; ``watch`` has its own thread."""
+    """A blocking store. Methods raise StoreUnavailable; ``watch`` runs on its own thread."""
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """News until it breaks; called again after that. The first shows that the store is there: it is what
-        stands, or no new seats where nothing was missed."""
+        """Yield changes until the watch breaks; it is then called again. The first message signals that the
+        store is up: a ``CurrentState``, or empty ``RankEndpoints`` if nothing was missed."""
 
     def execute(self, request: store.Request) -> store.Answer:
-        """Carry ``request`` out once: never again after a failure."""
+        """Execute ``request`` once; never retry after a failure."""
 
     def sit(self, seat: RankEndpoint) -> None:
-        """Let everybody know of ``seat``, unless a later life of the rank has one."""
+        """Publish the endpoint ``seat``, unless a later life of the rank has one."""
 
     def publish(self, report: Report) -> None:
-        """Keep ``report`` for people who look."""
+        """Keep ``report`` for ``fthsdp status``."""
 
     def look(self) -> tuple[store.View, tuple[Report, ...]]:
-        """What stands, and what was published."""
+        """The register's content and the published reports."""
 
     def close(self) -> None:
-        """End what blocks, soon. From any thread."""
+        """Make blocked calls return soon. Called from any thread."""
 
 
 class ThreadedClient:
-    """The member's side of ``backend``, as ``seam.Client`` says."""
+    """Implements ``seam.Client`` on top of ``backend``."""
 
     def __init__(self, loop: Loop, callbacks: StoreCallbacks, backend: Backend) -> None:
         self._loop, self._callbacks, self._backend, self._news = (
@@ -64,7 +64,7 @@ class ThreadedClient:
         self._seats: dict[Address, RankEndpoint] = {}
         self.up = False
         self.reason = ""
-        self._refused: type | None = None  # kind of request that a store refuses which is up
+        self._refused: type | None = None  # the kind of request that the store refuses although it is up
         self._retry: Timer | None = None
         for name, work in (("ft-store-watch", self._watch), ("ft-store-ask", self._work)):
             threading.Thread(target=self._guarded, args=(work,), name=name, daemon=True).start()
@@ -106,7 +106,7 @@ class ThreadedClient:
             return
         if not self.up:
             self.up, self.reason = True, ""
-            self._announce_all()  # the store may have come back without knowing
+            self._announce_all()  # a restarted store may have lost them
         elif isinstance(message, Changed) and isinstance(message.change, store.HeadChanged):
             self._done(store.Cas)  # this client may not need to repeat its own
         self._news.tell(message)
@@ -115,14 +115,14 @@ class ThreadedClient:
         self.up, self.reason = False, reason
 
     def _guarded(self, work: Callable[[], object]) -> None:
-        """What is no failure of the store is one of ours: it ends the loop, as if it had come up there."""
+        """Re-raise any unexpected exception of ``work`` on the loop's thread, which ends the loop."""
         try:
             work()
         except Exception as error:
             failure = error
             self._loop.call(lambda: _fail(failure))
 
-    # -- the thread that asks ------------------------------------------------------------------
+    # -- the request thread --------------------------------------------------------------------
 
     def _work(self) -> None:
         self._met.wait()
@@ -139,7 +139,7 @@ class ThreadedClient:
                     self._loop.call(partial(self._done, kind))
 
     def _request_failed(self, kind: type, reason: str) -> None:
-        """Seats may have been among what was given up. A store that comes back is told in any case."""
+        """Announce endpoints again later, since they may have been dropped. A reconnection does so anyway."""
         if self.up:
             self._refused, self.reason = kind, reason
             if self._retry is not None:
@@ -158,7 +158,7 @@ class ThreadedClient:
     def _answer(self, call: int, answer: store.Answer) -> None:
         self._loop.call(lambda: None if self._closed.is_set() else self._callbacks.answer(call, answer))
 
-    # -- the thread that watches ---------------------------------------------------------------
+    # -- the watch thread ----------------------------------------------------------------------
 
     def _watch(self) -> None:
         rest = FIRST_REST_S

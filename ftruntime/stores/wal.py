@@ -1,9 +1,9 @@
-"""A write-ahead log: records that are on the disk before anybody is told of them.
+"""A write-ahead log: records are on disk before they are acknowledged.
 
-On disk: 8 bytes of magic, then records of length (u32, never 0), CRC-32 of the body (u32), body. A crash can
-only spoil the last record, which nobody was told of, and in any way: the disk may have its end and not its
-beginning, or its length and zeros. It is cut off. What a whole record follows was told of, and has been
-damaged since: that is refused, since what comes after it would be given up in silence.
+Format: 8 bytes of magic, then records of length (u32, never 0), CRC-32 of the body (u32), body. A crash can
+tear only the last, unacknowledged record, but in any way: the disk may have its end without its beginning, or
+its length followed by zeros. That record is truncated. A bad record followed by a valid one was acknowledged
+and damaged later. Such a log is refused, because truncating it would silently lose data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ HEAD: Final = struct.Struct("<II")
 
 
 class DamagedLog(ValueError):
-    """A log that no writer left like this. The message names file and byte, and what to do."""
+    """Damage that a crash cannot explain. The message names the file, the problem and the remedy."""
 
 
 class WriteAheadLog:
@@ -35,11 +35,11 @@ class WriteAheadLog:
         self.size = 0
 
     def replay(self) -> list[bytes]:
-        """All records that are there, oldest first, and open the log for more. Raises DamagedLog."""
+        """Return all records, oldest first, and open the log for appending. Raises DamagedLog."""
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         content = self.path.read_bytes()
         if not is_known(content, self.path):
-            # Nothing is appended before the magic is on the disk: more zeros than it are a log that was lost.
+            # Nothing is appended before the magic is durable, so a longer file without it has lost data.
             if len(content) > len(MAGIC) or not MAGIC.startswith(content.rstrip(b"\0")):
                 raise DamagedLog(f"{self.path} is not a log of a store: move it away, or name another folder")
             content = MAGIC
@@ -59,7 +59,7 @@ class WriteAheadLog:
         self.size += HEAD.size + len(body)
 
     def begin_anew(self, body: bytes) -> None:
-        """Let ``body`` stand for all that was written so far, atomically."""
+        """Atomically replace the whole log with the single record ``body``."""
         fresh = self.path.with_suffix(".new")
         content = MAGIC + _packed(body)
         file = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -88,7 +88,7 @@ def is_known(content: bytes, path: Path) -> bool:
 
 
 def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
-    """The whole records in ``content``, and where they end. Raises DamagedLog; the last may be spoilt."""
+    """The valid records in ``content``, and their end. Raises DamagedLog, except for a torn last record."""
     records, at = [], len(MAGIC)
     while (body := _record(content, at)) is not None:
         records.append(body)
@@ -118,7 +118,7 @@ def _packed(body: bytes) -> bytes:
 
 
 def write_all(file: int, content: bytes) -> None:
-    """A disk that fills up takes a part, and says so only when it is asked again. Raises OSError then."""
+    """Continue after short writes: a full disk only fails the next write, with OSError."""
     view = memoryview(content)
     while view:
         view = view[os.write(file, view) :]

@@ -1,4 +1,4 @@
-"""Telling a member what its watch brings, also across a watch that broke."""
+"""Delivers watch messages to a member's callbacks, including what an interrupted watch missed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .seam import StoreCallbacks
 
 
 class WatchDelivery:
-    """Passes on changes, and makes changes of what stands after a break, also of leases that have ended."""
+    """Forwards changes, and converts a ``CurrentState`` into changes, including leases that have ended."""
 
     def __init__(self, callbacks: StoreCallbacks) -> None:
         self._callbacks = callbacks
@@ -34,7 +34,7 @@ class WatchDelivery:
             self._callbacks.change(change)
 
     def _stands(self, message: CurrentState) -> None:
-        """Everything in its newest form, as changes: what was missed is among it."""
+        """Deliver the whole current state as changes, which covers anything that was missed."""
         view = message.view
         if view is not None:
             if view.head is not None:

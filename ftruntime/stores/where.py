@@ -50,7 +50,7 @@ class Where(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def where(text: str) -> Where:
-    """What ``text`` names. Raises ConfigError with one line that says what is wrong with it."""
+    """Parse a store address. Raises a one-line ConfigError."""
     kind, address = text.split("://", 1) if "://" in text else ("embedded", text)
     if kind not in BUILT_IN:
         return _where_plugin(text, kind, address)

@@ -1,4 +1,4 @@
-"""The register in etcd, for ``ftruntime.stores.threaded``: requests on one line, news on another."""
+"""The etcd ``Backend`` for ``ftruntime.stores.threaded``: one channel for requests, one for the watch."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from .writer import Writer
 class EtcdBackend:
     """The register of ``job`` in the cluster at ``endpoints``.
 
-    watches: changes of the register, not seats alone
+    watches: changes of the register, not only ranks' endpoints
     first:   number of the endpoint to begin with, so that clients are spread over the servers
-    of:      the only rank whose seat is told; None: all are
+    of:      the only rank whose endpoint is delivered; None: all are
     """
 
     def __init__(
@@ -41,15 +41,15 @@ class EtcdBackend:
         self._asking, self._watching = Line(endpoints, first), Line(endpoints, first)
         self._book, self._watches = Book(job, token), watches
         self._writer = Writer(self._asking, self._book)
-        self._revision = 0  # up to which all was told; 0: nothing was
-        self._head: tuple[int, bytes] | None = None  # the head that was told: its revision, and its value
+        self._revision = 0  # the last one delivered; 0: none
+        self._head: tuple[int, bytes] | None = None  # revision and value of the last head delivered
         register, seats = self._book.keys.folder("register"), self._book.keys.folder("seat", *(of or ()))
-        self._range = (register[0] if watches else seats[0], seats[1])  # the one follows the other
+        self._range = (register[0] if watches else seats[0], seats[1])  # the two ranges are adjacent
 
     # -- requests ------------------------------------------------------------------------------
 
     def execute(self, request: s.Request) -> s.Answer:
-        """Carry ``request`` out, or raise Away without knowing whether it was."""
+        """Execute ``request``. After StoreUnavailable its outcome is unknown."""
         match request:
             case s.Read():
                 return self._view(not request.linearizable)
@@ -73,7 +73,7 @@ class EtcdBackend:
         self._writer.sit(seat)
 
     def publish(self, report: Report) -> None:
-        """One that is too large goes without its history, so that status still learns why the job waits."""
+        """A report that is too large is sent without its history, so status still shows why the job waits."""
         key = self._book.keys.key("look", *report.key)
         try:
             self._asking.transact([], [self._book.put(key, report)])
@@ -95,24 +95,24 @@ class EtcdBackend:
             return (Report("store", -1, 0, time.time(), "", waiting=f"the store refuses writes: {refused}"),)
         return ()
 
-    # -- news ----------------------------------------------------------------------------------
+    # -- watch ---------------------------------------------------------------------------------
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """Goes on after the last revision that was told, if the cluster still has what came after it."""
+        """Resume after the last delivered revision if possible; otherwise begin with the current state."""
         if self._goes_on():
             yield RankEndpoints(())
         else:
             found = self._watching.range(*self._range)
             stands = self._book.stands(found.kvs, self._watches)
-            self._delivered(found.header.revision, found.kvs)  # of what can be read alone
+            self._delivered(found.header.revision, found.kvs)  # only after decoding has succeeded
             yield stands
         while True:
             yield from self._news()
-            # Does the server hang? Its own copy is enough to know.
+            # Check that the server does not hang. A local read is enough.
             self._watching.range(self._book.keys.head.encode(), count_only=True, serializable=True)
 
     def _news(self) -> Iterator[Changed | RankEndpoints]:
-        """What follows the last revision that was told, for as long as one watch goes."""
+        """The changes after the last delivered revision, until this watch stream ends."""
         for response in self._watching.watch(*self._range, self._revision + 1):
             if response.canceled:
                 reason = response.cancel_reason or "the history was compacted"
@@ -123,7 +123,7 @@ class EtcdBackend:
             yield from (message for message in news if message is not None)
 
     def _read(self, event: Any) -> Changed | RankEndpoints | None:
-        """What a stranger wrote stays in the history when it is deleted: then only what stands is told."""
+        """A foreign value stays in etcd's history after deletion, so restart from the current state."""
         try:
             return self._book.news(event)
         except Unsealed:
@@ -137,8 +137,8 @@ class EtcdBackend:
                 self._head = (kv.mod_revision, kv.value)
 
     def _goes_on(self) -> bool:
-        """Whether the cluster has the history that was told here. One that was restored from a copy has
-        another, or has not come so far; then, and after a compaction, what stands is told anew."""
+        """Whether the cluster still has the history that was delivered. After a restore from a backup or a
+        compaction it may not; the watch then restarts from the current state."""
         if self._head is None:
             return False
         was = self._watching.was(self._book.keys.head.encode(), self._revision)

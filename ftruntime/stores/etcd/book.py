@@ -1,4 +1,4 @@
-"""Reading and writing a job's values in etcd: sealed with its token, and what each key stands for."""
+"""Encodes and decodes a job's values in etcd, sealed with its token."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Written(NamedTuple):
-    """A head, and when it was asked for (Unix seconds of who asked)."""
+    """A head, and the Unix time of the write request on the writer's clock."""
 
     time: float
     head: Head
@@ -36,7 +36,7 @@ _report = msgspec.msgpack.Decoder(Report).decode
 
 
 class Book:
-    """The values of ``job``. What others have written raises Unsealed."""
+    """The values of ``job``. Reading one that was written without its token raises Unsealed."""
 
     def __init__(self, job: str, token: bytes) -> None:
         self.keys, self._seal = Keys(job), Seal(token)
@@ -54,7 +54,7 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """What was written there. Also a key whose value says nothing counts only with its seal (!)."""
+        """The verified body of ``kv``. Even a key whose value is unused needs a valid seal (!)."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:
@@ -64,7 +64,7 @@ class Book:
         return _report(self.opened(kv))
 
     def stands(self, kvs: Iterable[Any], watches: bool = True) -> CurrentState:
-        """What all keys of the register and the seats say. ``watches``: not seats alone."""
+        """Decode keys into the current state. ``watches``: include the register, not only endpoints."""
         head, records, leased, seats = None, [], [], []
         for kv in kvs:
             body = self.opened(kv)
@@ -81,9 +81,9 @@ class Book:
         return CurrentState(view, tuple(seats))
 
     def news(self, event: Any) -> Changed | RankEndpoints | None:
-        """What ``event`` of a watch says; None if it is nobody's business."""
+        """Decode a watch event; None if it is irrelevant to members."""
         live = event.type == event.PUT
-        body = self.opened(event.kv) if live else b""  # who can write to the cluster can delete
+        body = self.opened(event.kv) if live else b""  # deletions cannot be authenticated
         kind, numbers = self.keys.named(event.kv.key)
         if kind == "lease":
             return Changed(s.LeaseChanged(MemberId(*numbers), live))

@@ -1,4 +1,4 @@
-"""All that ever happened to a job's register, as far as etcd has kept it."""
+"""The change history of a job's register, as far as etcd has kept it."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from .line import Line
 
 
 def history(endpoints: Sequence[Endpoint], token: bytes, job: str) -> Iterator[tuple[float, s.Change]]:
-    """(when, change) from the beginning until now, on this machine's monotonic clock.
+    """(time, change) from the beginning until now, on this machine's monotonic clock.
 
-    Records and leases are as old as the head before them. Raises Away, also if the history was compacted.
+    Records and leases get the time of the preceding head. Raises StoreUnavailable, also if the history was
+    compacted.
     """
     line, book, when, seen = Line(endpoints, 0), Book(job, token), 0.0, 0
     first, end = book.keys.folder("register")
@@ -37,7 +38,7 @@ def history(endpoints: Sequence[Endpoint], token: bytes, job: str) -> Iterator[t
 
 
 def _events(line: Line, first: bytes, end: bytes, revision: int) -> Iterator[Any]:
-    """For as long as one watch goes."""
+    """The events of one watch stream."""
     for response in line.watch(first, end, revision):
         if response.canceled:
             before = response.compact_revision

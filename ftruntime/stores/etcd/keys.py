@@ -1,13 +1,13 @@
-"""Where things lie in etcd: ``/fthsdp/JOB/`` and then
+"""The key layout in etcd, below ``/fthsdp/JOB/``:
 
-    look/SOURCE/REPLICA              a report, for people
+    look/SOURCE/REPLICA              a status report
     register/head                    when it was written (Unix seconds), and the head
-    register/lease/REPLICA/LIFE      there while the member has its lease
+    register/lease/REPLICA/LIFE      exists while the member has its lease
     register/life/REPLICA/LIFE       the life that the head names, where it has changed
     register/record/REPLICA/LIFE     a record
     seat/REPLICA/POSITION/LIFE       where a rank listens
 
-Numbers have eight digits, so that keys stand in the order of what they name.
+Numbers have eight digits, so that keys sort numerically.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 
 class Keys:
-    """The keys of ``job``. ``end`` of a folder is the first key after it, as etcd's ranges want it."""
+    """The keys of ``job``. The end of a key range is exclusive, as in etcd."""
 
     def __init__(self, job: str) -> None:
         self._root = f"/fthsdp/{quote(job, safe='')}/"
@@ -26,7 +26,7 @@ class Keys:
         return self._root + "/".join((folder, *(f"{n:08}" if isinstance(n, int) else n for n in names)))
 
     def folder(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """First and end of all keys in there."""
+        """The range of all keys in that folder."""
         inside = self.key(folder, *names)
         return f"{inside}/".encode(), f"{inside}0".encode()
 
@@ -39,6 +39,6 @@ class Keys:
         return self.key(folder, *names[:-1], int(names[-1]) + 1).encode(), self.folder(folder, *names[:-1])[1]
 
     def named(self, key: bytes) -> tuple[str, tuple[int, ...]]:
-        """What ``key`` is ("head", "lease", "life", "record" or "seat"), and its numbers."""
+        """The kind of ``key`` ("head", "lease", "life", "record" or "seat"), and its numbers."""
         names = key.decode().removeprefix(self._root).removeprefix("register/").split("/")
         return names[0], tuple(map(int, names[1:]))

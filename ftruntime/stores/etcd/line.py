@@ -1,7 +1,7 @@
-"""One channel to a cluster: to one of its servers at a time, and on to the next after a failure.
+"""A gRPC channel to one server of an etcd cluster, which fails over to the next after an error.
 
-Of the client aetcd only the messages and stubs are used, under gRPC's blocking channels. Its own client knows
-one server only, and its watch neither goes on after a break nor says which revision it has come to.
+Only aetcd's messages and stubs are used, over blocking channels. Its own client supports a single server, and
+its watch neither resumes after a break nor reports the revision that it has reached.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from ftruntime.wire.fork import disconnect_port_in_children
 from .tls import credentials
 
 CALL_S: Final = 3.0  # an election takes 1 to 2 s with etcd's defaults
-WATCH_S: Final = 10.0  # then a watch is made anew: gRPC's keepalive did not notice a server that hangs
-LED: Final = (("hasleader", "true"),)  # a server that has lost its cluster refuses, instead of waiting for it
+WATCH_S: Final = 10.0  # a watch is then reopened: gRPC's keepalive did not detect a hung server
+LED: Final = (("hasleader", "true"),)  # a server without a leader refuses instead of blocking
 OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),  # a fresh channel dials at once, whatever others have met
+    ("grpc.use_local_subchannel_pool", 1),  # a new channel does not inherit the back-off of others
     ("grpc.max_receive_message_length", -1),
 )
 
@@ -75,7 +75,7 @@ class Line:
             return rpc.KVStub(channel).Range(request, CALL_S, LED)
 
     def was(self, key: bytes, revision: int) -> Any:
-        """``key`` as it was at ``revision``; None if the cluster does not know, or has not come so far."""
+        """``key`` as it was at ``revision``; None if that revision is compacted or in the future."""
         with self._reaching() as channel:
             try:
                 return rpc.KVStub(channel).Range(rpc.RangeRequest(key=key, revision=revision), CALL_S, LED)
@@ -90,7 +90,7 @@ class Line:
             return rpc.KVStub(channel).Txn(request, CALL_S, LED)
 
     def grant(self, seconds: int) -> int:
-        """The number of a new lease."""
+        """Create a lease, and return its id."""
         with self._reaching() as channel:
             return int(rpc.LeaseStub(channel).LeaseGrant(rpc.LeaseGrantRequest(TTL=seconds), CALL_S, LED).ID)
 
@@ -103,7 +103,7 @@ class Line:
             )
 
     def watch(self, key: bytes, end: bytes, revision: int) -> Iterator[Any]:
-        """What happens from ``revision`` on, in responses that each hold whole revisions; for WATCH_S."""
+        """Watch from ``revision`` on, for WATCH_S. Each response holds whole revisions."""
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision)
         with self._reaching() as channel:
             asked = iter([rpc.WatchRequest(create_request=create)])
@@ -114,6 +114,6 @@ class Line:
                     raise
 
     def close(self) -> None:
-        """From any thread: what blocks ends."""
+        """Abort blocked calls. Safe from any thread."""
         self._closed = True
         self._hang_up()

@@ -1,4 +1,4 @@
-"""Encrypted connections to an etcd, told by the variables that etcdctl reads."""
+"""TLS for etcd, configured by the variables that etcdctl reads."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import grpc
 
 from ftruntime.protocol.errors import ConfigError
 
-AUTHORITY: Final = "ETCDCTL_CACERT"  # who signed the servers' certificates
-OWN: Final = ("ETCDCTL_KEY", "ETCDCTL_CERT")  # for servers that ask clients for one
+AUTHORITY: Final = "ETCDCTL_CACERT"  # the CA of the servers' certificates
+OWN: Final = ("ETCDCTL_KEY", "ETCDCTL_CERT")  # for servers that require client certificates
 
 
 def credentials(variables: Mapping[str, str] = os.environ) -> grpc.ChannelCredentials | None:

@@ -1,7 +1,7 @@
-"""Requests to the register as transactions, whose conditions are those of ``ftruntime.store.Register``.
+"""Register requests as etcd transactions, with the conditions of ``ftruntime.store.Register``.
 
-Who was succeeded is refused by a condition: no key of a later life. A compare-and-set has to know something
-beforehand: at which revision the head that it expects was written, and whose lives are new in its own.
+Superseded members are fenced by the condition that no key of a later incarnation exists. A compare-and-set
+needs the expected head beforehand: for its revision, and to find the incarnations that the new head adds.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ftruntime.stores.messages import RankEndpoint
 from .book import Book
 from .line import Line
 
-AT_ONCE: Final = 40  # lives that one transaction changes at most: etcd takes 128 operations
+AT_ONCE: Final = 40  # incarnations fenced in one transaction: etcd allows 128 operations
 
 
 class Known(NamedTuple):
@@ -50,7 +50,7 @@ class Writer:
     # -- the head ------------------------------------------------------------------------------
 
     def cas(self, request: s.Cas) -> s.CasDone:
-        """One transaction, if the head that is expected was seen here before."""
+        """Takes one transaction if this client has already seen the expected head."""
         if not self._fits(request):
             self.known = self._learn(self._line.range(self._keys.head.encode()))
         while self._fits(request):
@@ -59,14 +59,14 @@ class Writer:
             done = self._line.transact([self._stands()], then, [self._get(self._keys.head)])
             if done.succeeded:
                 self.known = Known(done.header.revision, request.head)
-                for i in range(AT_ONCE, len(lives), AT_ONCE):  # a head that all of a large job have rebuilt
+                for i in range(AT_ONCE, len(lives), AT_ONCE):  # after a large job has rebuilt its head
                     self._line.transact([], self._fence(lives[i : i + AT_ONCE]))
                 return s.CasDone(True, request.head)
             self.known = self._learn(done.responses[0].response_range)
         return s.CasDone(False, self.known.head)
 
     def _fits(self, request: s.Cas) -> bool:
-        """Whether it would be taken, if the known head still stands."""
+        """Whether ``request`` would succeed if the known head is still current."""
         known = self.known.head
         expected = (request.epoch, request.version) == self.known.order
         return expected and (known is None or follows(request.head, known))
@@ -91,7 +91,7 @@ class Writer:
         ]
 
     def _fence(self, lives: list[MemberId]) -> list[Any]:
-        """Who is succeeded loses the lease, and writes nothing more."""
+        """Operations that end the leases of earlier incarnations and block their writes."""
         out = []
         for life in lives:
             out.append(self._book.put(self._keys.key("register", "life", *_pair(life))))
@@ -101,7 +101,7 @@ class Writer:
     # -- records and leases --------------------------------------------------------------------
 
     def put(self, request: s.Put) -> s.PutDone:
-        """A record takes the place of those of earlier lives; that of life 0 neither does nor is refused."""
+        """Replace the records of earlier incarnations. Incarnation 0 replaces none and is never refused."""
         member = request.record.member
         write = self._book.put(self._keys.key("register", "record", *_pair(member)), request.record)
         if member.incarnation == 0:
@@ -126,14 +126,14 @@ class Writer:
         return s.Renewed(not taken.succeeded)
 
     def expire(self, request: s.Expire) -> s.Expired:
-        """What is left of the etcd lease holds nothing, and ends by itself."""
+        """Delete the member's key. The empty etcd lease expires by itself."""
         self._leases.pop(request.member, None)
         key = self._keys.key("register", "lease", *_pair(request.member))
         self._line.transact([], [_delete((key.encode(), b""))])
         return s.Expired()
 
     def sit(self, seat: RankEndpoint) -> None:
-        """The latest life of a rank has its seat."""
+        """Store a rank's endpoint, unless a later life has one."""
         place = (seat.replica, seat.position, seat.life)
         write = self._book.put(self._keys.key("seat", *place), seat)
         self._unless([self._keys.after("seat", *place)], [write, _delete(self._keys.before("seat", *place))])
@@ -144,7 +144,7 @@ class Writer:
         return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
 
     def _unless(self, later: list[tuple[bytes, bytes]], then: list[Any]) -> Any:
-        """``then``, if there are no keys in ``later``. One that a stranger wrote there fences nobody."""
+        """Run ``then`` if ``later`` has no keys. A foreign key there raises Unsealed instead of fencing."""
         done = self._line.transact([_none(keys) for keys in later], then, [_range(keys) for keys in later])
         for found in [] if done.succeeded else done.responses:
             for kv in found.response_range.kvs:

@@ -1,9 +1,8 @@
-"""The register in a TCPStore, which has neither watches nor leases and keeps nothing on a disk.
+"""The register in a TCPStore, which has no watches, leases or persistence.
 
-So news are looked for, every few milliseconds at first and less often while there are none. Who watches
-counts for how long a lease was not renewed, and ends it for all. And when its host dies everything is gone:
-the protocol rebuilds the register in the one that is started in its place. Each change
-carries the whole register over the network: this is for jobs of some dozens of ranks.
+Changes are polled, every few milliseconds at first and less often while idle. Each watcher times the leases
+and expires them for all. If the host dies, the protocol rebuilds the register in its replacement. Each change
+sends the whole register over the network, so this suits jobs of a few dozen ranks.
 """
 
 from __future__ import annotations
@@ -26,22 +25,22 @@ from ftruntime.wire import Endpoint
 from .line import Line
 from .table import StoredTable, Table
 
-SHORTEST_S, LONGEST_S = 0.002, 0.05  # between looks for news
-SEATS_S: Final = 0.5  # at most, for who waits for seats alone
-LOOK_S: Final = 0.5  # between looks at leases, and at news that their author may not have told
+SHORTEST_S, LONGEST_S = 0.002, 0.05  # polling interval
+SEATS_S: Final = 0.5  # longest polling interval of clients that watch only endpoints
+LOOK_S: Final = 0.5  # between checks for expired leases and for changes that their writer did not publish
 _encode = msgspec.msgpack.Encoder().encode
 _report = msgspec.msgpack.Decoder(Report).decode
 
 
 class Patience:
-    """How long each lease was not renewed, as one observer saw it. Time for which it did not look itself
-    counts for nothing: who was stopped accuses nobody."""
+    """Tracks how long each lease has gone without renewal. Long gaps between checks are capped, so an
+    observer that was paused does not expire the leases of others."""
 
     def __init__(self) -> None:
         self._seen: dict[MemberId, tuple[int, float]] = {}  # the newest beat, and seconds without another
 
     def over(self, beats: dict[MemberId, int], ttls: dict[MemberId, float], passed: float) -> list[MemberId]:
-        """Whose lease has ended, ``passed`` seconds after the last look."""
+        """The members whose lease has expired, ``passed`` seconds after the last check."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             known, quiet = before.get(member, (beat, 0.0))
@@ -51,7 +50,8 @@ class Patience:
 
 
 class TcpBackend:
-    """The register of ``job`` in the TCPStore at ``endpoint``. ``watches``: its changes, not seats alone."""
+    """The register of ``job`` in the TCPStore at ``endpoint``. Without ``watches``, only endpoints are
+    delivered."""
 
     def __init__(self, endpoint: Endpoint, token: bytes, job: str, watches: bool = True) -> None:
         self._line, self._watching = Line(endpoint, token, job), Line(endpoint, token, job)
@@ -60,7 +60,7 @@ class TcpBackend:
     # -- requests ------------------------------------------------------------------------------
 
     def execute(self, request: s.Request) -> s.Answer:
-        """Carry ``request`` out, or raise Away without knowing whether it was."""
+        """Execute ``request``. After StoreUnavailable its outcome is unknown."""
         if isinstance(request, s.Renew):
             self._line.count(_beat(request.member), 1)
         answer: s.Answer = self._table.change(lambda register, seats: register.execute(request, 0.0))
@@ -80,10 +80,10 @@ class TcpBackend:
         found = [self._line.get(name) for name in names]
         return content.restored()[0].view(), tuple(_report(f[1]) for f in found if f is not None)
 
-    # -- news ----------------------------------------------------------------------------------
+    # -- watch ---------------------------------------------------------------------------------
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """What stands, and changes one by one as long as nothing is missing."""
+        """Yield the current state, then each change; after a gap, the current state again."""
         table, patience, looked = Table(self._watching), Patience(), time.monotonic()
         state, rest, behind = table.state()[1], SHORTEST_S, False
         yield self._current_state(state)
@@ -98,7 +98,7 @@ class TcpBackend:
             passed = time.monotonic() - looked
             if passed >= LOOK_S:
                 looked, state = looked + passed, table.state()[1]
-                if behind and state.number > number:  # nobody has told them, or too long ago
+                if behind and state.number > number:  # changes were not published, or are deleted
                     yield self._current_state(state)
                     number = state.number
                 behind = state.number > number

@@ -1,7 +1,7 @@
-"""Bounds for torch's client of a TCPStore, which waits for an answer as long as the connection is there (!).
+"""Timeouts for torch's TCPStore client, which waits for a reply as long as the connection is open (!).
 
-Its host may stand still, or be cut off. ``set_timeout`` changes nothing about that: it is how long the host
-is to wait for a key, and even then its word is awaited. So the connections themselves are bounded.
+The server may hang or be cut off. ``set_timeout`` does not help: it limits the wait for a key, and the client
+still awaits the server's reply. So the timeouts are set on the sockets.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ _c: Final = ctypes.CDLL(None)
 
 @contextmanager
 def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
-    """For connections to ``port`` that are made meanwhile, in seconds. They are cut if that takes longer than
-    ``connecting``; later each answer has to come within ``calls``. What waits for one raises RuntimeError."""
+    """Bound the connections to ``port`` that the body opens. They are shut down if the body exceeds
+    ``connecting`` seconds; later each reply must come within ``calls``. A blocked call raises
+    RuntimeError."""
     before, made = _connections(port), threading.Event()
 
     def cut() -> None:

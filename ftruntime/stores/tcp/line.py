@@ -1,4 +1,4 @@
-"""One connection to a TCPStore. What fails makes the store away, what is written is sealed."""
+"""One connection to a TCPStore. Errors become StoreUnavailable, and values are sealed."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from ftruntime.wire.fork import disconnect_port_in_children
 from .bounds import bounded
 
 CALL_S: Final = 5.0
-DIAL_S: Final = 15.0  # it looks names up, which may take 5 s where no name server answers
+DIAL_S: Final = 15.0  # torch resolves names, which may take 5 s without a name server
 
 
 def dial(host: str, port: int, seconds: float) -> Any:
-    """A client of the TCPStore there, which has to answer within ``seconds``. Raises OSError, RuntimeError,
-    as calls do later; then another client is needed, for the answer may still come."""
-    from torch.distributed import TCPStore  # late: nobody else needs torch for its store
+    """Connect to a TCPStore, with a reply timeout of ``seconds``. Raises OSError or RuntimeError, as later
+    calls do. Discard the client after an error, because the reply may still arrive."""
+    from torch.distributed import TCPStore  # imported late: no other store needs torch
 
     with socket.create_connection(
         (host, port), seconds
-    ) as there:  # TCPStore would try, and complain, at length
+    ) as there:  # fail fast: TCPStore would retry and log at length
         host = there.getpeername()[0]  # of several addresses the one that answers
     disconnect_port_in_children(port)
     with bounded(port, DIAL_S, seconds):
@@ -36,7 +36,7 @@ def dial(host: str, port: int, seconds: float) -> Any:
 
 
 class Line:
-    """One connection to the TCPStore, for one thread. Whatever fails raises Away, and the next call dials."""
+    """A connection for one thread. Any failure raises StoreUnavailable, and the next call reconnects."""
 
     def __init__(self, endpoint: Endpoint, token: bytes, job: str) -> None:
         self._endpoint, self._seal, self._job = endpoint, Seal(token), job
@@ -58,14 +58,14 @@ class Line:
             raise StoreUnavailable(f"TCPStore at {self._endpoint}: {reason}") from None
 
     def close(self) -> None:
-        """From any thread. TCPStore hangs up when nobody refers to it any more, as a call under way does."""
+        """Safe from any thread. TCPStore disconnects once no call in progress holds a reference to it."""
         self._closed, self._store = True, None
 
     def key(self, name: str) -> str:
         return f"fthsdp/{self._job}/{name}"
 
     def get(self, name: str) -> tuple[bytes, bytes] | None:
-        """The value as it lies there, and what it says; None if there is none. Raises Unsealed."""
+        """The stored value and its verified body; None if there is none. Raises Unsealed."""
         key = self.key(name)
         with self._reaching() as store:
             value = bytes(store.get(key)) if store.check([key]) else None

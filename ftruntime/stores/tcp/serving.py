@@ -1,4 +1,4 @@
-"""Serving a TCPStore where it was asked for: by itself torch's listens at every interface."""
+"""Serves a TCPStore on a given address. By default torch listens on every interface."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BACKLOG: Final = 2048  # thousands of ranks may come at once
 
 
 def listening(host: str, port: int = 0) -> socket.socket:
-    """Raises OSError if the address cannot be had."""
+    """A listening socket. Raises OSError if the address cannot be bound."""
     own = socket.socket(family(host), socket.SOCK_STREAM)
     try:
         own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -28,7 +28,7 @@ def listening(host: str, port: int = 0) -> socket.socket:
 def serve_at(host: str, port: int = 0, seconds: float = 300.0) -> Any:
     """A TCPStore that listens at ``host`` alone; port 0: any free one, see its ``port``. Raises OSError.
 
-    It asks nobody for a token: whoever reaches the address can read and write."""
+    It checks no token: any process that reaches the address can read and write."""
     return serve_on(listening(host, port), seconds, host)
 
 

@@ -16,14 +16,14 @@ from ftruntime.stores.snapshot import Seats, Snapshot, snapshot
 
 from .line import Line
 
-KEPT: Final = 256  # changes that can be read one by one; who is further behind is told what stands
+KEPT: Final = 256  # changes kept; a watcher that is further behind gets the current state
 REST_S: Final = 0.002  # at most, before a change is tried again
 
 
 class StoredTable(msgspec.Struct, frozen=True, array_like=True):
-    """The value: how many changes led to it, who made the last one, and what stands.
+    """The stored value: the number of changes so far, the author of the last one, and the content.
 
-    author:  a word of its own for each change, so that two who want the same know whose was taken
+    author:  a nonce for each change, so that two clients writing equal content know which succeeded
     """
 
     number: int = 0
@@ -38,7 +38,7 @@ _news = msgspec.msgpack.Decoder(News).decode
 
 
 class Table:
-    """The register behind one line."""
+    """The register, accessed over one connection."""
 
     def __init__(self, line: Line) -> None:
         self._line = line
@@ -48,8 +48,7 @@ class Table:
         return (b"", StoredTable()) if found is None else (found[0], _state(found[1]))
 
     def change(self, act: Callable[[Register, Seats], Any]) -> Any:
-        """Let ``act`` change what stands, and return what it returns. It is called again when another
-        client's change comes in between."""
+        """Apply ``act`` to the content and return its result. It is retried after a concurrent change."""
         while True:
             before, state = self.state()
             register, seats = state.content.restored()
@@ -71,6 +70,6 @@ class Table:
             self._line.delete(f"news/{number - KEPT}")
 
     def news(self, number: int) -> News | None:
-        """What change ``number`` was; None while there is none, or if it is too long ago."""
+        """The messages of change ``number``; None if it is not published yet, or already deleted."""
         found = self._line.get(f"news/{number}")
         return None if found is None else _news(found[1])
