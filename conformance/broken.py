@@ -1,4 +1,4 @@
-"""How a conformance test says that a guarantee does not hold, and that it was given the wrong thing."""
+"""Exceptions of conformance tests: a violated guarantee, and a wrongly configured test class."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Broken(AssertionError):
     """A guarantee does not hold.
 
     promised, came:  what the back end promises, and what it did
-    history:         the shortest that shows it, a line for each thing that was asked of it
+    history:         the shortest sequence of calls that shows it, one a line
     guarantee:       its number, if it is not the one in the name of the test
     """
 
@@ -30,7 +30,7 @@ class Broken(AssertionError):
 
 
 class Misuse(Exception):
-    """The test class gives its suite something else than that asks for. The message is one line."""
+    """The test class does not provide what its suite requires. The message is one line."""
 
 
 def hold(good: object, promised: str, came: str, history: Sequence[str] = ()) -> None:
@@ -40,7 +40,7 @@ def hold(good: object, promised: str, came: str, history: Sequence[str] = ()) ->
 
 
 def cut(value: object, width: int = WIDTH) -> str:
-    """``value`` on one line that is not long."""
+    """``value`` as one line, shortened to about ``width`` characters."""
     text = " ".join((value if isinstance(value, str) else repr(value)).split())
     return text if len(text) <= width else f"{text[: width - 20]}... ({len(text)} characters)"
 
@@ -57,7 +57,8 @@ def difference(one: Any, other: Any, at: str = "") -> str:
 
 
 def _parts(one: Any, other: Any) -> list[tuple[str, Any, Any]] | None:
-    """What two values of one type are made of, by name; None if they have no parts, or other ones."""
+    """The paired, named parts of two values of one type; None if they have none or their structure
+    differs."""
     if isinstance(one, msgspec.Struct):
         names = one.__struct_fields__
         return [(f".{name}", getattr(one, name), getattr(other, name)) for name in names]

@@ -1,4 +1,4 @@
-"""What a person reads of a conformance test that failed: the guarantee, what was promised, what came."""
+"""Formats a failed conformance test: the guarantee, the expected result and the actual one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def example(text: str) -> str:
 
 
 def misuse(report: pytest.TestReport, error: BaseException | None, suite: type[Conformance]) -> str:
-    """Why none of the tests of ``suite`` can say anything, in one line; "" if the others can."""
+    """One line on why the remaining tests of ``suite`` are pointless; "" if they can run."""
     if isinstance(error, Misuse):
         return f"{suite.__name__}: {error}"
     message = str(error) if error is not None else ""
@@ -65,14 +65,14 @@ def explained(item: pytest.Item, report: pytest.TestReport, error: BaseException
 
 
 def brief(report: pytest.TestReport, error: BaseException | None) -> str:
-    """The same for a line of a table: the smallest input that shows it, or what came."""
+    """A failure as one table cell: the smallest failing input, or the actual result."""
     if isinstance(error, Broken):
         return f"promised {error.promised}; came {error.came}"
     return example(report.longreprtext) or cut(str(error))
 
 
 def _asked(item: pytest.Item) -> list[str]:
-    """What the fixture that asks the back end has asked, if it keeps that."""
+    """The calls made to the back end, from the first fixture that has a ``history``."""
     fixtures: dict[str, Any] = getattr(item, "funcargs", {})
     kept = next((value for value in fixtures.values() if callable(getattr(value, "history", None))), None)
     return [] if kept is None else kept.history()

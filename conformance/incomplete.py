@@ -1,4 +1,4 @@
-"""Back ends that lack a fixture or a method: told once, and the rest of their tests are not run."""
+"""Detects a missing fixture or method. It is reported once, and the back end's other tests are not run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LACKING: Final = pytest.StashKey[dict[type[Conformance], str]]()
 
 
 def known(config: pytest.Config, suite: type[Conformance]) -> str:
-    """What a test before has found to be missing, in one line; "" if nothing is."""
+    """The problem that an earlier test found, in one line; "" if there is none."""
     return config.stash.setdefault(_LACKING, {}).get(suite, "")
 
 
@@ -23,7 +23,7 @@ def note(config: pytest.Config, suite: type[Conformance], line: str) -> str:
 
 
 def fixture(item: pytest.Item, suite: type[Conformance]) -> str:
-    """Which fixture the suite asks for and nobody gives; "" if all are there."""
+    """A message about a required fixture that is undefined; "" if all are defined."""
     info = getattr(item, "_fixtureinfo", None)
     if info is None:
         return ""
@@ -34,7 +34,7 @@ def fixture(item: pytest.Item, suite: type[Conformance]) -> str:
 
 
 def method(error: BaseException | None, suite: type[Conformance]) -> str:
-    """Which method or value of its seams a back end does not have; "" if the error is another one."""
+    """A message if ``error`` means that the back end lacks a member of its interface; otherwise ""."""
     if not isinstance(error, AttributeError) or error.obj is None or error.name is None:
         return ""
     for seam in suite.SEAMS:

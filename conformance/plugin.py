@@ -1,7 +1,7 @@
-"""The pytest plugin of the conformance suites, there wherever fthsdp is installed (entry point pytest11).
+"""The pytest plugin of the conformance suites, installed with fthsdp (entry point pytest11).
 
-It skips what a back end does not declare, with the reason; bounds each test; notices threads that are left
-behind; and says at the end which guarantees were held. ``conformance.suite`` tells how suites are made.
+It skips tests of undeclared capabilities with the reason, gives each test a timeout, detects leaked threads,
+and reports which guarantees held. See ``conformance.suite`` for how to write a suite.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _THREADS = pytest.StashKey[Any]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options of docs/test.md."""
+    """The options of docs/backends.md."""
     group = parser.getgroup("conformance", "conformance suites of fthsdp")
     group.addoption("--certified", action="store_true", help="a conformance test that is skipped has failed")
     group.addoption(
@@ -50,7 +50,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse options that contradict each other, and a back end that cannot be had."""
+    """Refuse options that contradict each other, and a back end that cannot be loaded."""
     config.addinivalue_line("markers", "needs(*capabilities): only for back ends that declare all of them")
     config.addinivalue_line("markers", "quick: among the tests that take a minute together")
     config.addinivalue_line("markers", "randomised: draws its examples from the seed of its class")
@@ -58,7 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--certified allows no expected failures: leave out --conformance-xfails")
     if folder := config.getoption("conformance_report"):
         try:
-            folder.mkdir(parents=True, exist_ok=True)  # now, and not when all tests have run
+            folder.mkdir(parents=True, exist_ok=True)  # fail now, not after all tests have run
         except OSError as error:
             raise pytest.UsageError(f"--conformance-report {folder}: {error.strerror}") from None
     config.stash[_COLLECTED] = Counter()
@@ -103,7 +103,7 @@ def _suite(item: pytest.Item | pytest.Collector) -> type[Conformance] | None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Bound every conformance test, and mark those that are known to fail."""
+    """Give every conformance test a timeout, and mark expected failures."""
     own = [item for item in items if _suite(item) is not None]
     if own and not config.pluginmanager.hasplugin("timeout"):
         raise pytest.UsageError("conformance tests need pytest-timeout: pip install 'fthsdp[conformance]'")
@@ -137,7 +137,7 @@ def _expect_failures(items: list[pytest.Item], path: Path) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Leave out what needs more than the back end declares, before any fixture is made."""
+    """Skip tests that need undeclared capabilities, before any fixture is created."""
     suite = _suite(item)
     if suite is None:
         return
@@ -168,7 +168,7 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Say in the report whose test it is; a certified back end skips nothing."""
+    """Add the back end and an explanation to the report. With --certified, most skips become failures."""
     report: pytest.TestReport = yield
     suite = _suite(item)
     if suite is not None:

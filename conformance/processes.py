@@ -24,12 +24,12 @@ import pytest
 from .broken import Broken
 from .fork_server import Fork, server_for
 
-START_S: Final = 60.0  # until a process is there, on a machine that is busy
-LINES: Final = 12  # of what a process that failed has written
+START_S: Final = 60.0  # allowed for a process to start on a busy machine
+LINES: Final = 12  # of a failed process's output that are shown
 
 
 class ProcessFailed(AssertionError):
-    """What ran in another process raised, or the process has ended. The message says what it said last."""
+    """A remote function raised, or its process ended. The message has the error or the last output."""
 
 
 class Unsendable(Exception):
@@ -37,9 +37,9 @@ class Unsendable(Exception):
 
 
 def packed(function: Callable[..., Any], arguments: Sequence[Any], module: ModuleType | None = None) -> bytes:
-    """``function(*arguments)`` as another process can run it. Raises Unsendable.
+    """Pickle ``function(*arguments)`` for another process. Raises Unsendable.
 
-    module:  that of the tests, which another process may not find by its name: its contents travel along
+    module:  the test module; pickled by value, because the other process may be unable to import it
     """
     try:
         import cloudpickle
@@ -58,7 +58,7 @@ def packed(function: Callable[..., Any], arguments: Sequence[Any], module: Modul
 
 
 class Process:
-    """An interpreter with ``environment`` beside the own one, in ``folder``.
+    """An interpreter with ``environment`` added to this process's, in ``folder``.
 
     preload:  modules that are imported once for all processes; never those of a back end under test
     """
@@ -70,7 +70,7 @@ class Process:
         preload: Sequence[str] = (),
     ) -> None:
         near, far = socket.socketpair()
-        path = [os.path.abspath(entry) for entry in sys.path]  # whatever pytest was told to add
+        path = [os.path.abspath(entry) for entry in sys.path]  # includes pytest's additions
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path), **(environment or {})}
         request = Fork(serve, variables, os.path.abspath(folder or "."), path, preload)
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by close()
@@ -122,11 +122,11 @@ class Process:
         return self._status is None
 
     def kill(self) -> None:
-        """SIGKILL: nothing that it holds is written down."""
+        """SIGKILL, so the process cannot flush anything."""
         self.send_signal(signal.SIGKILL)
 
     def close(self) -> None:
-        """End the process and give everything back."""
+        """Kill the process and close its descriptors."""
         self.kill()
         self._connection.close()
         self._errors.close()
@@ -166,7 +166,7 @@ class Pool:
 
 
 def serve(descriptor: int) -> None:
-    """Run in the other process: carry out what comes, until nobody is there any more."""
+    """The child's main loop: run the received calls until the connection closes."""
     connection = Connection(descriptor)
     with contextlib.suppress(EOFError, OSError):
         while True:
@@ -184,7 +184,7 @@ def serve(descriptor: int) -> None:
 
 
 def _one_line(error: Exception) -> str:
-    """In one line, with the place in the back end at which it came up."""
+    """The error in one line, with the place where it was raised."""
     at, trace = "", error.__traceback__
     while trace is not None:
         at, trace = f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}", trace.tb_next

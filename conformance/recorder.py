@@ -1,4 +1,4 @@
-"""Keeps what became of each conformance test, also of those that other processes ran, and reports it."""
+"""Collects and reports the outcomes of conformance tests, including those run by other processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped
 
 
 class Recorder:
-    """A plugin of its own, since only objects hear of reports together with their configuration."""
+    """A plugin object, because pytest passes no configuration to the hook that receives reports."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -29,8 +29,7 @@ class Recorder:
         self._tests: dict[str, int] = {}  # that each back end has, selected or not
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Of a test's three reports, keep that of the test itself, and any that says that something is
-        wrong."""
+        """Keep the report of the test's call, unless its setup or teardown did not pass."""
         described = getattr(report, "conformance", None)
         if described is None:
             return
@@ -105,13 +104,13 @@ def _outcome(report: pytest.TestReport) -> Outcome:
 
 
 def excuse(report: pytest.TestReport) -> Outcome | None:
-    """What became of a test that was skipped, and not because its back end can do less."""
+    """The outcome of a test that was skipped as "not run" or "does not apply"; otherwise None."""
     reason = reason_of(report)
     return next((outcome for begin, outcome in EXCUSES.items() if reason.startswith(begin)), None)
 
 
 def reason_of(report: pytest.TestReport) -> str:
-    """Why a test failed or was left out, as short as it can be said: the smallest example if there is one."""
+    """A short reason for a failure or skip: the smallest example if there is one."""
     if isinstance(report.longrepr, tuple):
         return report.longrepr[2].removeprefix("Skipped: ")
     if found := getattr(report, "conformance_example", "") or example(report.longreprtext):

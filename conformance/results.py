@@ -1,4 +1,4 @@
-"""What conformance tests found out of back ends: one document, for machines, for a page, and to compare."""
+"""Results of conformance tests: the document behind the JSON report, the HTML page and comparisons."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Backend(msgspec.Struct, frozen=True):
 
 
 class Results(msgspec.Struct, frozen=True):
-    """Of one run of pytest. certified: nothing may be left out."""
+    """The results of one pytest run. certified: it ran with --certified."""
 
     backends: list[Backend]
     checks: list[Check]
@@ -53,7 +53,7 @@ class Results(msgspec.Struct, frozen=True):
 
 
 def versions() -> dict[str, str]:
-    """Of what took part, as far as it is installed."""
+    """The versions of Python and of those ``PACKAGES`` that are installed."""
     found = {"python": platform.python_version()}
     for name in PACKAGES:
         try:

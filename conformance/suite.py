@@ -1,7 +1,7 @@
 """What all conformance suites have in common: tests cite guarantees, back ends declare capabilities.
 
 A suite is a class of tests that other people inherit. They give it one fixture, which makes what is under
-test, and say what it can do::
+test, and declare its capabilities::
 
     class TestMine(ConsensusStoreConformance):
         capabilities = frozenset({"durable"})
@@ -40,18 +40,18 @@ from .processes import Pool
 
 GUARANTEES: Final = dict(enumerate([*(one.name for one in ALL), ConstantBatch.name, Shrinking.name], 1))
 RUN_AGAIN: Final = ": run the test again"  # ends the reason of a skip that a certificate cannot rest on
-NOT_RUN: Final = "not run: "  # how the reason of a skip begins for which the machine is to blame
-DOES_NOT_APPLY: Final = "does not apply: "  # and one for what the back end cannot have, being what it is
+NOT_RUN: Final = "not run: "  # prefix of the reason of a skip that the environment caused
+DOES_NOT_APPLY: Final = "does not apply: "  # prefix for a capability that this kind of back end cannot have
 _NAMED = re.compile(r"test_g(\d+)_")
 POOL: Final = pytest.StashKey[Pool]()
 _Test = TypeVar("_Test", bound=Callable[..., Any])
 
 
 class Conformance:
-    """Base of all suites. ``SEAMS``: what a back end implements; who lacks a part of that is told so once.
+    """Base of all suites. ``SEAMS``: the back end's interfaces; a missing member is reported once.
 
     capabilities:    what the back end under test declares
-    does_not_apply:  capabilities of ``INAPPLICABLE`` that it cannot have, each with what it is instead, as in
+    does_not_apply:  capabilities of ``INAPPLICABLE`` that it cannot have, each with the reason, as in
                      {"relayed": "it is a file"}; a certified back end may have such ones
     seed:            of the tests marked ``randomised``; one seed always draws the same examples
     """
@@ -71,13 +71,13 @@ class Conformance:
 
     @classmethod
     def lacks(cls) -> str:
-        """What the machine does not have and the back end needs, as in "a GPU"; "" if it can be run here.
-        What cannot be run is reported as not run, also when it is certified, and never as passed."""
+        """A requirement that this machine lacks, such as "a GPU"; "" if the back end can run here. Otherwise
+        its tests are reported as not run, never as passed, also with --certified."""
         return ""
 
     @classmethod
     def describe(cls) -> dict[str, Any]:
-        """What reports say of the back end under test: a ``results.Backend`` in plain values."""
+        """The back end under test, as the fields of a ``results.Backend``."""
         suite = next((base.__name__ for base in cls.__mro__ if "CAPABILITIES" in vars(base)), cls.__name__)
         declared = {name: name in cls.capabilities for name in cls.CAPABILITIES}
         return {"name": f"{cls.__module__}:{cls.__qualname__}", "suite": suite, "capabilities": declared}
@@ -89,7 +89,7 @@ def needs(*capabilities: str) -> Callable[[_Test], _Test]:
 
 
 def guarantee(test: str) -> int | None:
-    """The number of the guarantee that the test with this name cites; None if it cites none that there is."""
+    """The number of the guarantee in a test's name; None if there is no valid one."""
     found = _NAMED.match(test)
     return int(found[1]) if found and int(found[1]) in GUARANTEES else None
 
@@ -115,8 +115,7 @@ def missing(suite: type[Conformance], wanted: tuple[str, ...]) -> str:
 
 
 def chosen(name: str) -> type[Conformance]:
-    """The class that ``name``, MODULE:CLASS, means. Raises ValueError with one line that says what is
-    wrong."""
+    """Import the test class ``name``, given as MODULE:CLASS. Raises a one-line ValueError."""
     module, _, attribute = name.partition(":")
     if not module or not attribute:
         raise ValueError(f"{name}: write MODULE:CLASS, as in mine.testing:TestMine")

@@ -21,13 +21,13 @@ Sums: TypeAlias = list[torch.Tensor]
 Outcomes: TypeAlias = dict[MemberId, Sums | ErrorReport]
 UNIT: Final = 16  # buckets are padded to this many bytes
 BOUND_S: Final = 100.0
-STALE: Final = 0x5A  # each byte of a buffer that a job has used before
+STALE: Final = 0x5A  # fills buffers, to imitate stale content
 SHOWN: Final = 12  # rounds in a history
 PROGRESS: Final = 8  # the guarantee
 
 
 class RoundFailed(Broken):
-    """A member failed a round, or was accused, although it came. A timeout that is too short does that."""
+    """A member that took part failed a round or was accused. A timeout that is too short can cause this."""
 
 
 class _Caller:
@@ -54,8 +54,8 @@ class _Caller:
 
 
 class Ring:
-    """``members`` back ends that have met. ``join`` makes one for a member and the type of its gradients,
-    which are on ``device``. ``ids`` has the latest life of each replica."""
+    """``members`` connected back ends, each created by ``join(member, dtype)``. Gradients are on ``device``.
+    ``ids`` has the latest incarnation of each replica."""
 
     def __init__(
         self, join: Join, members: int, dtype: str, device: str = "cpu", timeout_s: float = 0.0
@@ -128,7 +128,7 @@ class Ring:
         absent: Iterable[MemberId] = (),
         given_up: Callable[[], bool] = lambda: False,
     ) -> Outcomes:
-        """Run the next round, of those who have ``grads``. Members that are ``absent`` do not take part."""
+        """Run the next round with the members in ``grads``. Those in ``absent`` never start it."""
         requests = self.requests(grads, given_up=given_up)
         for me in absent:
             self.note(f"{me} does not come")
@@ -136,7 +136,7 @@ class Ring:
         return self.finish(self.start(requests))
 
     def _meet(self, me: MemberId, members: tuple[MemberId, ...]) -> None:
-        """As in a job: those that are new in this round, and all after a failure."""
+        """As in a job, connect to the peers that are new in this round, and to all after a failure."""
         for peer in sorted(set(members) - {me} - self._met[me]):
             self.all[me].meet(peer, self._cards[peer])
         self._met[me] = set(members)
@@ -194,7 +194,7 @@ class Ring:
         self._history.append(line)
 
     def history(self) -> list[str]:
-        """What has happened last, for the message of a failure."""
+        """The latest events, for a failure message."""
         earlier = len(self._history) - SHOWN
         return [*([f"{earlier} events before these"] if earlier > 0 else []), *self._history[-SHOWN:]]
 

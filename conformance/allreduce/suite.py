@@ -39,14 +39,14 @@ from .remote import RemoteMember
 from .ring import BOUND_S, STALE, Join, Outcomes, Ring, RoundFailed, total
 
 LENGTHS: Final = ((1,), (0, 3), (7, 64, 1), (1000,), (333, 2))
-DELAY_S: Final = 0.2  # in which a back end that does not wait would go on
+DELAY_S: Final = 0.2  # long enough to expose a back end that does not wait
 LONGER: Final = (1, 3, 9)  # multiples of ``timeout_s`` with which a test of failures is tried
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 GRADIENT: Final = 6  # the guarantee
 
 
 class _DeviceEvent(threading.Event):
-    """Stands for an event of a device, which has passed once it is set."""
+    """A fake device event, complete once it is set."""
 
     query = threading.Event.is_set
     synchronize = threading.Event.wait
@@ -210,7 +210,7 @@ class AllReduceConformance(Conformance):
         for_all(rounds, check, self.examples, self.seed)
 
     def test_g11_a_round_ends_only_when_a_second_member_has_the_sums(self, ring: Ring) -> None:
-        """Or one crash after the commit loses the step."""
+        """Otherwise one crash after the commit loses the step."""
         for _ in range(20):
             grads = ring.whole([0, 1], (300,))
             requests, expected = ring.requests(grads), total(grads)
@@ -232,7 +232,7 @@ class AllReduceConformance(Conformance):
             ring.check(self._everyone, (100,))
 
     def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, join: Join) -> None:
-        """As one is that trains the microbatches of a missing replica."""
+        """A member that trains the microbatches of a missing replica is late in this way."""
         if not _takes_timeout(join):
             self._needs_factory()
         self._with_short_timeout(join, self._late)
@@ -250,7 +250,7 @@ class AllReduceConformance(Conformance):
         ring.expect(ring.finish(started), total(grads))
 
     def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, join: Join) -> None:
-        """Someone else has failed it. What was under way must not get into the next sums."""
+        """Another member has failed the round. Data in flight must not leak into the next sums."""
         self._with_short_timeout(join, self._given_up)
 
     def _given_up(self, ring: Ring) -> None:
@@ -267,7 +267,7 @@ class AllReduceConformance(Conformance):
         ring.check(self._everyone, (50, 3))
 
     def test_g9_nothing_is_written_after_a_round_has_failed(self, join: Join) -> None:
-        """The buffers hold something else by the time at which a late member sends its part."""
+        """By the time a late member sends its part, the buffers have been reused."""
         self._with_short_timeout(join, self._written_late)
 
     def _written_late(self, ring: Ring) -> None:
@@ -301,7 +301,7 @@ class AllReduceConformance(Conformance):
         ring.check(self._everyone, (100,))
 
     def test_g10_the_others_go_on_when_a_process_is_killed(self, join: Join, other_processes: Pool) -> None:
-        """It is the first member, on which back ends like to depend, and it dies between two buckets."""
+        """The first member, on which back ends often depend, dies between two buckets."""
         self._needs_factory()
         self._with_short_timeout(join, partial(self._killed, other_processes))
 

@@ -19,9 +19,9 @@ ROOT: Final[Lineage] = "0" * 32
 
 
 class Bench(Protocol):
-    """Makes the devices under test, and does with them what only their maker can.
+    """Creates the devices under test, and provides the test hooks that depend on their implementation.
 
-    buckets:  bytes of each gradient bucket, multiples of 16; some hundred do
+    buckets:  bytes of each gradient bucket, multiples of 16; a few hundred suffice
     ranges:   into how many ranges a state is cut
     """
 
@@ -29,20 +29,20 @@ class Bench(Protocol):
     ranges: int
 
     def device(self, replica: Replica) -> Device:
-        """That of one and the same position in ``replica``: step 0, lineage ``ROOT``, the initial state."""
+        """A new device in ``replica``, always of the same position: step 0, lineage ``ROOT``."""
 
     def used(self, device: Device) -> int:
         """Bytes in use, on the device and on its host."""
 
     def full(self, device: Device) -> AbstractContextManager[type[Exception]]:
-        """No memory is left meanwhile. Gives the device's out-of-memory error."""
+        """A context in which no memory is left. Yields the device's out-of-memory error class."""
 
     def damaged(self, data: Any) -> Any:
-        """What ``range_data`` gave, with one wrong bit."""
+        """A result of ``range_data`` with one bit flipped."""
 
 
 class Update(NamedTuple):
-    """All that enters a step beside the state: samples by a number, and how their sum is applied."""
+    """The inputs of a step besides the state: a number that selects samples, and how their sum is applied."""
 
     samples: int = 0
     divisor: int = 1
@@ -57,33 +57,33 @@ def ranges(samples: int) -> Ranges:
 
 
 def corpus(samples: int) -> Corpus:
-    """Tokens of all values, so that no part of a model takes two samples for one."""
+    """Random tokens over all byte values, so that every part of a model distinguishes the samples."""
     text = hashlib.shake_128(b"%d" % samples).digest(512)
     return Corpus(int.from_bytes(text[:8], "little"), lambda: text)
 
 
 class Rank:
-    """A device, its clock, and what it is asked for in a step."""
+    """A device with its clock, and the calls of a training step."""
 
     def __init__(self, bench: Bench, replica: Replica = 0) -> None:
         self.bench, self.device, self.now = bench, bench.device(replica), 0.0
 
     def compute(self, samples: int, reuse: bool = False) -> Launched:
-        """Gradients, to their end."""
+        """Compute all gradients."""
         launched = self.device.launch(ranges(samples), corpus(samples), reuse, self.now)
         self.now = max(self.now, *launched.ready)
         self.device.computed()
         return launched
 
     def apply(self, round: Round, update: Update = PLAIN) -> None:
-        """The sums of ``round``, under a lineage that names all that went in."""
+        """Apply the sums of ``round``, under a lineage that hashes all inputs."""
         device = self.device
         named = hashlib.blake2b(f"{device.lineage}{update}".encode(), digest_size=16).hexdigest()
         scalars, (_, divisor, lr_factor) = device.measure(round), update
         self.now = device.apply(round, named, divisor, lr_factor, scalars, self.now)
 
     def train(self, *updates: Update) -> int:
-        """Steps by itself, in a ring of one. Returns the digest."""
+        """Train alone, in a ring of one. Returns the digest."""
         for update in updates:
             self.compute(update.samples)
             reduce([self], self.device.step + 1)
@@ -91,7 +91,7 @@ class Rank:
         return self.device.digest()
 
     def freeze(self) -> Lineage:
-        """A frozen copy of the present state, by its name."""
+        """Freeze the current state, and return its lineage."""
         self.now = self.device.freeze(self.device.lineage, self.now)
         return self.device.lineage
 

@@ -7,8 +7,7 @@
         def bench(self):
             return MyBench()
 
-Replicas never compare their states while they train. That equal lineage means equal bits is therefore worth
-as much as the promise of each device: a state follows from what went in, and travels whole or not at all.
+Equal lineage means equal bits only if every device is deterministic and transfers states whole or not at all.
 """
 
 from __future__ import annotations
@@ -149,7 +148,7 @@ class DeviceConformance(Conformance):
         assert len({trained(1, 2, 3), trained(1, 2, 4), trained(1, 4, 3), trained(4, 2, 3)}) == 4
 
     def test_g6_a_catcher_adds_nothing(self, bench: Bench) -> None:
-        """Whatever gradients it still has."""
+        """Even if it still has gradients of its own."""
         digests = set()
         for left_over in (False, True):
             rank, catcher = Rank(bench, 0), Rank(bench, 1)

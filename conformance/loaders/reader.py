@@ -20,7 +20,7 @@ EPOCHS: Final = (0, 7)  # in which reading begins
 
 
 def as_sharded(make: Any) -> Sharded:
-    """What the trainer makes of ``make()``. Raises Misuse unless it takes that as iterable data."""
+    """``make()`` as the trainer would shard it. Raises Misuse unless it is iterable data."""
     if not callable(make):
         raise Misuse(f"the fixture 'make' gives a {type(make).__name__}: give a function that builds it")
     data = make()
@@ -48,7 +48,7 @@ class EveryPosition(Bookmarks):
 
 
 class Reader(ShardReader):
-    """Its batch 0 is the first of ``epoch``. ``history`` says what it has done, for failures."""
+    """Its batch 0 is the first of ``epoch``. ``history`` lists its actions, for failures."""
 
     def __init__(
         self, data: Sharded, shard: int, shards: int, epoch: int = 0, bookmarks: Bookmarks | None = None

@@ -1,8 +1,8 @@
-"""What a suite needs of a runtime, whatever it is: a job of real processes that can be hurt and looked at.
+"""The interface to any runtime under test: a job of real processes that tests can disturb and observe.
 
-The job trains a model that counts. Its parameters are one number for each sample, zero at first, and the
-gradient of a sample is a one in its place; updates add the sum of gradients over all replicas. So parameters
-say how often each sample was applied, and no runtime has to be believed what it says of itself.
+The job trains a counting model. It has one parameter for each sample, initially zero. A sample's gradient is
+one-hot, and updates add the sum of gradients over all replicas. So the parameters show how often each sample
+was applied, independently of what the runtime reports.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 class Commit(NamedTuple):
     """A replica has applied the update that made step ``step``, at second ``at`` of the machine's monotonic
     clock, with the gradients of ``members`` replicas. counts: its parameters, where ``step`` is a multiple of
-    what was wished."""
+    ``Wish.counts``."""
 
     at: float
     step: int
@@ -25,19 +25,19 @@ class Commit(NamedTuple):
 
 
 class Wish(NamedTuple):
-    """What a test wants of a job: parameters every ``counts`` steps; that replica ``fails[0]`` dies in the
-    attempt at step ``fails[1]``, when its gradients are summed and it has not voted."""
+    """A test's settings for a job: report parameters every ``counts`` steps; kill replica ``fails[0]`` in the
+    attempt at step ``fails[1]``, after its gradients are summed and before it votes."""
 
     counts: int = 10
     fails: tuple[int, int] | None = None
 
 
 class Job(Protocol):
-    """A job that trains until it is closed. Who dies is started again by whatever the runtime has for that.
+    """A job that trains until it is closed. The runtime's own mechanism restarts dead replicas.
 
-    streams:     its samples come in so many sequences, each trained from its start; the parameters are as
-                 many equal parts, one for each
-    patience_s:  for what must happen at all, on the slowest machine that it is tested on
+    streams:     number of sample sequences, each trained from its start; each has an equal part of the
+                 parameters
+    patience_s:  timeout for every expected event, long enough for the slowest test machine
     """
 
     replicas: int
@@ -45,10 +45,10 @@ class Job(Protocol):
     patience_s: float
 
     def commits(self, replica: int) -> Sequence[Commit]:
-        """Of all its lives, in order."""
+        """The replica's commits across all restarts, in order."""
 
     def life(self, replica: int) -> int:
-        """How often it was started again."""
+        """How often the replica has been restarted."""
 
     def kill(self, replica: int) -> None:
         """SIGKILL to its processes."""
@@ -60,7 +60,7 @@ class Job(Protocol):
         """SIGCONT to its processes."""
 
     def turn(self) -> None:
-        """A moment passes, of 50 ms at most."""
+        """Let the job run for at most 50 ms."""
 
     def close(self) -> None:
         """End every process."""
@@ -80,7 +80,7 @@ def _status(job: Job) -> str:
 
 
 def step(job: Job, replica: int) -> int:
-    """The newest that it has applied; 0 before the first."""
+    """The last step that the replica has applied; 0 before the first."""
     commits = job.commits(replica)
     return commits[-1].step if commits else 0
 

@@ -97,12 +97,12 @@ class RuntimeConformance(Conformance):
 
 
 def _alone(job: Job, reached: int) -> int:
-    """Steps beyond ``reached`` that one replica fewer has made."""
+    """The number of steps after ``reached`` that were committed with one replica missing."""
     return sum(c.step > reached and c.members == job.replicas - 1 for c in job.commits(0))
 
 
 def _lose(job: Job, replica: int) -> None:
-    """Kill it, and wait until it trains along again."""
+    """Kill the replica, and wait until it contributes again."""
     together(job, 3)
     life = job.life(replica)
     job.kill(replica)
@@ -111,7 +111,7 @@ def _lose(job: Job, replica: int) -> None:
 
 
 def _counts(job: Job) -> list[Sequence[int]]:
-    """How often each sample was applied, as each replica has it after one step that is yet to come."""
+    """Wait for a future step that all replicas report, and return each replica's sample counts."""
     begin = max(step(job, replica) for replica in range(job.replicas))
 
     def reported() -> dict[int, list[Sequence[int]]]:
@@ -133,7 +133,7 @@ def _same(counts: list[Sequence[int]]) -> None:
 
 
 def _once(job: Job, counts: list[Sequence[int]]) -> None:
-    """Each stream from its start, without a gap, and nothing more often."""
+    """Assert that a gapless prefix of each stream was applied exactly once."""
     for replica, one in enumerate(counts):
         own = len(one) // job.streams
         for stream in range(job.streams):

@@ -1,4 +1,4 @@
-"""The conformance suite for where checkpoints are kept: inherit from ``SnapshotStoreConformance``."""
+"""The conformance suite for checkpoint storage: inherit from ``SnapshotStoreConformance``."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""What must be true of the place where a job keeps its checkpoints (``ftruntime.checkpoints.Shelf``).
+"""What checkpoint storage must do (``ftruntime.checkpoints.Shelf``).
 
     class TestMine(SnapshotStoreConformance):
         @pytest.fixture
         def kept(self, tmp_path):
             return Kept(tmp_path, lambda replica: MyShelf(tmp_path, replica), [state, another, a_third])
 
-A checkpoint is read when everything else is lost. So it is whole or refused, whatever has happened to the
-disk, and the newest is there until a newer one is on record.
+A checkpoint is read when everything else is lost. So it is intact or refused, whatever has happened to the
+disk, and the newest is kept until the head lists a newer one.
 """
 
 from __future__ import annotations
@@ -30,9 +30,11 @@ from ftruntime.protocol.head import Checkpoint
 
 
 class Kept(NamedTuple):
-    """folder: below it lies all that is kept, a checkpoint in ``folder/NAME``.
-    shelf:   that of the only rank of a replica; all replicas have one job
-    states:  three that differ, of one size; some thousand bytes do
+    """The storage under test.
+
+    folder:  contains all checkpoints, each in ``folder/NAME``
+    shelf:   returns the storage of a replica's only rank; all replicas belong to one job
+    states:  three different states of equal size; a few thousand bytes suffice
     """
 
     folder: Path
@@ -48,7 +50,7 @@ def same(shelf: Shelf, name: str, state: Bytes) -> bool:
 
 
 def refused(shelf: Shelf, name: str, size: int) -> bool:
-    """Whether it is refused, in one line."""
+    """Whether reading is refused. Asserts that the message is one line."""
     try:
         shelf.read(name, size)
     except BadCheckpoint as error:
@@ -73,7 +75,7 @@ def on_record(*steps: int) -> list[Checkpoint]:
 
 
 class SnapshotStoreConformance(Conformance):
-    """Inherit from it, and give the fixture ``kept``: an empty place, and states to keep there."""
+    """Inherit from it, and give the fixture ``kept``: empty storage, and states to write to it."""
 
     SEAMS: ClassVar = (Shelf,)
     SCOPE: ClassVar = "for Driver(shelf=...) only: Trainer does not take a checkpoint store"
@@ -95,7 +97,7 @@ class SnapshotStoreConformance(Conformance):
 
     @pytest.mark.parametrize("harm", ["missing", "empty", "torn", "changed", "longer"])
     def test_g11_what_is_not_whole_is_refused(self, kept: Kept, harm: str) -> None:
-        """Harm to any file of it."""
+        """Damages each file of the checkpoint in turn."""
         shelf, state = kept.shelf(0), kept.states[0]
         shelf.write("step-1-a", state)
         files = [path for path in (kept.folder / "step-1-a").rglob("*") if path.is_file()]
@@ -139,7 +141,7 @@ class SnapshotStoreConformance(Conformance):
         def write(shelf: Shelf, name: str) -> bool:
             together.wait(60.0)
             shelf.write(name, state)
-            return same(shelf, name, state)  # whatever the others still do
+            return same(shelf, name, state)  # while the others may still be writing
 
         with ThreadPoolExecutor(len(shelves)) as threads:
             for step in range(8):

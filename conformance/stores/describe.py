@@ -1,4 +1,4 @@
-"""Requests to a store, and what it says, in short lines for failures."""
+"""Formats store requests and replies as short lines for failure messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SHOWN: Final = 5  # of a list
 
 
 def line(value: Any) -> str:
-    """What ``value`` says: a request, an answer or a change."""
+    """Describe a request, an answer or a change."""
     match value:
         case s.Read():
             return "read"
@@ -67,7 +67,7 @@ def record(written: Record) -> str:
 
 
 def several(name: str, lines: Iterable[str]) -> str:
-    """A few of them, and how many there are."""
+    """The number of ``lines``, and the first few."""
     found = list(lines)
     if not found:
         return f"no {name}"
@@ -76,6 +76,6 @@ def several(name: str, lines: Iterable[str]) -> str:
 
 
 def contrast(promised: Any, came: Any, difference: str) -> tuple[str, str]:
-    """Both in words, with their ``difference`` where these do not tell it."""
+    """Describe both values, adding ``difference`` if the descriptions are equal."""
     one, other = line(promised), line(came)
     return one, f"{other} ({difference})" if one == other else other

@@ -1,8 +1,7 @@
-"""Any sequence of requests, held against the pure register: what it answers and shows, the store must, too.
+"""A model-based test: for any sequence of requests, the store must behave like the pure register.
 
-One store serves all examples, so each begins with what the ones before have left. What is drawn is relative
-to that (the life that is there, the one before, the next) and never depends on it: every rule can be carried
-out in every state of the store.
+All examples share one store, so each starts from the content that earlier ones left. Draws are relative to
+that content (the current, previous or next incarnation), so every rule can run in every state.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ from .values import CONFIG, TTL, cas, record
 FENCING: Final = 9  # the guarantee
 askers = st.integers(0, 1)
 replicas = st.integers(0, CONFIG.replicas - 1)
-lives = st.sampled_from((-1, 0, 1))  # against the latest life of the replica
+lives = st.sampled_from((-1, 0, 1))  # offset from the replica's latest incarnation
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Two members ask; ``model`` says what must come of it."""
+    """Two members send requests; ``model`` gives the expected results."""
 
     def __init__(self, members: list[Member], failures: Failures | None = None) -> None:
         super().__init__()
@@ -64,7 +63,8 @@ class StoreMachine(RuleBasedStateMachine):
             raise Broken(f"{what} {promised}", came, guarantee=FENCING if fences else None)
 
     def _shows_the_same(self) -> None:
-        """A lease of a life that only a record succeeds may last until it runs out: nobody counts on it."""
+        """Compare the views. The lease of an incarnation that only a record supersedes may last until it
+        expires: the protocol does not rely on it."""
         view, expected = self._members[0].ask(s.Read(True)), self.model.view()
         succeeded = self.model.succeeded
         registered = {} if view.head is None else dict(enumerate(view.head.incarnations))
@@ -91,7 +91,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(asker=askers, behind=st.booleans(), replica=replicas, new_life=st.booleans())
     def swap(self, asker: int, behind: bool, replica: int, new_life: bool) -> None:
-        """``behind``: what is expected does not stand any more."""
+        """``behind``: the request expects a stale version."""
         head = self.model.head
         if head is None:
             return self.found(asker)

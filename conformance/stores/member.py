@@ -1,4 +1,4 @@
-"""What a test of a store works with: the store that it was given, and members that ask it."""
+"""Fixtures of store tests: the store under test, and members that send it requests."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ Connect = Callable[[Loop, Endpoint, StoreCallbacks], Client]
 
 
 def no_server() -> None:
-    """There is none that could be started again: the store is as durable as what its members write."""
+    """The ``restart`` of a store without a server, whose durability depends only on its clients' writes."""
 
 
 class Served(NamedTuple):
     """A store of its own for one test, running and empty.
 
     endpoint:  where it is reached; ``NOWHERE`` if that is no address, as for a store in a file
-    connect:   makes a client that reaches the store at the given endpoint (a relay's, perhaps) and tells
-               ``StoreCallbacks`` what it hears, on the loop's thread. Other processes get it, too,
+    connect:   makes a client that reaches the store at the given endpoint (a relay's, perhaps) and reports to
+               ``StoreCallbacks`` on the loop's thread. Other processes get it, too,
                if it can be pickled
     restart:   kills the store without a warning and starts it at the same endpoint; for "durable" ones that
                have a server
@@ -69,10 +69,10 @@ def _as_a_job(at: Where, token: str, loop: Loop, endpoint: Endpoint, callbacks: 
 
 
 class Member:
-    """A client, and all that it has heard: ``changes`` and ``seats`` in their order.
+    """A client that records what it receives: ``changes`` and ``seats`` (ranks' endpoints), in order.
 
-    changes and seats begin with what stood when the member came. ``asked`` is shared by all members of a
-    place: (who, its client's number of the call, the request).
+    Both begin with the store's content at the time of connection. ``asked`` is shared by all members of a
+    ``Place``: (member, call number, request).
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Member:
         self.answers.setdefault(call, []).append(answer)
 
     def send(self, request: s.Request) -> int:
-        """Ask, and go on; returns the number of the call."""
+        """Send a request without waiting; returns the call number."""
         call = next(self._calls)
         self._asked.append((self, call, request))
         self.client.ask(call, request)
@@ -117,7 +117,7 @@ class Member:
 
     def answer(self, call: int) -> Any:
         """Wait for the answer to ``call``. A store may lose one, as an overloaded etcd does, but must answer
-        when asked again. Nobody knows then how often a write was carried out, so there is no verdict."""
+        when asked again. A write may then have been executed twice, so there is no verdict."""
         self.wait(self._patience_s / 3, lambda: call in self.answers)
         if call in self.answers:
             return self.answers[call][0]
@@ -128,7 +128,7 @@ class Member:
         return again
 
     def insist(self, request: s.Request) -> Any:
-        """Ask again whenever there is no answer for a second, as after a connection that broke unseen."""
+        """Repeat the request every second until it is answered: the connection may have broken unnoticed."""
         calls: list[int] = []
         while not any(call in self.answers for call in calls):
             if len(calls) * AGAIN_S >= self._patience_s:
@@ -154,7 +154,7 @@ class Member:
     def until(
         self, done: Callable[[], object], what: str = "what was waited for", missing: Callable[[], str] = str
     ) -> None:
-        """Turn the loop until ``done()``. Fails when that takes too long, and says what is ``missing``."""
+        """Run the loop until ``done()``. On timeout, raises Broken with the text of ``missing()``."""
         end = time.monotonic() + self._patience_s
         while not done():
             if time.monotonic() > end:
@@ -165,7 +165,7 @@ class Member:
             beat.cancel()
 
     def wait(self, seconds: float, done: Callable[[], object] = lambda: False) -> None:
-        """Let time pass, or less if ``done()``, and hear what comes."""
+        """Run the loop for ``seconds``, or until ``done()``."""
         end = time.monotonic() + seconds
         self.until(lambda: done() or time.monotonic() >= end)
 
@@ -223,7 +223,7 @@ class Place:
         self.served.restart()
 
     def history(self) -> list[str]:
-        """The last requests, and what each was answered."""
+        """The last requests with their answers."""
         numbers = {id(member): number for number, member in enumerate(self._members)}
         lines = []
         for member, call, request in self._asked[-LAST:]:

@@ -1,4 +1,4 @@
-"""A relay between clients and their store, which loses answers and cuts connections when a test says so."""
+"""A TCP relay between clients and their store, with which tests drop replies and cut connections."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ PART = 1 << 16
 
 
 class Relay:
-    """Passes bytes on between whoever connects to ``endpoint`` and the store at ``to``.
+    """Forwards bytes between clients of ``endpoint`` and the store at ``to``.
 
-    After ``mute``, requests still reach the store and nothing comes back.
+    After ``mute``, requests still reach the store but replies are dropped.
     """
 
     def __init__(self, to: Endpoint) -> None:
@@ -48,7 +48,7 @@ class Relay:
         threading.Thread(target=self._pass, args=(far, near, True), daemon=True).start()
 
     def _pass(self, source: socket.socket, to: socket.socket, answers: bool) -> None:
-        muted = passed = 0  # how often there was a mute, and what has come back since the last one
+        muted = passed = 0  # number of the current mute, and parts received since it began
         with contextlib.suppress(OSError):
             while part := source.recv(PART):
                 if answers and muted != self._muted:
@@ -59,12 +59,12 @@ class Relay:
         _end(source, to)
 
     def mute(self, after: int = 0) -> None:
-        """Lose what comes back from now on, but for the first ``after`` parts on each connection."""
+        """Drop replies from now on, except for the first ``after`` parts on each connection."""
         self._after = after
         self._muted = abs(self._muted) + 1
 
     def cut(self) -> None:
-        """Break every connection that there is; new ones are taken, and stay mute if these were."""
+        """Break all open connections. New ones are accepted, and a mute stays in effect."""
         with self._lock:
             self._cut()
 

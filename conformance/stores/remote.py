@@ -1,4 +1,4 @@
-"""What members in other processes do with a store, and what must come of it when all is counted."""
+"""Store workloads that run in other processes, and checks of their combined results."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ _watchers: list[Member] = []  # of this process, from ``begin_watch`` to ``end_w
 
 
 class Count(NamedTuple):
-    """Of one process. begun: the version of the head that it found. taken: those that it was told it had
-    written. round: of the last record that it wrote."""
+    """One process's results. begun: the head version at its start. taken: the versions for which its CAS
+    succeeded. round: of the last record that it wrote."""
 
     begun: int
     taken: list[int]
@@ -105,7 +105,7 @@ def written(place: Place, count: int = 40) -> s.View:
 
 
 def look(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
-    """What a process that has just begun is shown."""
+    """The view that a new client reads."""
     place = Place(Served(endpoint, connect), patience_s)
     view = place.member().read()
     place.close()

@@ -1,6 +1,6 @@
-"""What every consensus store must do, whoever serves it (design 3.2, ``ftruntime.protocol.store``).
+"""What every consensus store must do (design 3.2, ``ftruntime.protocol.store``).
 
-Ten lines make a suite of one's own::
+To test your own store::
 
     class TestMine(ConsensusStoreConformance):
         capabilities = frozenset({"durable", "relayed", "seats"})
@@ -49,7 +49,7 @@ from .values import CONFIG, TTL, cas, following, heads, record
 SWAPS: Final = 2000  # of members that swap at once, within ``SWAPS_S``
 SWAPS_S: Final = 60.0  # only a very slow store is asked less often
 PAUSE_S: Final = 5.0  # for which a process is stopped at most: it may hold a lock
-PENDING: Final = 300  # changes that a member has to hear of at once
+PENDING: Final = 300  # changes in a burst that a watcher must receive
 
 
 class ConsensusStoreConformance(Conformance):
@@ -64,7 +64,7 @@ class ConsensusStoreConformance(Conformance):
 
     INAPPLICABLE: ClassVar = frozenset({"relayed"})
 
-    patience_s: ClassVar[float] = 60.0  # what must happen has happened by then
+    patience_s: ClassVar[float] = 60.0  # timeout for every expected event
     examples: ClassVar[int] = 15  # sequences of requests that are drawn
     crowd: ClassVar[int] = 24  # members that ask at once
 
@@ -85,7 +85,7 @@ class ConsensusStoreConformance(Conformance):
     # -- other processes -------------------------------------------------------------------------
 
     def _packed(self, work: Callable[..., Any], place: Place, *more: Any) -> bytes:
-        """``work`` as another process can do it; left out if it cannot reach the store."""
+        """Pickle ``work`` for another process; skips the test if that is impossible."""
         served, module = place.served, sys.modules.get(type(self).__module__)
         try:
             return packed(work, (served.connect, served.endpoint, self.patience_s, *more), module)
@@ -93,7 +93,7 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """Other processes see nothing of what this one wrote."""
+        """Fail or skip because other processes do not see this one's writes."""
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
@@ -129,7 +129,7 @@ class ConsensusStoreConformance(Conformance):
             equal(member.read().head, second)
 
     def test_g3_many_that_swap_at_once_win_once_each(self, place: Place) -> None:
-        """Thousands of swaps: a store may lie rarely."""
+        """Thousands of swaps, because a race may be rare."""
         members, before, end = place.members(8), None, time.monotonic() + SWAPS_S
         for number in range(SWAPS // len(members)):
             head = following(before, number)
@@ -147,8 +147,8 @@ class ConsensusStoreConformance(Conformance):
                 break
 
     def test_g3_a_change_to_another_head_of_the_same_number_is_refused(self, place: Place) -> None:
-        """A store that came back older gives numbers out again; what was on its way to a head that is lost
-        must not be taken for a change to the one that has its number now."""
+        """A store restored from a backup reuses version numbers. A CAS that was meant for a lost head must
+        not succeed against the head that now has its number."""
         first = following(None, 0)
         lost, stands = following(first, 1), following(first, 2)
         member = place.member()
@@ -170,7 +170,8 @@ class ConsensusStoreConformance(Conformance):
     def test_g3_a_swap_whose_answer_is_lost_is_never_said_to_be_refused(
         self, place: Place, relay: Relay
     ) -> None:
-        """If it was carried out, "no answer" is true, and "refused" would make its author do it again."""
+        """If the swap was executed, no answer is acceptable, but "refused" would make the client repeat
+        it."""
         watcher, member, lost = place.member(), place.member(relay.endpoint), 0
         before = None
         for attempt in range(16):
@@ -203,7 +204,7 @@ class ConsensusStoreConformance(Conformance):
         """Each of them writes a record, too, and the last one of each must be there."""
         first = heads(1)[0]
         with other_processes.some(2, [__name__]) as processes:
-            # Sent before there is anything in the store: one that is in this memory would travel along.
+            # Pickled while the store is empty: an in-memory store would be copied with its content.
             works = [self._packed(swap, place, me) for me in range(2)]
             member = place.member()
             equal(member.ask(cas(None, first)), s.CasDone(True, first))
@@ -267,7 +268,7 @@ class ConsensusStoreConformance(Conformance):
             longest = _renewed(member, watcher, MemberId(0, life))
             if longest < 1.0:
                 break
-        else:  # nobody is to blame for the end of a lease that was not renewed in time
+        else:  # a lease that was renewed too late may rightly expire
             pytest.skip(f"{NOT_RUN}this machine is too busy to renew a lease of 2 s each second{RUN_AGAIN}")
         ended = s.LeaseChanged(MemberId(0, life), False) in watcher.changes
         hold(not ended, "a lease of 2 s that is renewed each second does not end", "it has ended")
@@ -319,7 +320,7 @@ class ConsensusStoreConformance(Conformance):
         hold(not others, "callbacks are passed to loop.call", f"they were called on {', '.join(others)}")
 
     def test_g8_a_client_that_does_not_watch_is_served(self, place: Place) -> None:
-        """As a launcher is, which reports a death just before it ends."""
+        """Launchers use such a client, and report a death just before they exit."""
         member, launcher, lease = place.member(), place.member(watches=False), MemberId(0, 1)
         member.ask(s.Renew(lease, TTL))
         member.heard([s.LeaseChanged(lease, True)])
@@ -351,7 +352,7 @@ class ConsensusStoreConformance(Conformance):
         watcher.heard([s.HeadChanged(line[-1]), s.LeaseChanged(lease, False)])
         _forward(watcher)
 
-    # -- many, and what they leave ---------------------------------------------------------------
+    # -- many members, and leaks -----------------------------------------------------------------
 
     def test_g8_many_members_are_served(self, place: Place) -> None:
         members = place.members(self.crowd)
@@ -365,7 +366,7 @@ class ConsensusStoreConformance(Conformance):
 
     def test_g12_members_that_come_and_go_leave_nothing_behind(self, place: Place) -> None:
         stays = place.member()
-        stays.read()  # what a library makes once is there now
+        stays.read()  # triggers the library's one-time allocations
         before = _held()
         for _ in range(5):
             member = place.member()
@@ -377,7 +378,7 @@ class ConsensusStoreConformance(Conformance):
 
     @needs("durable")
     def test_g11_what_was_answered_survives_the_store(self, place: Place, other_processes: Pool) -> None:
-        """It is killed as soon as it has answered; where there is no server, whoever wrote is."""
+        """The server is killed right after it answers. Without a server, the writing process is killed."""
         if place.served.restart is not no_server:
             promised = written(place)
             self._restart(place)
@@ -439,7 +440,7 @@ class ConsensusStoreConformance(Conformance):
 
 
 def equal(came: Any, promised: Any) -> None:
-    """Raise Broken if the store says something else than what is promised."""
+    """Raise Broken if the store's result differs from the expected one."""
     if found := difference(came, promised):
         raise Broken(*describe.contrast(promised, came, found))
 

@@ -33,6 +33,6 @@ def heads(count: int) -> list[Head]:
 
 
 def cas(before: Head | None, after: Head) -> s.Cas:
-    """Ask for ``after`` where ``before`` is expected; None: an empty store."""
+    """A request to replace ``before`` with ``after``; ``before`` None expects an empty store."""
     expected = (0, 0) if before is None else before.order
     return s.Cas(*expected, after)

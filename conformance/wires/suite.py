@@ -5,8 +5,8 @@
         def make(self):
             return lambda me, sent, received: MyWire(me, sent, received)
 
-Its rules are few and have no exceptions: words in order, data before the word that tells of it, one end for
-each write, and no byte in slots that were taken away.
+Control messages (``words``) arrive in order, and data before its message. There is one completion for
+each write, and no write to revoked slots reaches their replacements.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PATIENCE_S = 60.0
 
 
 class End:
-    """A wire with its slots, and all that it has seen."""
+    """A wire with its slots, and all events polled from it."""
 
     def __init__(self, make: Make, replica: int, slots: int = SLOTS) -> None:
         self.me = MemberId(replica, 1)
@@ -56,7 +56,7 @@ class End:
 
 
 def until(ends: tuple[End, ...], done: Callable[[], bool], what: str) -> None:
-    """Let all wires move until it is so."""
+    """Poll all wires until ``done()``."""
     end = time.monotonic() + PATIENCE_S
     while not done():
         assert time.monotonic() < end, f"{what}: not within {PATIENCE_S:g} s"
@@ -71,7 +71,7 @@ class WireConformance(Conformance):
     """Inherit from it, and give the fixture ``make``: makes the wire of one rank from its slots, [C, S] bytes
     to send from and to receive in.
 
-    examples:  how many sequences of writes and words are drawn
+    examples:  how many sequences of writes and messages are drawn
     """
 
     SEAMS: ClassVar = (Wire,)
@@ -96,9 +96,9 @@ class WireConformance(Conformance):
         assert other.words == words
 
     def test_g9_the_last_credit_is_seen(self, pair: tuple[End, End]) -> None:
-        """Of several in a row others may be left out, but none comes after a later one."""
+        """Earlier credits may be coalesced, but none arrives after a later one."""
         one, other = pair
-        other.wire.write(one.me, 0, SIZE, Chunk(1, 1, 0, True))  # credits are for who writes
+        other.wire.write(one.me, 0, SIZE, Chunk(1, 1, 0, True))  # credits go to a peer that writes
         for round in (1, 2):
             last = Ack(round, 1, 50)
             for count in range(51):
