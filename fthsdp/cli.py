@@ -1,7 +1,8 @@
 """The command line: ``fthsdp COMMAND``. A command is imported when it is called, so that help is quick.
 
 Exit status, for all commands: 0 all is well; 1 the run was carried out and something is wrong; 2 bad input,
-told in one line on standard error; 130 interrupted, by Ctrl-C or by SIGTERM, which batch systems send first.
+reported in one line on standard error; 130 interrupted, by Ctrl-C or by SIGTERM, which batch systems send
+first.
 """
 
 from __future__ import annotations
@@ -72,8 +73,7 @@ class UserError(click.ClickException):
 
 
 def to_write(context: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
-    """Callback of an option that names a file: one that cannot be written is refused before the work whose
-    result it is to hold. Raises UserError."""
+    """Option callback that refuses an unwritable output file before the work starts. Raises UserError."""
     if path is None:
         return None
     named = f"{option.opts[0]} {path}"
@@ -87,7 +87,7 @@ def to_write(context: click.Context, option: click.Parameter, path: Path | None)
 
 
 class Commands(click.Group):
-    """A group whose commands stand in a table, and whose errors are one line each."""
+    """A group that loads its commands from ``COMMANDS``, and prints each error as one line."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -150,7 +150,7 @@ def _as_ctrl_c(number: int, frame: FrameType | None) -> None:
 
 
 def one_line(text: str) -> str:
-    """``text`` without line breaks, and without what could play tricks on a terminal."""
+    """``text`` without line breaks, and with control characters escaped."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in " ".join(text.split()))
 
 

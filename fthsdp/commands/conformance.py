@@ -1,4 +1,4 @@
-"""``fthsdp conformance``: reports of suites beside each other, and drivers beside each other."""
+"""``fthsdp conformance``: compares reports of suites, and drivers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def conformance() -> None:
 @click.argument("other", type=REPORT)
 @click.option("--json", "as_json", is_flag=True, help="A JSON list of {test, one, other}.")
 def compare(one: Path, other: Path, as_json: bool) -> int:
-    """Say what became of each test that ended differently in two reports.
+    """List the tests whose outcome differs between two reports.
 
     \b
     Exit status: 0 no test differs; 1 some do; 2 bad input.

@@ -131,13 +131,13 @@ def _options(function: F) -> F:
 def emulate(
     config: Path | None, run_dir: Path | None, serve: str | None, as_json: bool, quiet: bool, **options: Any
 ) -> int:
-    """Run an emulated job in virtual time, hold it against the invariants, and report.
+    """Run an emulated job in virtual time, check the invariants, and report.
 
     In the run directory: summary.json, events.log, schedule.json (every fault that happened: give it to
     --faults, or the directory to "fthsdp replay"), and trace.perfetto.json, for ui.perfetto.dev.
 
     Exit status: 0 every invariant held; 1 one was violated, or never checked though the run should have
-    exercised it, or no step was committed; 2 bad input; 130 interrupted with Ctrl-C (what there is by then is
+    exercised it, or no step was committed; 2 bad input; 130 interrupted with Ctrl-C (partial results are
     written).
 
     \b
@@ -176,7 +176,7 @@ def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json
     from emulator.results.run_folder import RunDir
     from emulator.runs.run import RunError, run
 
-    faults = settings.load_faults()  # before the folder is emptied, where the file may lie
+    faults = settings.load_faults()  # before the folder is emptied: the file may be in it
     folder = RunDir.create(run_dir, settings)
     try:
         with _progress(settings, serve, quiet) as display:
@@ -193,7 +193,7 @@ def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json
 
 @contextmanager
 def _progress(settings: RunSettings, serve: str | None, quiet: bool) -> Iterator[Any]:
-    """What the run tells its progress to. Raises ConfigError for an address that cannot be had."""
+    """The run's progress display. Raises ConfigError if the ``serve`` address cannot be bound."""
     from emulator.runs.progress import progress
 
     if serve is None:
@@ -211,7 +211,7 @@ def _progress(settings: RunSettings, serve: str | None, quiet: bool) -> Iterator
 
 
 def report(outcome: Any, settings: RunSettings, path: Path, as_json: bool) -> int:
-    """Tell what came of a run: the result on standard output, what is wrong on standard error."""
+    """Print the result to standard output and problems to standard error. Returns the exit status."""
     if as_json:
         click.echo(json.dumps({**outcome.summary, "run_dir": str(path)}))
     else:
@@ -250,7 +250,7 @@ def _complain(outcome: Any, settings: RunSettings, path: Path) -> None:
 
 
 def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
-    """What is not wrong, and yet may not be what was wanted."""
+    """Warnings about a run that is valid but may not be what the user intended."""
     virtual = found["virtual_seconds"]
     if not found["complete"]:
         at = f"step {found['steps_committed']} of {settings.steps}"

@@ -73,7 +73,7 @@ def _bounds_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) -> int:
     """Try every order of the events of a small job, on the real protocol, within bounds.
 
-    Each state is visited once. In each the invariants are looked at, and from those in which only time can
+    Each state is visited once. In each the invariants are checked, and from those in which only time can
     pass a commit by all must follow. With --walks some long random orders are taken instead of all, which
     reaches deep into jobs that have too many.
 
@@ -105,7 +105,7 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
 
 
 def _search(bounds: Bounds) -> Search:
-    """Raises UserError for a job that never comes to the start."""
+    """Raises UserError if the job cannot reach the requested start state."""
     try:
         return Search(bounds)
     except NoWay:

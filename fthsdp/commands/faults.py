@@ -1,4 +1,4 @@
-"""``fthsdp faults``: what can go wrong, where it can strike, and schedules drawn from a failure model."""
+"""``fthsdp faults``: fault kinds, fault points, and schedules drawn from a failure model."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def print_schema() -> int:
 
 
 def _reached(campaign: Path) -> dict[str, int] | None:
-    """How often each point was reached; None if no campaign has said so. Raises UserError."""
+    """How often each point was reached; None if no campaign has recorded that. Raises UserError."""
     path = campaign / "report.json"
     try:
         content = path.read_bytes()

@@ -1,4 +1,4 @@
-"""``fthsdp replay``: runs an emulation again and says whether it left the same trace."""
+"""``fthsdp replay``: runs an emulation again and compares the traces."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes
 
 
 class Folded(msgspec.Struct):
-    """Of a run that folded: (round, positions unfolded on purpose) of each seating."""
+    """For a folded run: (round, explicitly unfolded positions) each time that ranks were regrouped."""
 
     seats: list[tuple[int, list[int]]]
 
 
 class Recorded(msgspec.Struct):
-    """What a summary has that a replay needs."""
+    """The fields of a summary that a replay needs."""
 
     trace_hash: str
     trace_sums: dict[str, tuple[int, str]]

@@ -3,7 +3,7 @@
     torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29500 \\
         -m emulator.worker job.toml
 
-torchrun tells each worker who it is. Worker 0 has the hub of the job, gathers the logs and reports, as
+torchrun assigns each worker its rank. Worker 0 has the hub of the job, gathers the logs and reports, as
 ``fthsdp emulate`` does; every machine needs the same release and the same file of settings.
 """
 
@@ -37,9 +37,9 @@ NEEDED = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def worker(config: Path, run_dir: Path | None, as_json: bool, quiet: bool) -> int:
-    """Be one worker of the job in CONFIG (TOML or JSON: as for "fthsdp emulate --config").
+    """Run one worker of the job in CONFIG (TOML or JSON: as for "fthsdp emulate --config").
 
-    torchrun starts it and says which worker it is. Worker 0 writes the run directory and reports; what it
+    torchrun starts it and assigns its rank. Worker 0 writes the run directory and reports; what it
     exits with is as of "fthsdp emulate". The trace is that of one process.
 
     \b

@@ -18,13 +18,13 @@ from faultinject.fuzz import draw_case
 from .ray_engine import in_cluster
 from .run import MOST_SECONDS, Verdict, judge, many
 
-BATCH = 8  # cases that a process is asked for at a time: less than a second
+BATCH = 8  # cases in one task: less than a second
 AHEAD = 3  # batches that wait for each process, so that none is idle while the first is slow
 LOCAL, RAY = ENGINES = ("local", "ray")
 
 
 class Broken(Exception):
-    """A process of the campaign died: one line."""
+    """A worker process died. The message is one line."""
 
 
 def verdicts(
@@ -55,7 +55,7 @@ def _here(seed: int, batches: Iterator[range]) -> Iterator[Verdict]:
 
 
 def _in_processes(seed: int, jobs: int, batches: Iterator[range]) -> Iterator[Verdict]:
-    """Fresh processes (spawn), for a fork of one with threads may hang."""
+    """Uses spawn, because the fork of a process with threads may hang."""
     pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), obey_the_parent)
     waiting: deque[Future[list[Verdict]]] = deque()
     try:
@@ -86,7 +86,7 @@ def judged(
 
 @cache
 def _for_life() -> Callable[[], None]:
-    """What ``many`` yields, in a process that does nothing else until it ends."""
+    """Enter ``many`` for the rest of this worker process's lifetime."""
     collect: Callable[[], None] = _life.enter_context(many())
     return collect
 

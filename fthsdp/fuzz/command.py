@@ -29,7 +29,7 @@ from .tally import Tally
 
 MINUTES = 1.0
 MOST_JOBS = 1024
-SHRUNK = 10  # failures that are made small: those of one campaign are often one bug
+SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
 ALIKE = 2  # of them with the same labels
 REPORT, FAILURES = "report.json", "failures"
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
@@ -67,10 +67,10 @@ def fuzz(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Run random schedules of faults over the real protocol, and hold every run against the invariants.
+    """Run random schedules of faults over the real protocol, and check every run against the invariants.
 
     Each case is a small job and a few faults that it is promised to survive. When they are over the job must
-    come to its last step, and no invariant may be violated. A case that fails is made small and written to
+    come to its last step, and no invariant may be violated. A case that fails is shrunk and written to
     OUT/failures/NUMBER, with the command that replays it.
 
     A campaign of 3,000 schedules or more must also have drawn every kind of fault and reached every fault
@@ -111,7 +111,7 @@ def _check(minutes: float | None, schedules: int | None, jobs: int, seed: int) -
 
 
 def _prepare(out: Path) -> None:
-    """An empty folder. A campaign that lay there is replaced; anything else is left alone."""
+    """Prepare the output folder. One with a report.json is reused; any other that is not empty is refused."""
     if out.exists() and not out.is_dir():
         raise UserError(f"--out {out} is a file; name a folder")
     there = sorted(path.name for path in out.iterdir()) if out.is_dir() else []
@@ -121,7 +121,7 @@ def _prepare(out: Path) -> None:
         path.unlink()
     (out / REPORT).unlink(missing_ok=True)
     out.mkdir(parents=True, exist_ok=True)
-    write_atomic(out / REPORT, b"{}\n")  # until there is one, a mark that the folder is a campaign's
+    write_atomic(out / REPORT, b"{}\n")  # marks the folder as a campaign's until the report is written
 
 
 def _run(
@@ -161,7 +161,7 @@ def _run(
 
 
 def _keep(out: Path, seed: int, tally: Tally, display: CampaignProgress) -> tuple[dict[int, str], bool]:
-    """Write each failure, the first ones of each sort made small. Ctrl-C leaves the rest as drawn.
+    """Write each failure, shrinking the first few of each kind. Ctrl-C leaves the rest as drawn.
 
     Returns the command that replays each, and whether it was interrupted.
     """

@@ -25,9 +25,9 @@ from .run import SLOW, STUCK, Ran, Verdict, judge, run, settings_of
 
 CASE, SCHEDULE, SETTINGS = "case.json", "schedule.json", "settings.json"
 STORY, DRAWN = "story.txt", "drawn.json"
-SHRUNK_SECONDS = 10.0  # of one try; a case that is too slow is as slow when it is smaller
-TAIL = 30  # entries of the log that end the story of a failure which no invariant tells
-UNTOLD = ("computed", "reused", "applied", "dropped")  # by each rank in each round
+SHRUNK_SECONDS = 10.0  # time limit of one attempt at shrinking
+TAIL = 30  # last log entries shown for a failure that violates no invariant
+UNTOLD = ("computed", "reused", "applied", "dropped")  # omitted: every rank logs them each round
 
 
 def smaller(case: Case, labels: tuple[str, ...], tries: int = TRIES) -> Case:

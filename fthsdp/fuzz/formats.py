@@ -1,4 +1,4 @@
-"""Numbers of the formats of what campaigns write; the first release wrote none (``ftruntime/formats.py``)."""
+"""Format numbers of campaign files; the first release wrote none (``ftruntime/formats.py``)."""
 
 from __future__ import annotations
 

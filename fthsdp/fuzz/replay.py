@@ -21,7 +21,7 @@ MOST_BYTES = 1 << 20
 
 
 def replay(file: Path) -> int:
-    """The case alone says what job it is and what goes wrong. Raises UserError for a file that is none."""
+    """Run the self-contained case in ``file``. Raises UserError if it is not a valid case."""
     case = read_case(file)
     found = run(case)
     click.echo("\n".join(story(found, case)))

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-LINE_SECONDS, LIVE_SECONDS = 5.0, 0.25  # wall time between two words, without and with a terminal
+LINE_SECONDS, LIVE_SECONDS = 5.0, 0.25  # wall time between updates, without and with a terminal
 
 
 class CampaignProgress:
@@ -45,7 +45,7 @@ class CampaignProgress:
             self._live.stop()
 
     def update(self, tally: Tally) -> None:
-        """The campaign stands here. Called after every case."""
+        """Show the progress, at a limited rate. Called after every case."""
         now = time.monotonic()
         if self._quiet or now - self._last < (LINE_SECONDS if self._live is None else LIVE_SECONDS):
             return

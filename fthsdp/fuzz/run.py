@@ -1,6 +1,6 @@
-"""Runs one case and judges it: every invariant holds, and the job comes to its last step.
+"""Runs one case and checks that every invariant holds and the job reaches its last step.
 
-Nothing touches the disk. Samples have names and no text, for what they say changes nothing that ranks do.
+Nothing is written to disk. Samples have ids but no text, because their content does not affect the protocol.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from faultinject import kind_of
 from faultinject.fuzz import Case
 from ftruntime.protocol.ledger import SampleRange
 
-AGAIN_S = 0.5  # between two signals that time is up
-MOST_SECONDS = 30.0  # of processor time: a case takes a tenth of one; one that takes this long never ends
+AGAIN_S = 0.5  # interval at which the timeout signal repeats
+MOST_SECONDS = 30.0  # of CPU time; a case usually takes 0.1 s, so this means an endless loop
 SLOW, STUCK = "too slow", "stuck"
 COLLECT_EVERY = 16  # cases between two collections of garbage
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a case. ``wall_seconds`` alone depends on the machine.
+    """The result of a case. ``wall_seconds`` alone depends on the machine.
 
     labels:   what is wrong, as a campaign groups it: invariants, "stuck", an error and where; none: all well
-    details:  the same for a person
+    details:  the same in readable form
     checked:  how often each invariant was checked
     faults:   faults that took effect, by kind; ``phases``: by the phase in which they were to strike
     points:   how often each fault point was reached; ``struck``: by how many faults
@@ -56,7 +56,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Ran(msgspec.Struct, frozen=True):
-    """A verdict, and what led to it."""
+    """A verdict, with the event log and the checker's result."""
 
     verdict: Verdict
     entries: list[Any]
@@ -64,11 +64,11 @@ class Ran(msgspec.Struct, frozen=True):
 
 
 class TooSlow(BaseException):
-    """The case ran out of time. Nobody on the way may take it for an error that can be handled."""
+    """The case ran out of time. Not an Exception, so that no error handler swallows it."""
 
 
 class Names:
-    """Samples that are known by their names alone."""
+    """A corpus whose samples consist of their ids."""
 
     def tokens(self, stream: int, index: int) -> bytes:
         return f"{stream}/{index}".encode()
@@ -88,7 +88,7 @@ def judge(case: Case, seconds: float = MOST_SECONDS) -> Verdict:
 
 
 def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
-    """Run ``case`` to its end, or until ``seconds`` of processor time are over, and say what is wrong."""
+    """Run ``case`` to its end, or for ``seconds`` of CPU time, and check it."""
     began = time.monotonic()
     entries: list[Any] = []
     emulation = Emulation(settings_of(case), case.schedule, entries.append, corpus=Names(), points=True)
@@ -120,13 +120,13 @@ def _carry_out(
             result = check(entries)
     except TooSlow:
         return (SLOW,), (f"still at it after {seconds:g} s, at {emulation.now:g} virtual seconds",), None
-    except Exception as error:  # an assertion of the protocol, or whatever a bug makes of it
+    except Exception as error:  # a protocol assertion, or any other symptom of a bug
         return (_where(error),), tuple(traceback.format_exc().strip().splitlines()), None
     return _labels(result), tuple(_failure_lines(result)), result
 
 
 def _labels(result: Result) -> tuple[str, ...]:
-    """Of a checker's failures; the first word of each is the invariant's name."""
+    """The labels for the checker's failures."""
     names = [name for name, found in result.invariants.items() if found.violated]
     never = [f"{line.split(':')[0]} never checked" for line in result.failures if "never checked" in line]
     return (*names, *never) or (("checker",) if result.failures else ())
@@ -149,7 +149,7 @@ def _stuck(emulation: Emulation, case: Case) -> str:
 
 
 def _events(entries: list[Any]) -> Counter[str]:
-    """What a campaign must have seen often, or it has seen little."""
+    """Count the events that indicate a campaign's coverage."""
     counts: Counter[str] = Counter()
     for entry in entries:
         if (name := EVENTS.get(entry[0])) is not None:
@@ -181,9 +181,9 @@ def _of_head(entry: Any) -> Iterator[str]:
 
 @contextmanager
 def _deadline(seconds: float) -> Iterator[None]:
-    """Raises TooSlow in the body when its processor time is up, however busy the machine is; by a signal, for
-    a bug may loop anywhere. The signal comes again until it is heeded: what is raised in a callback of the
-    collector is swallowed."""
+    """Raise TooSlow in the body after ``seconds`` of CPU time, independently of the machine's load. Uses a
+    signal because a bug may loop anywhere, and repeats it because exceptions in garbage collector callbacks
+    are swallowed."""
 
     def up(number: int, frame: object) -> None:
         raise TooSlow
@@ -203,8 +203,8 @@ def _deadline(seconds: float) -> Iterator[None]:
 
 @contextmanager
 def many() -> Iterator[Any]:
-    """For many short runs: garbage is collected every few cases (call what this yields after each), and what
-    was there before is left out of it."""
+    """Tune garbage collection for many short runs: freeze existing objects, and collect only every few cases.
+    Call the yielded function after each case."""
     enabled, done = gc.isenabled(), 0
     gc.collect()
     gc.freeze()

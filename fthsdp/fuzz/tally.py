@@ -1,4 +1,4 @@
-"""What a campaign has seen so far, added up from verdicts in order of their numbers."""
+"""A campaign's totals, accumulated from verdicts in order of case number."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from faultinject import KINDS, POINTS
 from .run import Verdict
 
 YEAR = 365.25 * 24 * 3600.0
-WHOLE = 3_000  # schedules of a campaign that must have reached every point, and drawn every kind
+WHOLE = 3_000  # from this many schedules on, a campaign must reach every point and draw every kind
 
 
 class Tally:

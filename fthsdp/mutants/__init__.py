@@ -1,1 +1,1 @@
-"""Mutants of the protocol, and the hunt for them: does a campaign notice when a safeguard is gone?"""
+"""Mutation testing of the protocol: is the removal of each safeguard detected?"""

@@ -1,4 +1,4 @@
-"""Imports some modules from other sources than those that lie at their paths."""
+"""An import hook that substitutes mutated source for some modules."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ Source: TypeAlias = str | ast.Module
 
 
 def bend(sources: Mapping[str, Source]) -> None:
-    """From now on, and for as long as this process lives, these modules are what ``sources`` says."""
+    """Load these modules from ``sources`` for the rest of this process. None may be imported yet."""
     loaded = sorted(sources.keys() & sys.modules.keys())
     assert not loaded, f"{loaded} are imported already, and as they are"
     sys.meta_path.insert(0, _Finder(sources))
 
 
 class _Bent(SourceFileLoader):
-    """Compiles another source than the one that lies at the path."""
+    """Compiles the given source instead of the file's content."""
 
     def __init__(self, name: str, path: str, source: Source) -> None:
         super().__init__(name, path)
@@ -31,7 +31,7 @@ class _Bent(SourceFileLoader):
 
 
 class _Finder:
-    """Before all other finders: the modules that are bent."""
+    """Finds the mutated modules; first in ``sys.meta_path``."""
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self._sources = sources

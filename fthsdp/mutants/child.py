@@ -1,4 +1,4 @@
-"""The hunt for one mutant, in a process of its own that has not imported the protocol yet."""
+"""Tests one mutant, in a new process that has not imported the protocol yet."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ import msgspec
 from .bend import bend
 from .table import bent_sources, mutants
 
-MOST_SECONDS = 10.0  # of one case: a mutant that makes a job spin has been noticed
+MOST_SECONDS = 10.0  # for one case; a mutant that makes a job loop counts as caught
 
 
 class Hunted(msgspec.Struct, frozen=True):
-    """``schedules``: how many it was held against. The last of them caught it, if ``labels`` says what was
-    wrong; or an exploration did, after ``states`` states; or the last of ``exhibits`` (0: none was needed).
-    ``failed`` of ``counted`` schedules failed, where they were counted. ``differed``: how many of the whole
-    budget it makes a difference to; None: nobody has looked. The others were not run with it."""
+    """The result for one mutant.
+
+    labels:           what failed; empty if nothing caught it
+    schedules, states, exhibits:  effort of each stage, up to the catch; 0: that stage did not run
+    failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
+    differed:         schedules of the budget that the mutant affects; only those ran. None: not determined
+    """
 
     name: str
     schedules: int
@@ -37,12 +40,12 @@ def hunt(
     counting: float = 0.0,
     worth: Sequence[int] | None = None,
 ) -> Hunted:
-    """Bend the protocol as mutant ``name`` does, and run the campaign's first cases until one fails. If none
-    does, explore small jobs, of at most ``states`` states each (0: none); then show the museum's exhibits.
+    """Apply mutant ``name``, and run the campaign's first cases until one fails. If none does, explore small
+    jobs of at most ``states`` states each (0: none); then replay the museum's schedules.
 
-    counting: for so many seconds the schedules that fail are counted, over the whole budget
-    worth:    numbers of those that can notice the mutant at all; None: that is not known
-    Raises StaleMutant. Once for each process: what is imported stays bent.
+    counting: seconds to spend counting the failing schedules of the whole budget
+    worth:    numbers of the schedules that the mutant affects; None: unknown
+    Raises StaleMutant. Call it once per process: imported modules stay mutated.
     """
     (mutant,) = (each for each in mutants() if each.name == name)
     bend(bent_sources(mutant))
@@ -68,7 +71,7 @@ def _hunt(name: str, seed: int, schedules: int, numbers: Sequence[int]) -> Hunte
 
 
 def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], seconds: float) -> Hunted:
-    """How many of the budget's schedules fail, as far as the time goes; none did before the first."""
+    """Count the budget's failing schedules for at most ``seconds``, continuing after the first failure."""
     from faultinject.fuzz import draw_case
 
     from ..fuzz.run import judge, many

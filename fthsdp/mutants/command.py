@@ -1,4 +1,4 @@
-"""``fthsdp mutants``: its options, and what it says."""
+"""``fthsdp mutants``: options and output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .page import beside, page, survivors
 from .table import Mutant, StaleMutant, bent_sources, mutants
 
 SCHEDULES = 500
-WORTH = 4  # mutants from which on it pays to look first which schedules can notice them
+WORTH = 4  # from this many mutants on, it pays to find first which schedules each one affects
 STATES = 3_000  # of each job: most violations that an exploration finds come within a few thousand
 
 
@@ -66,12 +66,13 @@ def hunt_all(
 ) -> int:
     """Take safeguards out of the protocol, one at a time, and see whether a campaign notices.
 
-    Each mutant is run against the first cases of a campaign until one fails. If it outlives them all, small
-    jobs are explored with it, in every order of events; then it is shown the exhibits of the museum. One that
-    outlives all this survives: a hole in the search, unless its rule is guarded more than once and a mutant
+    Each mutant is run against the first cases of a campaign until one fails. If it passes them all, small
+    jobs are explored with it, in every order of events; then the museum's schedules are replayed. One that
+    passes all this survives: a hole in the search, unless its rule is guarded more than once and a mutant
     without any of the guards is caught.
 
-    Exit status: 0 all were caught, or that; 1 one survived; 2 bad input; 130 interrupted with Ctrl-C.
+    Exit status: 0 all were caught, alone or in that way; 1 one survived; 2 bad input; 130 interrupted with
+    Ctrl-C.
 
     \b
     Examples:
@@ -116,7 +117,7 @@ def _check(schedules: int, states: int, jobs: int, seed: int) -> None:
 
 
 def _chosen(only: tuple[str, ...]) -> list[Mutant]:
-    """Raises UserError for a name that there is not, and for a mutant that does not fit the sources."""
+    """Raises UserError for an unknown name, or a mutant that no longer matches the source."""
     table = {mutant.name: mutant for mutant in mutants()}
     for name in only:
         if name not in table:
@@ -134,7 +135,7 @@ def _hunt_each(
     chosen: list[Mutant], seed: int, schedules: int, states: int, counting: float, jobs: int
 ) -> Iterator[Hunted]:
     """Each in a fresh process, which imports its own protocol; results in the order of the table."""
-    os.environ.pop(VARIABLE, None)  # a compiled core cannot be bent
+    os.environ.pop(VARIABLE, None)  # a compiled core cannot be mutated
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(jobs, context, obey_the_parent, max_tasks_per_child=1)
     try:
@@ -154,8 +155,8 @@ def _hunt_each(
 
 
 def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int) -> None:
-    """Raises UserError where an exploration fails with the protocol as it is: so it would with any mutant."""
-    # Not at the top, for it brings the protocol, which a child that hunts must bend before it has it.
+    """Raises UserError if exploration fails without a mutant, since every mutant would then seem caught."""
+    # Imported late: it loads the protocol, which child processes must mutate before importing it.
     from .explored import caught_by_exploring
 
     with ProcessPoolExecutor(1, context, obey_the_parent) as pool:
@@ -167,8 +168,7 @@ def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int) 
 def _worth(
     pool: ProcessPoolExecutor, chosen: list[Mutant], seed: int, schedules: int, jobs: int
 ) -> dict[str, list[int]]:
-    """The numbers of the schedules that can notice each mutant. Raises UserError for one that fails as it
-    is."""
+    """The schedules that each mutant affects. Raises UserError if one fails without a mutant."""
     parts = [range(schedules * k // jobs, schedules * (k + 1) // jobs) for k in range(jobs)]
     asked = [pool.submit(could_notice, chosen, seed, part) for part in parts]
     worth: dict[str, list[int]] = {mutant.name: [] for mutant in chosen}

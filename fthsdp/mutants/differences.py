@@ -1,10 +1,9 @@
-"""Where a mutant differs from the protocol: only schedules that come to a difference are run with it.
+"""Instruments the protocol to find which schedules each mutant affects, so that only those are run.
 
-A run with a mutant is the run without it up to the first moment at which what the mutant bends gives
-something else. So one run of each schedule with *probes* in the place of all mutants tells which schedules
-can notice which mutant at all; the others need not be run. A probe evaluates an expression as it stands and
-as the mutant has it, and compares. Where more than an expression is bent, or one that acts, coming there is
-enough.
+A run with a mutant equals the run without it until the mutated code first gives a different result. So one
+run of each schedule, with a *probe* at every mutated place, is enough. A probe evaluates the original and the
+mutated expression and compares them. If more than an expression is mutated, or it has side effects, reaching
+the place counts as a difference.
 """
 
 from __future__ import annotations
@@ -15,14 +14,13 @@ from typing import NamedTuple, TypeAlias
 
 from .table import Edit, Mutant, source_of
 
-VALUES = ("test", "value")  # fields of statements that a mutant may bend, and a probe compares
-NOTES, COMPARES = "__passes__", "__compares__"  # names of the two probes in bent sources
+VALUES = ("test", "value")  # statement fields that a probe can compare
+NOTES, COMPARES = "__passes__", "__compares__"  # names of the two probes in instrumented source
 
 
 class Place(NamedTuple):
-    """``within``: the statements before one of which (``at``) the mutant begins to differ; or else
-    ``other`` is what the mutant has in the field ``name`` of the statement there. ``within`` None: it differs
-    from the start."""
+    """A mutant first differs at statement ``within[at]``. If only that statement's field ``name`` differs,
+    ``other`` is the mutated expression. ``within`` None: it differs at import time."""
 
     within: list[ast.stmt] | None
     at: int = 0
@@ -34,7 +32,7 @@ Found: TypeAlias = list[tuple[str, Place]]  # of mutants, by their names
 
 
 def probed_sources(chosen: Iterable[Mutant]) -> tuple[dict[str, ast.Module], frozenset[str]]:
-    """Modules with a probe wherever one of the mutants bends them; and those that differ from the start."""
+    """The instrumented modules, and the names of the mutants that differ at import time."""
     edits = [(mutant.name, edit) for mutant in chosen for edit in mutant.edit]
     sources = {edit.module: ast.parse(source_of(edit)) for _, edit in edits}
     found: dict[str, Found] = {module: [] for module in sources}
@@ -50,8 +48,8 @@ def probed_sources(chosen: Iterable[Mutant]) -> tuple[dict[str, ast.Module], fro
 
 
 def place_of(tree: ast.Module, edit: Edit) -> Place | None:
-    """Where ``edit`` makes a difference in its module, which is ``tree``. None: nowhere by itself, as it only
-    takes an assertion out, which holds until something else has made a difference."""
+    """Where ``edit`` changes its module ``tree``. None if it only removes an assertion, which holds until
+    another edit has made a difference."""
     source = source_of(edit)
     first = source[: source.index(edit.take)].count("\n") + 1
     lines = range(first, first + edit.take.count("\n") + 1)
@@ -59,8 +57,8 @@ def place_of(tree: ast.Module, edit: Edit) -> Place | None:
 
 
 def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool) -> Place | None:
-    """``lines``: of ``body``, outside of which both are the same. ``runs``: these are statements of a
-    function, before which a probe may stand."""
+    """``body`` and ``bent`` are equal outside ``lines``. ``runs``: they are inside a function, so a probe can
+    be inserted."""
     first = sum((s.end_lineno or s.lineno) < lines.start for s in body)
     after = sum(s.lineno >= lines.stop for s in body)
     old, new = body[first : len(body) - after], bent[first : len(bent) - after]
@@ -74,7 +72,7 @@ def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool)
 
 
 def _inside(body: list[ast.stmt], index: int, bent: ast.stmt, lines: range, runs: bool) -> Place | None:
-    """The place within one statement, of which just one field is bent."""
+    """The place within a statement that has exactly one mutated field."""
     stands = body[index]
     name = _differ_in_one(stands, bent)
     old, new = getattr(stands, name), getattr(bent, name)
@@ -105,8 +103,7 @@ def _same(one: object, other: object) -> bool:
 
 
 def _acts(statement: ast.stmt) -> bool:
-    """A statement that is nothing but an expression is there for what it does; and whatever acts in the
-    protocol is given ``out``, the list that takes its effects."""
+    """Whether a statement has side effects: it is a bare expression, or passes on the effect list ``out``."""
     header = getattr(statement, "test", statement)
     calls = (node for node in ast.walk(header) if isinstance(node, ast.Call))
     given = (argument for call in calls for argument in call.args)
@@ -114,7 +111,7 @@ def _acts(statement: ast.stmt) -> bool:
 
 
 def _put_probes(found: Found) -> None:
-    """Expressions first: what is put before statements moves them."""
+    """Instrument expressions first, because inserting statements shifts the indexes."""
     for name, place in found:
         if place.within is not None and place.other is not None:
             statement = place.within[place.at]

@@ -1,4 +1,4 @@
-"""What neither drawn schedules nor explorations caught is shown the museum: schedules that broke drafts."""
+"""Replays the museum's regression schedules on a mutant that fuzzing and exploration did not catch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from faultinject.museum import Player, files, read, violations_without
 
 
 def caught_by_exhibits() -> tuple[int, str]:
-    """How many exhibits were shown, and what the last of them showed, or ""."""
+    """The number of exhibits replayed, and the failure of the last one, or ""."""
     shown = 0
     for path in files():
         shown += 1
@@ -30,8 +30,8 @@ def caught_by_exhibits() -> tuple[int, str]:
 
 
 def _emulated(file: Path, options: tuple[str, ...]) -> str:
-    """What is wrong with the run of an exhibit, or "". The order of time is the mutant's own, so only what
-    may never be is wrong: a violated invariant, a job that does not end, an assertion."""
+    """The failure of an emulated exhibit, or "". A mutant may reorder events, so only a violated invariant, a
+    job that does not end or an exception counts."""
     from ..commands.emulate import emulate
 
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()) as said:

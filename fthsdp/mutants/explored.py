@@ -1,4 +1,4 @@
-"""What drawn schedules did not catch is looked for in the orders of events of a few small jobs."""
+"""Explores the event orders of a few small jobs with a mutant that fuzzing did not catch."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ SEED = 2
 
 
 def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
-    """Jobs with at most ``states`` states each, cheap ones first, and whether long random orders are tried,
-    as far as the states go, instead of every order."""
+    """Jobs of at most ``states`` states, cheap ones first, each with whether to use random walks instead of
+    exhaustive search."""
 
     def job(rounds: int, **bounds: Any) -> Bounds:
         none = {"crashes": 0, "lost_answers": 0, "timers": 0}
@@ -38,10 +38,9 @@ def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
 
 
 def caught_by_exploring(most: int) -> tuple[int, str]:
-    """How many states were seen, at most ``most`` of each job, and what was violated, or "".
+    """The number of states visited, at most ``most`` for each job, and the violation found, or "".
 
-    A job that does not even come to where its exploration starts has shown what is wrong with it; so has one
-    that raises what no protocol should on its way there.
+    A job that raises, or fails to reach its start state, also catches the mutant.
     """
     states = 0
     for bounds, walks in small_jobs(most):

@@ -1,4 +1,4 @@
-"""Runs schedules without any mutant, but with probes, and tells which mutants each could notice."""
+"""Runs schedules on the instrumented protocol to find which mutants affect each."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from .table import Mutant
 
 
 class Passed(msgspec.Struct, frozen=True):
-    """``mutants``: those to which schedule ``number`` makes a difference. ``labels``: what is wrong with it
-    as it is, which must be nothing."""
+    """``mutants``: those that affect schedule ``number``. ``labels``: its failures without any mutant, which
+    must be none."""
 
     number: int
     mutants: frozenset[str]
@@ -23,7 +23,7 @@ class Passed(msgspec.Struct, frozen=True):
 
 
 def could_notice(chosen: Sequence[Mutant], seed: int, numbers: range) -> list[Passed]:
-    """Once for each process: what is imported stays as it is."""
+    """Call it once per process: imported modules stay instrumented."""
     sources, always = probed_sources(chosen)
     met = _put_in_place()
     bend(sources)
@@ -42,7 +42,7 @@ def could_notice(chosen: Sequence[Mutant], seed: int, numbers: range) -> list[Pa
 
 
 def _put_in_place() -> set[str]:
-    """The two probes, where every module finds them. Returns the names of mutants that made a difference."""
+    """Install both probes as builtins. Returns the set that collects the mutants that made a difference."""
     met: set[str] = set()
 
     def compares(name: str, stands: Any, bent: Callable[[], Any]) -> Any:
@@ -56,7 +56,7 @@ def _put_in_place() -> set[str]:
 
 
 def _differs(stands: Any, bent: Callable[[], Any]) -> bool:
-    """What is asked for its truth alone is compared by that."""
+    """If either value is a bool, only truth values are compared."""
     try:
         other = bent()
         truth = isinstance(stands, bool) or isinstance(other, bool)

@@ -1,4 +1,4 @@
-"""The table of a hunt as a page of the documentation."""
+"""Renders the results of mutation testing as a Markdown page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of mutants: what each takes out of which source. It stands in ``table.toml``."""
+"""Reads ``table.toml``, which lists the source edits of each mutant."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import msgspec
 
-ROOT = Path(__file__).resolve().parents[2]  # where the packages lie
+ROOT = Path(__file__).resolve().parents[2]  # contains the packages
 
 
 class StaleMutant(Exception):
-    """A mutant does not fit the sources any more: one line."""
+    """A mutant no longer matches the source. The message is one line."""
 
 
 class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """In ``file``, the only place that says ``take`` says ``put``."""
+    """Replace the only occurrence of ``take`` in ``file`` with ``put``."""
 
     file: str
     take: str
@@ -27,8 +27,8 @@ class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``section``: of docs/design.md, where the ``rule`` stands that the mutant breaks. ``together``: the
-    rule is guarded more than once, and this mutant takes all guards out; alone, this one may do no harm."""
+    """A mutant that breaks ``rule`` of ``section`` in docs/design.md. If the rule has several guards, it may
+    be harmless alone; ``together`` then names the mutant that removes them all."""
 
     name: str
     section: str
@@ -48,12 +48,12 @@ def mutants() -> tuple[Mutant, ...]:
 
 
 def source_of(edit: Edit) -> str:
-    """The module of ``edit`` as it stands."""
+    """The unmodified source of the module of ``edit``."""
     return (ROOT / edit.file).read_text(encoding="utf-8")
 
 
 def bent_sources(mutant: Mutant) -> dict[str, str]:
-    """Module -> its source, bent. Raises StaleMutant for a snippet that does not stand in just one place."""
+    """Module -> mutated source. Raises StaleMutant unless each snippet occurs exactly once."""
     bent: dict[str, str] = {}
     for edit in mutant.edit:
         source = bent.get(edit.module) or source_of(edit)

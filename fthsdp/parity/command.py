@@ -18,7 +18,7 @@ from .deaths import deaths
 from .decisions import LEFT_OUT, first_difference
 
 NAMES = ("emulator", "workers", "processes")
-MORE = 2  # steps after the last death, if nobody says how many
+MORE = 2  # default number of steps after the last death
 
 
 @click.command()
@@ -41,8 +41,8 @@ def parity(
     Drivers: the emulator in one process; the emulator in two workers, which talk over gloo; and one real
     process for each rank, on this machine's CPUs. GPUs are not among them yet.
 
-    A schedule must leave nothing to time: it names its job, each fault is a death in the backward pass of a
-    step of its own, and who dies stays away, or is a replica for which the job waits.
+    A schedule must not depend on timing: it names its job, each fault is a death in the backward pass of a
+    step of its own, and a dead replica either stays away or is one for which the job waits.
 
     \b
     Exit status: 0 all decided the same; 1 a decision differs, or an invariant is violated; 2 bad input.
@@ -109,7 +109,7 @@ def _drive(
 
 
 def _forget(folder: Path, keep: Path | None) -> None:
-    """Nobody has asked for what lies there."""
+    """Delete the folder, unless --keep was given."""
     if keep is None:
         shutil.rmtree(folder, ignore_errors=True)
 

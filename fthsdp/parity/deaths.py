@@ -1,10 +1,9 @@
-"""Schedules whose decisions do not depend on time: who dies, in which step, and whether it comes back.
+"""Validates that a schedule's decisions do not depend on timing, and extracts its deaths.
 
-How many steps pass while a replica restarts is chance where time is real. So a replica that comes back must
-be one for which the job waits: without it there are fewer than ``min_replicas``. One without which the job
-goes on must stay away. And a rank dies in the backward pass, before any of its gradients has left it: then
-nobody can commit the round. At a later point the others may have enough to commit it, or not. One step has
-one death, for a second one might come before or after the others have noticed the first.
+In real time, an unpredictable number of steps pass during a restart. So a replica may only return if the job
+waits for it (fewer than ``min_replicas`` remain); otherwise it must stay away. A rank dies in the backward
+pass before sending any gradient, so the round cannot commit; after that point it might or might not. A step
+has at most one death, because a second would race with the detection of the first.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class Death(NamedTuple):
 
 
 def deaths(schedule: Schedule) -> tuple[JobShape, tuple[Death, ...]]:
-    """The job of ``schedule``, and all that happens to it. Raises ScheduleError if time would decide."""
+    """The job and the deaths of ``schedule``. Raises ScheduleError if the outcome depends on timing."""
     shape = schedule.job
     if shape is None:
         raise ScheduleError('job: missing; write "job": {"replicas": 3, "ranks_per_replica": 2, ...}')
@@ -70,7 +69,7 @@ def _target(fault: AnyFault, place: str) -> int:
 
 
 def _position(fault: AnyFault) -> int:
-    """Whose death begins it: the launcher ends the rest of the replica."""
+    """The position that dies first; the launcher ends the rest of the replica."""
     rank = getattr(fault, "rank", None)
     return 0 if rank is None else int(rank[1])
 
@@ -86,7 +85,7 @@ def _step(fault: AnyFault, before: int, place: str) -> int:
 
 
 def _check_rest(left: int, least: int, for_good: bool, place: str) -> None:
-    """Whether what is left goes on, or waits, as it must."""
+    """Check that the remaining replicas continue after a permanent loss, and wait after a crash."""
     if for_good and left < least:
         raise ScheduleError(
             f"{place}: {left} of the {least} replicas that the job needs would be left for good; "

@@ -1,7 +1,7 @@
 """What a job has decided, in lines that do not depend on time: from the entries ``head`` of an event log.
 
-A line says which plan was committed or given up, who trained which samples, what that does to the ledger, and
-with which state a replica has come back. ``LEFT_OUT`` is what time alone decides.
+A line records which plan was committed or given up, who trained which samples, what that does to the ledger,
+and with which state a replica has come back. ``LEFT_OUT`` lists what depends on timing.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def decisions(entries: Iterable[Entry], steps: int) -> list[str]:
 
 
 def first_difference(found: Mapping[str, Sequence[str]]) -> tuple[int, dict[str, str]] | None:
-    """The number of the first line, from 1, that is not the same for all, and what each has there: "" for one
-    that has no more. ``found``: lines by the name of who decided."""
+    """The number (from 1) of the first line that differs, and each driver's line there, "" if it has no more.
+    ``found``: lines by driver name."""
     for number, lines in enumerate(zip_longest(*found.values(), fillvalue=""), 1):
         if len(set(lines)) > 1:
             return number, dict(zip(found, lines, strict=True))
@@ -61,7 +61,7 @@ def _lines(entries: Iterable[Entry], steps: int) -> Iterator[str]:
 
 
 def _returned(plan: Plan, fetching: dict[Member, int]) -> Iterator[str]:
-    """A plan may also name a replica that is about to die. So a fetch counts when it has led somewhere."""
+    """A plan may name a catcher that is about to die, so a fetch counts only once that member contributes."""
     for member in plan.contributors:
         if member in fetching:
             yield f"{member[0]}.{member[1]} is back with the state of step {fetching.pop(member)}"

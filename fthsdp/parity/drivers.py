@@ -24,7 +24,7 @@ from .decisions import decisions
 from .orders import ELEMENTS, Orders
 
 PATIENCE_S = 300.0  # for a job of real processes, which takes some seconds where nothing else runs
-# Deaths are seen by their connections. So no time-out has to end before a busy machine has done its work.
+# Deaths are detected by closed connections, so timeouts can be long enough for a busy machine.
 TIMEOUTS = Timeouts(linger=1.0, poll=1.0)
 
 
@@ -88,7 +88,7 @@ def _real(config: JobConfig) -> JobConfig:
 
 
 def _launch(config: JobConfig, folder: Path, orders: Path) -> None:
-    """Until every replica has ended well or is lost. What its processes say is in launch.log."""
+    """Run until every replica has finished or is lost. Output goes to launch.log."""
     command = [sys.executable, "-m", "ftruntime.launch", "--folder", str(folder), "--rest", "0.1"]
     command += ["--replicas", str(config.replicas), "--ranks", str(config.ranks_per_replica), "--history"]
     with (folder / "launch.log").open("wb") as said:

@@ -1,4 +1,4 @@
-"""What the real processes of a job are told."""
+"""The settings passed to the real processes of a parity job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ELEMENTS = 32  # float32 of a gradient bucket
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """The job, its last step, and who dies."""
+    """The job, its last step, and the scheduled deaths."""
 
     config: JobConfig
     steps: int

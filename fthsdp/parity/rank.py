@@ -1,6 +1,6 @@
 """The process of one rank: ``ftruntime.launch`` runs it as ``python -m fthsdp.parity.rank FILE``.
 
-It trains a few numbers by plain descent, and dies where the schedule says.
+It trains a few numbers by gradient descent, and dies at the scheduled step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ftruntime.train.environment import Environment, environment
 from .deaths import Death
 from .orders import ELEMENTS, Orders
 
-# Forward and backward: so long that all have applied the round before when somebody dies.
+# Duration of forward and backward: long enough for all to apply the previous round before a rank dies.
 FORWARD_S = 0.1
 
 
@@ -40,11 +40,11 @@ class Numbers:
         self.params = np.zeros((buckets, ELEMENTS), np.float32)
 
     def state(self) -> Sequence[memoryview]:
-        """All of it."""
+        """The parameters, as bytes."""
         return [self.params.reshape(-1).view(np.uint8).data]
 
     def names(self) -> Sequence[str]:
-        """Of that."""
+        """The names of the parts of ``state``."""
         return ["parameters"]
 
     def gradient(self, bucket: int, samples: Sequence[Any]) -> Any:
@@ -53,7 +53,7 @@ class Numbers:
         return self.params[bucket] * np.float32(len(samples)) - pull
 
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """One step down."""
+        """One step of gradient descent."""
         for bucket, total in enumerate(sums):
             rate = np.float32(0.1 * plan.lr_factor / plan.divisor)
             self.params[bucket] -= rate * np.asarray(total).view(np.float32)
@@ -66,7 +66,7 @@ class Numbers:
 
 
 class Mortal(PointedDriver):
-    """Dies in the backward pass of the step in which it is to."""
+    """A driver that kills its process in the backward pass of the scheduled step."""
 
     def __init__(self, settings: Settings, model: Numbers, deaths: Sequence[Death]) -> None:
         super().__init__(settings, model)
@@ -74,7 +74,7 @@ class Mortal(PointedDriver):
         self._death = next((death for death in deaths if death[:3] == me), None)
 
     def reached(self, name: str) -> None:
-        """The first gradient is there, and has not left."""
+        """Die when the first gradient is ready but not yet sent."""
         death = self._death
         if death is None or name != "compute.bucket" or self.rank.member.step != death.step:
             return
@@ -83,7 +83,7 @@ class Mortal(PointedDriver):
         journal(["fault", time.monotonic(), {"kind": "crash", "rank": list(self.address)}])
         journal.close()
         if death.for_good:
-            os._exit(FOR_GOOD)  # its launcher lets the replica stay away
+            os._exit(FOR_GOOD)  # the launcher does not restart the replica
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -24,8 +24,7 @@ TRAINING_TIME = "effective training time"  # name of the check that compares it 
 
 
 class Lever(msgspec.Struct, frozen=True):
-    """A setting that matters. ``gain``: share of the time that it would add, worked out from what was
-    lost."""
+    """A possible improvement. ``gain``: the share of time that it would add, derived from the losses."""
 
     what: str
     gain: float
@@ -35,7 +34,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     """What ``summary.json`` holds. Equal for equal jobs and seeds, on every machine.
 
     go:           whether every check passed
-    reasons:      what speaks against a go, a line each; for a go: none
+    reasons:      one line for each failed check
     capacity:     whether the job fits its machines; ``acceptance``: whether its runs are good enough
     gap_seconds:  between two failures of the whole job; ``read``: lines about a record of failures
     effective:    share of the time that trains, with its interval; null where nothing was emulated
@@ -43,8 +42,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     stalls:       seconds that all replicas lost at once, each; ``catch_ups``: seconds that each return took
     systems:      the same failures with a synchronous job and with FT-HSDP as published
     parts:        the stall at one failure, part by part
-    levers:       settings that matter, the most first
-    plan:         what planners ask (``plan.py``); null where nothing was emulated
+    levers:       possible improvements, largest first
+    plan:         duration, cost and spares (``plan.py``); null where nothing was emulated
     gpu_loss:     restarting against shrinking (``gpu_loss.py``); null where it was not estimated
     invariants:   name -> [times checked, times violated]
     seeds:        (seed, effective training time, failures that struck, trace hash) of each run
@@ -75,7 +74,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def refused(job: Job, checks: list[Check]) -> Answer:
-    """The answer where the job does not fit its machines: nothing needs to be emulated to know."""
+    """The answer for a job that fails a capacity check, which needs no emulation."""
     return Answer(
         version=release(),
         go=False,
@@ -124,7 +123,8 @@ def _struck(job: Job, run: SeedResult) -> float:
 
 
 def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
-    """What shrunk replicas lose comes mostly of failures before the run, so it is averaged by itself."""
+    """The loss from shrunk replicas stems mostly from failures before the run, so it is averaged
+    separately."""
     left = _left_by_failures(job, runs)
     if not job.shrinks:
         return left
@@ -134,8 +134,8 @@ def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _left_by_failures(job: Job, runs: Sequence[SeedResult]) -> Spread:
-    """Training time with as many failures as the job has. Where none struck, each is taken to cost one
-    replica what a restart takes, and all of them at worst."""
+    """Training time at the job's failure rate. If no failure occurred, each is assumed to cost one replica a
+    restart, and at worst all replicas."""
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
@@ -145,7 +145,7 @@ def _left_by_failures(job: Job, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
-    """By phase; together with the training time 1."""
+    """Lost shares by phase. With the training time they add up to 1."""
     struck, names, gap = sum(_struck(job, run) for run in runs), runs[0].lost, mtbf_seconds(job)
     shrunk = {SHRUNK: fmean(run.lost[SHRUNK] for run in runs)} if job.shrinks else {}
     if not struck:
@@ -191,7 +191,7 @@ def _acceptance(
 def _effective_check(
     job: Job, effective: Spread, lost: dict[str, float], runs: Sequence[SeedResult]
 ) -> Check:
-    """The interval must lie above what is accepted, not its middle alone."""
+    """The whole confidence interval must be above the threshold, not just the mean."""
     least = job.accept.effective_training_time
     mend = ""
     if effective.mean < least:
@@ -238,7 +238,7 @@ def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
-    """What half of each cause would give: loss is in proportion to it as long as failures stay apart."""
+    """The gain from halving each cause. Losses are proportional as long as failures do not overlap."""
     found = [
         Lever("half as many failures", sum(lost.values()) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),

@@ -30,16 +30,15 @@ from .sizes import (
     sizes,
 )
 
-BUSY = 0.5  # share of the store's rate that may be used: the rest is for what comes at once after a failure
-RENEWALS = 3  # of a lease, in the time that it lasts
+BUSY = 0.5  # usable share of the store's write rate; the rest is for bursts after a failure
+RENEWALS = 3  # per lease period
 LONGEST_WINDOW = 1024
-ABOUT_TIME = ("timeouts.", "step_seconds")  # what complaints about time-outs begin with
-SPARE = 1.25  # by which a time-out is made longer than the least that works
+ABOUT_TIME = ("timeouts.", "step_seconds")  # prefixes of error messages about timeouts
+SPARE = 1.25  # margin of a suggested timeout over its minimum
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
-    """One question and its answer. ``used`` of ``limit``, in ``unit``; ``mend``: the nearest setting that
-    passes."""
+    """One check: ``used`` of ``limit``, in ``unit``. ``mend``: the nearest setting that passes."""
 
     name: str
     ok: bool
@@ -51,13 +50,13 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def capacity(job: Job) -> list[Check]:
-    """All checks, in the order in which a person would ask."""
+    """All checks, in the order of the report."""
     found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, timeouts)]
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
 def gpu_memory(job: Job) -> Check:
-    """Memory of a GPU, while it trains and on its way back."""
+    """Peak GPU memory, in training and during catch-up."""
     s, limit = sizes(job), job.accept.memory_share * job.cluster.hbm_gib
     trains, returns = contributor_bytes(s) / GIB, catcher_bytes(s, held_steps(job)) / GIB
     used = max(trains, returns)
@@ -126,8 +125,8 @@ def store(job: Job) -> Check:
 
 
 def spare_hosts(job: Job) -> Check:
-    """Hosts that stand by, against those in repair at any time. The hours that are emulated are too few to
-    show it: they begin with all hosts whole."""
+    """Spare hosts against the hosts in repair at a time. Emulated runs that start with no broken host are too
+    short to show a shortage."""
     assert job.layout.spare_hosts is not None, "without a number there is always one"
     used, limit = spares_needed(job), job.layout.spare_hosts
     why = f"up to {used:,} hosts are in repair at a time, and {limit:,} stand by"
@@ -148,13 +147,13 @@ def _absorbed_hosts(job: Job) -> int:
 
 
 def spares_needed(job: Job, rate: float = 1.0) -> int:
-    """Hosts that are in repair at a time, but seldom more, at ``rate`` times the job's failures."""
+    """Hosts in repair at a time (mean plus two standard deviations), at ``rate`` times the failure rate."""
     away = rate * _breaks_a_host(job) * 3600 * job.failures.repair_hours / mtbf_seconds(job)
     return math.ceil(away + 2 * math.sqrt(away))
 
 
 def _breaks_a_host(job: Job) -> float:
-    """The share of failures after which a host is repaired; of unknown causes, the usual one."""
+    """The share of failures that need a host repair. Unknown causes get the published share."""
     usual = sum(c.percent for c in CAUSES if c.name in BREAK_HOSTS) / sum(c.percent for c in CAUSES)
     if job.recorded:
         known = [cause.name for event in job.recorded if (cause := cause_of(event.cause))]
@@ -205,7 +204,7 @@ def timeouts(job: Job) -> Check:
 
 
 def _nearest_timeouts(job: Job) -> str:
-    """The fewest time-outs made longer, with which the job can run."""
+    """Suggest the fewest timeout increases with which the job can run."""
     values = {**msgspec.to_builtins(Timeouts()), **job.runtime.timeouts}
     before = dict(values)
     if values["round"] <= job.model.step_seconds:

@@ -1,4 +1,4 @@
-"""``fthsdp validate``: its options, and what it says."""
+"""``fthsdp validate``: options and output."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def validate(
 ) -> int:
     """Will this job survive on its machines, and how much of the time does it train?
 
-    First arithmetic: memory, network, catch-up, consensus store, time-outs. A job that does not fit is told
+    First arithmetic: memory, network, catch-up, consensus store, time-outs. If the job does not fit, you get
     the nearest setting that does. Then the real protocol runs under the job's own failures for hours of
-    virtual time, once for each seed, and every run is held against the invariants.
+    virtual time, once for each seed, and every run is checked against the invariants.
 
-    In OUT: report.html, which needs nothing else; summary.json, the same figures; and seed-0, the run
+    In OUT: report.html, which works offline; summary.json, the same figures; and seed-0, the run
     directory of the first seed ("fthsdp replay OUT/seed-0").
 
     Exit status: 0 go; 1 no-go; 2 bad input; 130 interrupted with Ctrl-C (the next call goes on from there).

@@ -1,7 +1,7 @@
-"""The job beside others that fail as often: synchronous ones, FT-HSDP as it was published, and torchft.
+"""Compares the job with synchronous training, published FT-HSDP and torchft at the same failure rate.
 
-They are charged the published cost of each failure. This runtime is charged what its emulation lost. So
-nothing is assumed of it, and each saving names the test that shows it.
+Those are charged the published cost of each failure, and this runtime the time lost in its emulation. Each
+saving names the test that demonstrates it.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ OURS = "this runtime"
 
 
 class System(msgspec.Struct, frozen=True):
-    """Shares of the time, which add up to 1: what trained, what all replicas lost at once, and replicas
-    away. ``source``: of what a failure is taken to cost."""
+    """Shares of the time, adding up to 1: training, stalls of all replicas, and absent replicas. ``source``:
+    the origin of the assumed cost of a failure."""
 
     name: str
     effective: float
@@ -84,8 +84,8 @@ def synchronous_of(job: Job, gap: float) -> float:
 
 
 def checkpoint_seconds(job: Job) -> float:
-    """For how long a checkpoint keeps a synchronous job from training: as the job file says, or the usual
-    time, and no less than the storage needs to take it in."""
+    """A synchronous job's pause for a checkpoint: the job file's value, or else the longer of the default and
+    the time that the storage needs."""
     said = job.checkpoints.pause_seconds
     state = sizes(job).state * job.ranks_per_replica
     return said if said is not None else max(CHECKPOINT_S, state / (job.checkpoints.storage_gbytes * 1e9))

@@ -2,7 +2,7 @@
 
 What a failure costs does not depend on how many ranks of a replica are run, only on whether the rank that
 fails is the replica's leader. So rank 0 stands for itself and rank 1 for all others; faults are drawn for
-the whole job and moved to these two, and restarts take as long as those of the whole replica. A test holds
+the whole job and moved to these two, and restarts take as long as those of the whole replica. A test checks
 such a run against a folded one with every rank (``tests/emulator/validate/test_emulated.py``).
 """
 
@@ -82,7 +82,7 @@ def _shrinking(job: Job, settings: RunSettings) -> RunSettings:
 
 
 def steps_of(job: Job) -> int:
-    """That one run commits."""
+    """The number of steps that one run commits."""
     return max(1, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
@@ -117,11 +117,11 @@ def mtbf_seconds(job: Job) -> float:
 
 
 def away_seconds(job: Job) -> float:
-    """How long a failure takes a replica away, or a whole job that is synchronous: as the job file says, or
-    the published time for the size of the job.
+    """Downtime after a failure, of a replica or a whole synchronous job: the job file's value, or the
+    published time for the job's size.
 
-    The published totals are of 16,384 GPUs and more. No process restarts faster than its parts take: to be
-    given a host, to find the others, and a first step.
+    Published totals cover 16,384 GPUs and more. The default is at least the sum of host allocation,
+    communicator setup and a first step.
     """
     gpus = job.cluster.gpus
     parts = WARM_ALLOCATION_S + communicator_init_seconds(job.ranks_per_replica) + FIRST_STEP_S
@@ -129,7 +129,7 @@ def away_seconds(job: Job) -> float:
 
 
 def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """What goes wrong in the whole job, moved to the ranks that are run."""
+    """The faults of the whole job, mapped to the ranks that are emulated."""
     found = _recorded(job, seed) if job.recorded else drawn_faults(job, seed)
     if job.shrinks:
         found = faults_with_repairs(job, seed)
@@ -162,7 +162,7 @@ def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def _recorded(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Each seed goes on in the record where the one before ended."""
+    """Each seed continues in the failure trace where the previous one ended."""
     begin = seed * 3600 * job.run.hours
     return replayed(job.recorded, job.shape, seed=seed, begin=begin, scale=scale_of(job))
 

@@ -25,7 +25,7 @@ STATES = {
     CATCHING_UP: ("catches up", "@away"),
     DOWN: ("down", "@lost"),
 }
-# Causes of the published table in few words, each with a mark that can be told without colour.
+# Groups of published causes. Each has a marker that is distinguishable without colour.
 MARKS = {
     "GPU or its memory": ("HBM3 memory", "PCIe device", "faulty GPU compute"),
     "host": ("host maintenance", "kernel", "reboot", "rack power", "building power"),
@@ -58,7 +58,7 @@ ZOOM_MS = (-15.0, 260.0)
 
 
 def systems(found: Answer) -> Figure:
-    """The same failures with three systems, and the limit: stacked bars of shares."""
+    """Stacked bars of the time shares of each compared system."""
     rows = found.systems
     kinds = (
         ("trains", "effective", "@train"),
@@ -84,7 +84,7 @@ def _inside(share: float) -> str:
 
 
 def waterfall(found: Answer) -> Figure:
-    """From all of the time down to what trains, by where the rest went."""
+    """A waterfall from total time down to training time, by cause of loss."""
     assert found.effective is not None
     trains = 100 * found.effective.mean
     rows = [("all of the time", 0.0, 100.0, "24 h a day", "@train")]
@@ -115,7 +115,7 @@ def _a_day(share: float) -> str:
 
 
 def timeline(history: History) -> Figure:
-    """What each replica did in one run, and what struck it."""
+    """Each replica's states and faults over one run."""
     data = [
         {
             "type": "bar", "orientation": "h", "name": name, "marker": {"color": colour}, "width": ROW,
@@ -199,7 +199,7 @@ def _who(replica: int, fails: int) -> str:
 
 
 def durations(values: Sequence[float], what: str, colour: str) -> Figure:
-    """How often something took how long, in at most ``MOST_BINS`` steps of a round number of seconds."""
+    """A histogram of durations, with at most ``MOST_BINS`` bins of a round width."""
     width = next(size for size in BIN_SECONDS if max(values) / size <= MOST_BINS or size == BIN_SECONDS[-1])
     data = [{
         "type": "histogram", "x": list(values),

@@ -1,5 +1,4 @@
-"""What a run looked like, from its event log: when each replica trained, what struck it, and how long all
-stood still."""
+"""A run's history, derived from its event log: each replica's states, the faults, and the stalls."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Strike(msgspec.Struct, frozen=True, array_like=True):
-    """A fault took effect. ``replica`` is -1 where it hit none by itself."""
+    """A fault took effect. ``replica`` is -1 if it targets no single replica."""
 
     at: float
     replica: int
@@ -43,7 +42,7 @@ class History(msgspec.Struct, frozen=True):
     """One run, in virtual seconds.
 
     spans:      of each replica, one after the other, without gaps
-    catch_ups:  how long each return took, from the first word of the new life until it trained
+    catch_ups:  how long each return took, from the new incarnation's registration until it trained
     stalls:     longer than a tenth of a step
     """
 
@@ -102,7 +101,7 @@ class Watcher:
             self._strikes.append(Strike(now, -1 if replica is None else replica, fault["cause"]))
 
     def finish(self) -> tuple[History, Stalls]:
-        """The run, and where its time went."""
+        """The history, and the lost time by phase."""
         stalls = self._timeline.finish()
         now = self._timeline.now
         for replica, (state, since) in sorted(self._since.items()):

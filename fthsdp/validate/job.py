@@ -1,4 +1,4 @@
-"""What a person says of a job that is to be judged before it runs: the sections of a job file.
+"""The sections of a job file. Their docstrings generate docs/job-file.md (``keys.py``).
 
 Every key has its unit in its name. Defaults are the published ones where there are any (FT-HSDP, arXiv
 2602.00277), so a short file is enough. ``job_file.py`` reads it, and names the line of whatever is wrong.
@@ -209,7 +209,7 @@ class Run(Section, frozen=True, kw_only=True):
 
 
 class Job(Section, frozen=True, kw_only=True):
-    """A job file. ``recorded``: what stands in the file that ``failures.trace`` names; ``read``: how."""
+    """A job file. ``recorded``: the events of ``failures.trace``; ``read``: statistics from parsing it."""
 
     name: str = ""
     cluster: Cluster

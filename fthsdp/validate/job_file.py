@@ -1,6 +1,6 @@
-"""Reading a job file: YAML (and so JSON), strictly. Whatever is wrong is one line that names the file's line.
+"""Strict parsing of job files (YAML, and so JSON).
 
-Raises ConfigError for all that a person can mend.
+Every user error raises a one-line ConfigError that names the line in the file.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ MOST_BYTES = 1 << 20
 MOST_GPUS, MOST_REPLICAS, MOST_RUN_HOURS, MOST_SEEDS = 1 << 24, 256, 24.0 * 365, 10_000
 
 Path_ = tuple[str, ...]
-Lines = dict[Path_, int]  # keys from the top -> the line on which the last of them stands
+Lines = dict[Path_, int]  # key path -> line of its last key
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
-# The least value of numbers, and whether it is excluded. All others must be above 0.
+# Numbers that may be 0. All others must be positive.
 _FROM_ZERO = (
     "checkpoint_every",
     "spare_hosts",
@@ -75,14 +75,13 @@ def parse_job(text: str) -> Job:
 
 
 def check_job(job: Job, lines: Lines | None = None) -> None:
-    """Raises ConfigError for the first value that makes no sense, led by its line where ``lines`` knows
-    it."""
+    """Raises ConfigError for the first invalid value, prefixed with its line if ``lines`` has it."""
     for place, complaint in _complaints(job):
         raise _at(lines or {}, tuple(place.split(".")), complaint)
 
 
 def _at(lines: Lines, place: Path_, complaint: str) -> ConfigError:
-    """The error, led by the line of the nearest thing that stands in the file."""
+    """The error, prefixed with the line of the key or of its nearest parent in the file."""
     for end in range(len(place), 0, -1):
         if place[:end] in lines:
             return ConfigError(f", line {lines[place[:end]]}: {complaint}")
@@ -107,7 +106,7 @@ def _text(path: Path) -> str:
 
 
 def _parsed(text: str) -> tuple[Any, Lines]:
-    """What the text says, and on which line each key stands."""
+    """The parsed values, and the line of each key."""
     try:
         import yaml
     except ImportError:
@@ -129,7 +128,7 @@ def _parsed(text: str) -> tuple[Any, Lines]:
 
 
 def _mark(node: Any, place: Path_, lines: Lines) -> None:
-    """Raises ConfigError for a key that stands there twice: YAML itself would take the last."""
+    """Record the line of each key. Raises ConfigError for a duplicate, where YAML would take the last."""
     if node.id != "mapping":
         return
     for key, value in node.value:
@@ -150,8 +149,8 @@ def _mark(node: Any, place: Path_, lines: Lines) -> None:
 
 
 def _known(values: dict[str, Any], kind: type[msgspec.Struct], place: Path_, lines: Lines) -> None:
-    """Amounts become numbers in the unit of their key. Raises ConfigError for the first key that is none,
-    with the nearest one that is."""
+    """Convert amounts to the unit of their key, in place. Raises ConfigError for the first unknown key, and
+    suggests the closest valid one."""
     hints = get_type_hints(kind)
     for key, value in list(values.items()):
         inner = (*place, str(key))
@@ -184,7 +183,7 @@ def _numeric(hint: Any) -> bool:
 
 
 def _amount(key: str, text: str, place: Path_, lines: Lines) -> Any:
-    """What ``text`` means at ``key``, or itself where it is no amount: then the type does not fit."""
+    """Parse an amount for ``key``. Other text is returned unchanged, and fails the type check later."""
     try:
         found = amount(key, text)
     except ConfigError as error:
@@ -203,7 +202,7 @@ def _known_timeouts(values: dict[str, Any], place: Path_, lines: Lines) -> None:
 
 
 def _misfit(values: Any, message: str) -> tuple[Path_, str]:
-    """Where msgspec's message points to, and what it says for a person."""
+    """The key path of a msgspec error, and a readable message for it."""
     found = _PLACE.search(message)
     place = tuple(re.findall(r"\w+", found[1])) if found else ()
     what = message[: found.start()] if found else message
@@ -219,7 +218,7 @@ def _misfit(values: Any, message: str) -> tuple[Path_, str]:
 
 
 def _expected(what: str, place: Path_) -> str:
-    """msgspec's words about types, in those of a job file."""
+    """Translate msgspec's type error into advice for a job file."""
     example = kind_of(place[-1]).example if place else ""
     for kind, remedy in (
         ("`int", "write a whole number"),
@@ -233,7 +232,7 @@ def _expected(what: str, place: Path_) -> str:
 
 
 def _choices(place: Path_) -> tuple[str, ...]:
-    """The words that may stand at ``place``, if it takes only some."""
+    """The allowed values at ``place``, if it is a Literal."""
     kind: Any = Job
     for key in place:
         kind = get_type_hints(kind).get(key) if hasattr(kind, "__struct_fields__") else None

@@ -1,4 +1,4 @@
-"""All keys of a job file as a page, from the sections and what they say of themselves.
+"""Generates the reference page of job file keys from the sections' docstrings.
 
 python -m fthsdp.validate.keys > docs/job-file.md
 """

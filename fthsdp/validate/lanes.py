@@ -62,7 +62,7 @@ def lanes(trace: Path, history: History, step_seconds: float) -> Lanes:
 
 
 def _failure(history: History, step_seconds: float) -> tuple[float, int, str] | None:
-    """(when, whom, why), by choice one with no other failure near."""
+    """(time, replica, cause) of a failure, preferably one that overlaps no other."""
     downs = [span for span in history.spans if span.state == DOWN]
     causes = {(strike.replica, strike.at): strike.cause for strike in history.strikes}
     struck = [(span.begin, span.replica) for span in downs if (span.replica, span.begin) in causes]

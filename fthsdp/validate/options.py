@@ -61,7 +61,7 @@ def run_options(out: str) -> Callable[[F], F]:
 
 
 def with_runs(job: Job, seeds: int | None, hours: float | None, jobs: int) -> Job:
-    """The job with what the command line says of its runs. Raises UserError."""
+    """The job with --seeds and --hours applied. Raises UserError."""
     if not 1 <= jobs <= MOST_JOBS:
         raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_JOBS}, as {os.cpu_count() or 1}")
     if seeds is not None and seeds < 1:
@@ -73,14 +73,14 @@ def with_runs(job: Job, seeds: int | None, hours: float | None, jobs: int) -> Jo
 
 
 def write_answer(out: Path, answer: Any, summary: str, page: str, report: str) -> None:
-    """``answer`` for machines as ``summary``, and ``page`` for people as ``report``. Raises OSError."""
+    """Write ``answer`` as JSON to the file ``summary``, and ``page`` to ``report``. Raises OSError."""
     out.mkdir(parents=True, exist_ok=True)
     write_atomic(out / summary, msgspec.json.format(msgspec.json.encode(answer), indent=1) + b"\n")
     write_atomic(out / report, page.encode())
 
 
 def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], report: Path) -> None:
-    """Say the answer: one JSON object, or what ``show`` prints and where the report is."""
+    """Print the answer: one JSON object, or what ``show`` prints and where the report is."""
     if as_json:
         say(msgspec.json.encode(answer).decode(), report)
         return
@@ -88,13 +88,13 @@ def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], repor
 
     sys.stderr.flush()
     text, seen = StringIO(), Console(file=sys.stdout)
-    # Rich itself would end the program where nobody reads.
+    # Render into a buffer: rich would exit on a closed pipe.
     show(answer, Console(file=text, highlight=False, force_terminal=seen.is_terminal, width=seen.width))
     say(f"{text.getvalue()}report: {report}", report)
 
 
 def say(text: str, report: Path) -> None:
-    """Write to standard output. Who reads only the first lines, as head does, changes no exit status.
+    """Write to standard output. A closed pipe, as with head, does not change the exit status.
 
     Raises UserError where the text is lost, as on a full disk.
     """
@@ -111,9 +111,9 @@ def say(text: str, report: Path) -> None:
 
 @contextmanager
 def folder(out: Path) -> Iterator[None]:
-    """For what writes to ``out``: whatever a person can mend becomes a UserError.
+    """A context for writing to ``out``, which turns errors that the user can fix into UserError.
 
-    A folder that holds something else is left alone.
+    A folder with unrelated content is refused.
     """
     if out.exists() and not out.is_dir():
         raise UserError(f"--out {out} is a file; name a folder")

@@ -1,7 +1,7 @@
-"""What planners ask beyond go or no-go: days, GPU-hours, cost, spare hosts, and what if things are worse.
+"""Planning figures: days, GPU-hours, cost, spare hosts, and sensitivity to worse assumptions.
 
-Worked out from what the emulated failures cost: nothing here is emulated again. A failure costs stalls, which
-all replicas lose, and the time for which one replica is away; both grow with how often failures come.
+They are derived from the cost of the emulated failures, without further emulation. A failure costs a stall of
+all replicas and the downtime of one; both losses grow with the failure rate.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Bill(msgspec.Struct, frozen=True):
 
 
 class Worse(msgspec.Struct, frozen=True):
-    """The training time if something is worse than the job file says; ``go``: still enough."""
+    """The training time under an assumption worse than the job file's; ``go``: it is still accepted."""
 
     what: str
     effective: float
@@ -52,11 +52,11 @@ class Size(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The answers.
+    """The planning figures.
 
-    days:         of undisturbed training that the job needs; the bills say how many it takes
-    spare_hosts:  that must stand by, so that hardly ever a replica waits for a repair
-    maintenance:  what it costs, in a sentence; ``building``: what the loss of one does
+    days:         of undisturbed training that the job needs; ``bills`` have the actual durations
+    spare_hosts:  needed so that a replica rarely waits for a repair
+    maintenance:  its cost, in a sentence; ``building``: the effect of losing one
     """
 
     days: float

@@ -32,7 +32,7 @@ COUNT = {
 
 
 class Kind(NamedTuple):
-    """What a key holds: ``units`` with their size, of which a bare number has ``bare``."""
+    """A kind of quantity. ``units``: the size of each; ``bare``: the size assumed without a unit."""
 
     name: str
     units: dict[str, float]
@@ -60,14 +60,14 @@ def kind_of(key: str) -> Kind:
 
 
 def full_name(key: str, keys: Iterable[str]) -> str:
-    """The one of ``keys`` that ``key`` is without its unit, as "mtbf" for "mtbf_minutes"; "" for none."""
+    """The one of ``keys`` that is ``key`` plus a unit, as "mtbf_minutes" for "mtbf"; "" for none."""
     return next((name for name in keys for ending in _BY_ENDING if name == key + ending), "")
 
 
 def amount(key: str, text: str) -> float | int | None:
     """The number that ``text`` means at ``key``; None where it is no amount at all.
 
-    Raises ConfigError, whose message has the mend, for a unit that does not fit the key.
+    Raises ConfigError, whose message has the remedy, for a unit that does not fit the key.
     """
     match = _AMOUNT.fullmatch(text.strip())
     if not match:

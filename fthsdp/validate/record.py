@@ -1,4 +1,4 @@
-"""A record of failures beside the job that is to suffer them: how large its cluster was, what was read."""
+"""Scales a failure trace to the job's size, and summarises what was read."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from faultinject.recorded import gap_seconds
 
 from .job import Job
 
-# A record that is so many times as quiet as published clusters of the job's size comes from a smaller one.
+# A trace with this many times fewer failures than published for the job's size is from a smaller cluster.
 TOO_QUIET = 10.0
 
 
 def scale_of(job: Job) -> float:
-    """How many times as large as the cluster of the record the job is.
+    """The ratio of the job's size to that of the traced cluster.
 
-    Where the job file does not say (``failures.trace_gpus``), the record is taken to be of a cluster like the
-    job's, unless it is far too quiet for that: then of one so small that its rate is the published one.
+    Without ``failures.trace_gpus`` it is 1, unless the trace has far too few failures for that. The trace is
+    then scaled to the published rate.
     """
     used = job.layout.replicas * job.ranks_per_replica
     if job.failures.trace_gpus is not None:
@@ -25,7 +25,7 @@ def scale_of(job: Job) -> float:
 
 
 def reading(job: Job) -> list[str]:
-    """What was read, in lines for a person; none where nothing was recorded."""
+    """A readable summary of the trace; empty if there is none."""
     found = job.read
     if found is None:
         return []

@@ -1,4 +1,4 @@
-"""The report: one HTML file with all that it needs inside, for a person in a hurry. Verdict first."""
+"""The report: one self-contained HTML file, with the verdict first."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .terminal import basis, headline
 
 
 class Tile(NamedTuple):
-    """A figure that is read first. ``key``: where it stands in summary.json."""
+    """A headline figure. ``key``: its path in summary.json."""
 
     value: str
     what: str
@@ -60,9 +60,9 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> 
 
 
 def rendered(name: str, summary: Any, charts: dict[str, figures.Figure], job: Job, **values: Any) -> str:
-    """The page ``name`` with all that it needs inside.
+    """Render the template ``name`` as a self-contained page.
 
-    summary: what the page tells, for machines; charts: by the id of the element that each is drawn in
+    summary: embedded as JSON; charts: by the id of the element that each is drawn in
     """
     import jinja2
     from plotly.offline import get_plotlyjs
@@ -111,7 +111,7 @@ def _safe(text: str) -> Any:
 
 
 def _data(value: Any) -> Any:
-    """JSON that cannot end the element that it stands in, whatever a name in a job file says."""
+    """JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
     return _safe(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
 

@@ -1,7 +1,6 @@
-"""Carries out many seeds: side by side on this machine, or over a Ray cluster. What is done is kept, and
-not done again.
+"""Runs many seeds in parallel, locally or on a Ray cluster, and caches their results.
 
-Results do not depend on where they are made: a seed is a function of the job, and the same on every machine.
+A result depends only on the job and the seed, not on the machine.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from .job import Job
 from .seed import GO_ON, SeedResult, run_seed
 
 LOCAL, RAY = ENGINES = ("local", "ray")
-LOOK_S = 0.5  # wall time between two looks at how far the runs are
+LOOK_S = 0.5  # polling interval for progress
 AHEAD = 2  # tasks that wait for each processor of a cluster
 
 OnProgress = Callable[[int], object]  # gets the steps committed by all runs
@@ -48,8 +47,7 @@ class Task(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Equal for tasks with equal results: what is accepted, and how many seeds there are, changes
-        nothing."""
+        """The cache key. It ignores the job's name, its acceptance thresholds and its number of seeds."""
         plain = msgspec.structs.replace(
             self.job,
             name="",
@@ -62,7 +60,7 @@ class Task(NamedTuple):
 
 @cache
 def _code() -> str:
-    """Digest of this project's sources: what other code made is not used."""
+    """A digest of this project's sources, so that a code change invalidates the cache."""
     digest = hashlib.blake2b(digest_size=8)
     for package in (ftruntime, faultinject, conformance, emulator, fthsdp):
         for path in sorted(Path(package.__path__[0]).rglob("*.py")):
@@ -123,8 +121,7 @@ def carry_out(
 
 
 def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
-    """(number, result) as they come, from fresh processes (spawn), for a fork of one with threads may
-    hang."""
+    """(number, result) in order of completion. Uses spawn: the fork of a process with threads may hang."""
     if not tasks:
         return
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as scratch:
@@ -139,7 +136,7 @@ def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tup
         except BrokenProcessPool:
             raise Broken("a process died (out of memory?); lower --jobs") from None
         finally:
-            go_on.unlink()  # whoever still runs is called off
+            go_on.unlink()  # cancels the runs in progress
             pool.shutdown(wait=True, cancel_futures=True)
 
 

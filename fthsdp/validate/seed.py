@@ -1,4 +1,4 @@
-"""One seed of a job: emulated, checked, and told in a few numbers that can travel between machines."""
+"""Emulates and checks one seed of a job, and returns a small serialisable result."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from .job import Job
 from .lanes import Lanes, lanes
 
 GO_ON = "go-on"
-AWAY = "replicas away"  # what is missing beside lost time: steps that were trained by fewer than all
-SHRUNK = "replicas shrunk"  # and by replicas that lacked GPUs
+AWAY = "replicas away"  # loss from steps that fewer than all replicas trained
+SHRUNK = "replicas shrunk"  # loss from replicas that lacked GPUs
 
 
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of one seed. Shares are of its virtual time and add up to 1 with ``effective``.
+    """The result of one seed. Shares are of its virtual time and add up to 1 with ``effective``.
 
     lost:       share of each phase of a stall (docs/emulate.md), and of replicas that were away
     checked:    invariant -> [times checked, times violated]
@@ -49,9 +49,9 @@ class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProgressFile(Progress):
-    """Writes the number of committed steps to a file, for who waits in another process.
+    """Writes the number of committed steps to a file, for the parent process.
 
-    Who takes the file ``GO_ON`` beside it away calls the run off.
+    Deleting the file ``GO_ON`` beside it cancels the run.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -107,7 +107,7 @@ def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
 
 
 def _shares(job: Job, stalls: Stalls, seconds: float) -> dict[str, float]:
-    """Where the time went that was not effective. What no stall explains, replicas that were away do."""
+    """Shares of lost time by cause. The remainder is attributed to absent replicas."""
     lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
     if job.shrinks:
         lost[SHRUNK] = stalls.shrunk / seconds

@@ -30,7 +30,7 @@ class Sizes(NamedTuple):
 
     @property
     def state(self) -> int:
-        """What a replica on its way back fetches for each GPU."""
+        """The bytes that a returning replica fetches for each GPU."""
         return self.parameters + self.optimizer
 
 
@@ -53,7 +53,7 @@ def contributor_bytes(s: Sizes) -> int:
 
 
 def catcher_bytes(s: Sizes, held: int) -> int:
-    """The same of a GPU on its way back: it holds the sums of ``held`` rounds, and warms up beside that."""
+    """Peak memory of a GPU during catch-up: it holds the sums of ``held`` rounds while it warms up."""
     return s.state + s.slots + s.activations + held * s.gradients
 
 

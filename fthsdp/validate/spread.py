@@ -1,7 +1,7 @@
-"""What a failure costs on average over seeds, and how sure that is.
+"""The mean cost of a failure over seeds, with a confidence interval.
 
-How many failures strike a run is chance, and known on average: so runs tell what a failure costs, and the job
-file how often one comes. That needs far fewer hours than a mean over runs would (a ratio estimator).
+The number of failures in a run is random, but its mean is known. So the runs estimate the cost per failure
+and the job file gives the rate. This ratio estimator needs far fewer hours than a mean over runs.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import msgspec
 
 _NORMAL = 1.960
 _STUDENT = (12.71, 4.31, 3.19, 2.78, 2.58, 2.45, 2.37, 2.31, 2.27, 2.23)  # 97.5 %, by degrees of freedom
-# Few runs say little of how much the costs of failures differ. Until they do, these are taken to differ as
-# much as they are large (a standard deviation of one mean), which counts as much as so many runs.
+# Few runs estimate the variance of costs poorly, so a prior is added: a coefficient of variation of 1, with
+# the weight of this many runs.
 _PRIOR_RUNS = 3
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """``low`` to ``high`` holds the true value in at least 95 of 100 cases."""
+    """A mean, and a confidence interval of at least 95 %."""
 
     mean: float
     low: float
@@ -28,7 +28,7 @@ class Spread(msgspec.Struct, frozen=True):
 
     @property
     def half(self) -> float:
-        """How far the interval reaches to each side, where nothing bounds it."""
+        """The larger distance from the mean to an end of the interval."""
         return max(self.high - self.mean, self.mean - self.low)
 
 
@@ -39,15 +39,15 @@ def each_costs(lost: Sequence[float], struck: Sequence[float]) -> Spread:
     if not mean:
         return Spread(0.0, 0.0, 0.0)
     left = sum((seconds - mean * times) ** 2 for seconds, times in zip(lost, struck, strict=True))
-    seen = left / failures / mean**2  # squared, of one failure and in means, as the prior's 1
+    seen = left / failures / mean**2  # squared coefficient of variation of one failure's cost
     variation = (_PRIOR_RUNS + runs * seen) / (_PRIOR_RUNS + runs - 1)
     size = failures / variation
     return Spread(mean, mean * size / _gamma(size, _NORMAL), mean * size / _gamma(size, -_NORMAL))
 
 
 def _gamma(size: float, normal: float) -> float:
-    """The quantile of the gamma distribution of this size that ``normal`` is of the normal distribution, as
-    Wilson and Hilferty approximate it: so about are sums of costs distributed, which are never below 0."""
+    """The quantile of the gamma distribution of shape ``size`` that corresponds to the normal quantile
+    ``normal`` (Wilson-Hilferty). Sums of non-negative costs are roughly gamma distributed."""
     return size * max(0.1, 1 - 1 / (9 * size) + normal / math.sqrt(9 * size)) ** 3
 
 

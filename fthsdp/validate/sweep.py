@@ -37,7 +37,7 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Swept(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``sweep.json`` holds. ``best``: index of the point that trains most, of those that are sound; or
+    """The content of ``sweep.json``. ``best``: the sound settings that train most (see ``_best``), or
     null."""
 
     schema: int = SCHEMA
@@ -74,7 +74,7 @@ def _place(job: Job, name: str) -> str:
 
 
 def _value(job: Job, place: str, text: str) -> Any:
-    """A value of the right type, with which the job makes sense."""
+    """Parse ``text`` to the setting's type, and validate the job with it."""
     section, _, key = place.partition(".")
     plain = msgspec.to_builtins(getattr(job, section))
     try:
@@ -118,7 +118,7 @@ class Plan:
             self.tasks += tasks
 
     def swept(self, results: Sequence[SeedResult]) -> Swept:
-        """What came of it, from the results of all ``tasks`` in their order."""
+        """Build the sweep's result from the results of all ``tasks``, in their order."""
         left, points = list(results), []
         for values, job, checks, number in self._points:
             drill, runs = left[:1], left[1:number]
@@ -132,10 +132,9 @@ class Plan:
 
 
 def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None:
-    """The settings that a person chooses, and not those of failures, with which the job trains most on
-    average.
+    """The settings that maximise training time, averaged over the varied ``failures`` settings.
 
-    They must be sound whatever fails: all checks pass but the one of the training time that is asked for.
+    They must be sound under each of those: all checks pass, except possibly that of the training time.
     """
     chosen = [number for number, place in enumerate(axes) if not place.startswith("failures.")]
     groups: dict[tuple[Any, ...], list[Answer]] = {}

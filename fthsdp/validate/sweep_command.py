@@ -1,4 +1,4 @@
-"""``fthsdp sweep``: its options, and what it says."""
+"""``fthsdp sweep``: options and output."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def sweep(
 ) -> int:
     """Judge a job with some of its settings varied, and find the best.
 
-    Any setting of the job file can be varied; its section may be left out. What does not fit the machines
-    is told at once, and everything else is emulated as by "fthsdp validate".
+    Settings outside plan, shrink and run can be varied; the section is optional. What does not fit is
+    reported at once, and everything else is emulated as by "fthsdp validate".
 
     In OUT: sweep.html, with the curves, and sweep.json, the same figures.
 

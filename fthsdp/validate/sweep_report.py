@@ -1,4 +1,4 @@
-"""What a person sees of a sweep: a table in the terminal, and a page with its curves."""
+"""Output of a sweep: a table in the terminal, and a page with its curves."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def best_of(swept: Swept) -> str:
 
 
 def page(swept: Swept, command: str) -> str:
-    """The report of a sweep as HTML: like that of one job, it needs nothing else."""
+    """The report of a sweep, as self-contained HTML."""
     job = swept.job
     figures = {"effective": _curves(swept, trains=True), "memory": _curves(swept, trains=False)}
     best = {"s": swept, "best": best_of(swept), "marked": [_is_best(swept, point) for point in swept.points]}

@@ -1,4 +1,4 @@
-"""What a person sees of a validation: a bar while it runs, and a short answer when it is over."""
+"""Terminal output of a validation: a progress bar, then a short answer."""
 
 from __future__ import annotations
 

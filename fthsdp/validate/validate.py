@@ -16,13 +16,13 @@ from .seed import SeedResult
 SEEDS, FIRST = "seeds", "seed-0"  # folders: results of runs; what the first run leaves behind
 DRILL_STEPS = 200
 DRILL_AWAY = 0.25  # share of the replicas that are away on average in a drill
-DRILL_CHECKPOINTS = 10  # steps between them: now and then nobody is left
+DRILL_CHECKPOINTS = 10  # steps between checkpoints; a drill sometimes loses all replicas
 
 
 def drill_of(job: Job) -> Job:
     """The same job with failures so close together that a quarter of its replicas is always away.
 
-    It shows that the protocol holds under the job's own causes; its effective time says nothing.
+    It shows that the protocol holds under the job's own causes; its effective time is meaningless.
     """
     apart = away_seconds(job) / (DRILL_AWAY * job.layout.replicas)
     drawn = msgspec.structs.replace(job, recorded=())
