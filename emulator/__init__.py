@@ -1,7 +1,7 @@
-"""Mock GPUs, a network model and a consensus store in virtual time, and what drives them.
+"""Mock GPUs, a network model and a consensus store in virtual time, and their driver.
 
-``Emulation`` runs a job of ``RunSettings`` and writes an ``EventLog``. ``mock_modules`` has a model of torch
-compute nothing.
+``Emulation`` runs a job of ``RunSettings`` and writes an ``EventLog``. ``mock_modules`` replaces a torch
+model's modules with mocks that compute nothing.
 """
 
 from __future__ import annotations

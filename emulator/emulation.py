@@ -50,10 +50,10 @@ if TYPE_CHECKING:
     from .faults.fault_points import Points
 
 Faults = Schedule | Iterator[tuple[AnyFault, ...]]
-LOOKS_PER_SECOND = 4.0  # at the progress, wall time
+LOOKS_PER_SECOND = 4.0  # progress updates, in wall time
 STORAGE_S = 20.0  # a shard to or from checkpoint storage
-PARAMETERS = 7  # one part in so many of a rank's state; the others are the optimizer's
-FOLDED_EVERY = 4  # steps between two looks at what a run that folds uses
+PARAMETERS = 7  # parameters are one seventh of a rank's state; the rest is the optimizer's
+FOLDED_EVERY = 4  # most steps between resource samples in a folded run
 
 
 class Emulation:
@@ -61,9 +61,9 @@ class Emulation:
 
     faults:   a schedule, or an endless iterator of (simultaneous) faults in order of time
     on_span:  called with (replica, name, start, end, args) for each span of the trace; None: no trace
-    corpus:   what to read instead of what the settings name
+    corpus:   replaces the corpus of the settings
     points:   count the fault points that are reached, though no fault waits for one
-    crossing: the way to other processes that run the rest of the job; None: all of it runs here
+    crossing: the link to other processes that run the rest of the job; None: all of it runs here
     Raises ConfigError and OutOfMemory for settings that cannot run.
     """
 
@@ -84,12 +84,12 @@ class Emulation:
         self.network = Network(replicas, ranks, network)
         self.kernel = Kernel(self.network.lookahead, levels(ranks, self.config.fan_out))
         self.lanes = [self.kernel.lane(position) for position in range(ranks)]
-        self.votes: list[ProcessState] | None = None  # who said yes, while ``LockStep`` looks on
+        self.votes: list[ProcessState] | None = None  # ranks that voted yes, while ``LockStep`` records
         self.alike = LockStep(self)
         self.kernel.runner, self.kernel.settle = self.alike.run, self.alike.settle
         self.kernel.careful = self.careful
         self.kernel.tie = self.tie
-        # A vote does nothing before the store has heard of it, or a fault that waited for it strikes.
+        # A vote has no effect until it reaches the store or triggers a fault.
         self.kernel.horizon = min(store.latency_s, COMMAND_S)
         self.reset_after_s = network.reset_after_s
         self.processes: dict[Address, Process] = {}
@@ -99,13 +99,13 @@ class Emulation:
         self.crossing = crossing
         self.positions: Sequence[Position] = range(ranks) if crossing is None else crossing.positions
         self._look_every = max(1, ranks // 64)
-        self.zombies: list[Process] = []  # leaders that were taken for dead
+        self.zombies: list[Process] = []  # leaders that are presumed dead
         self._root = lineage_root(self.config.job, self.config.initial_digest)
         self._corpus = corpus or _corpus(settings, self.config.stream_count)
         self.read: Callable[[tuple[SampleRange, ...]], Samples] = lru_cache(maxsize=512)(self._read)
         self.storage = Storage()
-        self.elsewhere: WorkersWithHub | None = None  # the way to replicas that other processes run
-        self.away: WorkersOfHub | None = None  # the way to processes that run all replicas
+        self.elsewhere: WorkersWithHub | None = None  # real time, in a worker: link to the others
+        self.away: WorkersOfHub | None = None  # real time, in the hub: link to the workers
         self.hosts = Hosts(self)
         self.hub: Hub | None = None
         if crossing is None or crossing.is_hub:
@@ -120,14 +120,14 @@ class Emulation:
             self.points = Points(self, schedule)
         self.folds: Folds | None = None
         if settings.fold:
-            self._look_every = min(self._look_every, FOLDED_EVERY)  # few are run: looking costs little
+            self._look_every = min(self._look_every, FOLDED_EVERY)  # few ranks run, so sampling is cheap
             self._faults = faults if isinstance(faults, Schedule | DrawnFaults) else DrawnFaults(faults)
             self.folds = Folds(self, self._faults)
         if crossing is not None:
             crossing.begin(self)
 
     def _model_devices(self, settings: RunSettings) -> None:
-        """What machines take, and what all devices share."""
+        """Set up the timing model and the settings that all devices share."""
         self.storage_s, self.host_bps = STORAGE_S, settings.host_gbps * 1e9 / 8
         self._compute = _compute(settings)
         self.reduce_s = 1.0 / self._compute.reduce_bps
@@ -202,7 +202,7 @@ class Emulation:
         return "all steps are committed" if over < stop else f"stopped after {stop:g} virtual seconds"
 
     def _next(self, stop: float) -> tuple[float] | None:
-        """How far to run before looking around; None when the run is over."""
+        """The end of the next window of virtual time; None when the run is over."""
         coming, stop = self.kernel.next_time, min(stop, self.the_hub.over)
         return (min(coming + self.settings.step_seconds / 50, stop),) if coming < stop else None
 
@@ -213,11 +213,12 @@ class Emulation:
 
     @property
     def hub_of_leaders(self) -> HubOfLeaders:
-        """What leaders talk to."""
+        """The hub, or its proxy in a real-time worker."""
         return self.the_hub if self.elsewhere is None else self.elsewhere.hub
 
     def careful(self) -> frozenset[Position] | None:
-        """Where links fail, messages of a ring may end in a no that stops other positions at once."""
+        """Positions whose lanes must not run ahead (None: all). With link faults, a ring message may cause a
+        no vote that stops other positions at once."""
         self.network.forget_old(self.kernel.now)  # no lane has come further than the next event outside
         positions = self.network.touched_positions()
         if positions is None or (self.points is not None and self.points.waits):
@@ -225,7 +226,7 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """A leader's ring may bring about a fault that waits for its vote."""
+        """How far lanes may run ahead, given that a leader's vote may trigger a pending fault."""
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -289,7 +290,7 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Bounds that a machine which stands still for a moment would break, if time were real."""
+        """Bounds that only hold in virtual time: a brief stall of the machine would break them."""
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------
@@ -327,24 +328,24 @@ class Emulation:
             own = self.points.reach(point, address, now)
             self.command(Inject(own), now)
 
-    # -- what the hub and hosts tell each other ----------------------------------------------------
+    # -- messages between hub and hosts ------------------------------------------------------------
 
     def command(self, command: Command, now: float) -> None:
-        """The hub tells all hosts."""
+        """Send a command from the hub to all hosts."""
         self.due(now + COMMAND_S, command)
         if self.crossing is not None:
             self.crossing.command(command, now)
 
     def report(self, report: Report, now: float) -> None:
-        """A host tells the hub."""
+        """Send a report from a host to the hub."""
         if self.hub is not None:
             self.due(now + SEES_DEATH_S, report)
         elif self.crossing is not None:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """``message`` is heard at ``time``. A launcher acts on the first report of a life: so those of one
-        instant come in the order of who speaks, wherever that is run."""
+        """Deliver ``message`` at ``time``. A launcher acts on the first report of a life, so simultaneous
+        reports are ordered by sender, independently of the split over workers."""
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:
@@ -356,10 +357,10 @@ class Emulation:
         elif self.hub is not None:
             self.hub.hear(message, now)
 
-    # -- what processes ask ------------------------------------------------------------------------
+    # -- services for processes --------------------------------------------------------------------
 
     def reach(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """What ``process`` tells a rank of its replica arrives."""
+        """Deliver a message from ``process`` to a rank of its replica."""
         if self.folds is not None:
             self.folds.deliver(process, to, message, arrival)
             return
@@ -374,7 +375,7 @@ class Emulation:
         return FingerprintDevice(replica, position, self._shared, self._root)
 
     def _tensor_device(self, replica: Replica, position: Position) -> FingerprintDevice:
-        """Torch is imported by who needs it. The launcher makes the devices of a life in order."""
+        """Imports torch on demand. Relies on the devices of a life being created in order of position."""
         from .devices.tensor import TensorDevice
         from .devices.tensor_pool import Pool
         from .devices.tensor_pooled import PooledDevice
@@ -392,7 +393,7 @@ class Emulation:
 
     @property
     def folded(self) -> dict[str, Any] | None:
-        """What the summary says of folding; None for a run in which every position is run."""
+        """Folding statistics for the summary; None if the run does not fold."""
         return None if self.folds is None else self.folds.report()
 
     @property
@@ -402,7 +403,7 @@ class Emulation:
     def _read(self, ranges: tuple[SampleRange, ...]) -> Samples:
         """Samples are read once for all ranks of a replica."""
         corpus = self._corpus
-        # States of a folded run are made up, so its samples need no more than a name.
+        # A folded run has synthetic states, so a digest of sample ids is enough.
         named = self.folds is not None and isinstance(corpus, FakerCorpus)
         digest = corpus.name(ranges) if named else corpus.digest(ranges)  # type: ignore[attr-defined]
         named_so = [[r.stream, r.start, r.count] for r in ranges]
@@ -422,19 +423,19 @@ class Emulation:
         return self.storage.read(name, position, device)
 
     def damage(self, position: Position, damage: str) -> None:
-        """A checkpoint's shard is spoilt."""
+        """Damage a checkpoint's shard."""
         self.storage.damage(position, damage, next((p.device for p in self.processes.values()), None))
 
-    # -- what processes say ------------------------------------------------------------------------
+    # -- log entries about processes ---------------------------------------------------------------
 
     def log_crash(self, process: ProcessState, cause: str, now: float) -> None:
-        """A process of a life that is not registered yet has no name to be logged by."""
+        """An unregistered process has no incarnation, so its crash is not logged."""
         (replica, position), incarnation = process.address, process.member.incarnation
         if incarnation:
             self.log(["crash", now, replica, incarnation, position, cause])
 
     def changed(self, process: ProcessState, now: float) -> None:
-        """A process holds the state after a step: once in a while the log says what it uses."""
+        """After an update: log the process's resource use every few steps."""
         device = process.device
         if device.step % self._look_every == 0:
             used = device.resources()
@@ -448,8 +449,7 @@ class Emulation:
 
 
 def levels(ranks: int, fan_out: int) -> tuple[Position, ...]:
-    """The first position of each level of the tree, as far as some of it have children, and the first that
-    has none."""
+    """The first position of each tree level that has inner nodes, followed by the first leaf."""
     leaf = 0 if ranks == 1 else 1 + (ranks - 2) // fan_out
     found = [0]
     while found[-1] < leaf:

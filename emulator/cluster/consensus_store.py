@@ -5,8 +5,8 @@ Requests that arrive at one time are served in the order of (replica, order of s
 that end at that time end after them: nothing depends on which rank happened to run first.
 
 A request that the store does not get, or whose answer is lost, stays unanswered; nothing is tried
-again here. A watch loses nothing: what a replica could not be told it is told when it can be reached
-again, each record, lease and the head in its newest form only, which bounds what is kept.
+again here. A watch loses nothing: missed changes are delivered when the replica is reachable again, but only
+the newest for each record, lease and the head, which bounds the backlog.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ..engine.kernel import Kernel
 Reply = Callable[[store.Answer, float], object]  # reply(answer, now)
 Deliver = Callable[[store.Change, float], object]  # deliver(change, now)
 Matches = Callable[[store.Request], bool]
-BEFORE_REPORTS: Final = ()  # key of what the store does: of one instant, it comes before those of hosts
+BEFORE_REPORTS: Final = ()  # sort key: at one instant, store events precede hosts' reports
 Log = Callable[[list[object]], object]
 
 
@@ -38,7 +38,7 @@ class StoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     latency_s: float = 0.002
 
     def check(self) -> None:
-        """Raises ConfigError: a store that answers in no time would break the order of one time."""
+        """Raises ConfigError. Zero latency would break the ordering of simultaneous events."""
         if not 0.0 < self.latency_s < 3600.0:
             raise ConfigError(f"store.latency_s is {self.latency_s}; it must be above 0 and below an hour")
 
@@ -53,7 +53,7 @@ class PendingRequest(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """No word passes between the store and ``replicas`` in the directions named, before ``until``."""
+    """A partition between the store and ``replicas``, in the given directions, ending at ``until``."""
 
     replicas: frozenset[Replica]
     until: float
@@ -82,7 +82,7 @@ class EmulatedStore:
         self._head_log = HeadLog()
         self._inbox: dict[float, list[PendingRequest]] = {}
         self._asked = 0
-        self._connection = 0  # number of restarts: what was on its way at one is lost
+        self._connection = 0  # number of restarts; each drops the replies in flight
         self._reached: dict[tuple[Replica, bool], float] = {}  # latest arrival, to and from a replica
         self._watchers: dict[Replica, Deliver] = {}
         self._missed: dict[Replica, dict[object, store.Change]] = {}
@@ -95,7 +95,7 @@ class EmulatedStore:
 
     @property
     def head(self) -> Head | None:
-        """The head that stands, for reports; members ask by request."""
+        """The current head, for reports; members send requests."""
         return self._register.head
 
     @property
@@ -108,7 +108,7 @@ class EmulatedStore:
         return member in self._register.leases
 
     def reachable(self, replica: Replica) -> bool:
-        """Whether what ``replica`` asks now would be served."""
+        """Whether a request from ``replica`` would be served now."""
         return self._kernel.now >= self._down_until and not self._is_cut(replica, True, True)
 
     # -- requests and answers ---------------------------------------------------------------------
@@ -128,7 +128,7 @@ class EmulatedStore:
             waiting.append(asked)
 
     def _travel(self, replica: Replica, to_store: bool) -> float:
-        """When something sent now arrives: never before what was sent earlier on the same way."""
+        """The arrival time of a message sent now. Each direction is FIFO."""
         way = (replica, to_store)
         at = self._kernel.now + self._config.latency_s * self._slow
         at = self._reached[way] = max(at, self._reached.get(way, 0.0))
@@ -172,7 +172,7 @@ class EmulatedStore:
         self._log(["fenced", now, member.replica, member.incarnation])
 
     def _outdated(self, request: store.Request, now: float) -> store.View | None:
-        """What a replica of the store that fell behind answers, if it is one that answers ``request``."""
+        """The stale view of a lagging store server, if one answers ``request``."""
         if self._stale is not None and now >= self._stale[1]:
             self._stale = None
         if self._stale is None or not isinstance(request, store.Read) or request.linearizable:
@@ -182,7 +182,7 @@ class EmulatedStore:
     # -- watch ------------------------------------------------------------------------------------
 
     def watch(self, replica: Replica, deliver: Deliver) -> None:
-        """Tell ``replica`` every change from now on; a later life's watch replaces the earlier one's."""
+        """Deliver every later change to ``replica``, replacing any earlier watch of it."""
         self._watchers[replica] = deliver
         self._missed.pop(replica, None)
 
@@ -212,7 +212,7 @@ class EmulatedStore:
             deliver(change, now)
 
     def _catch_up(self, _: object, now: float) -> None:
-        """A cut may have ended: tell what was missed."""
+        """Deliver missed changes to replicas whose partition has ended."""
         self._cuts = [cut for cut in self._cuts if now < cut.until]
         for replica in sorted(self._missed):
             if not self._is_cut(replica, answers=True):
@@ -222,7 +222,7 @@ class EmulatedStore:
     # -- faults -----------------------------------------------------------------------------------
 
     def slow_down(self, factor: float) -> None:
-        """Every way takes ``factor`` times as long from now on; 1 mends it."""
+        """Multiply the latency by ``factor`` from now on; 1 restores it."""
         assert factor > 0.0
         self._slow = factor
 
@@ -259,7 +259,7 @@ class EmulatedStore:
         self.unavailable(down_s)
 
     def restart(self, down_s: float) -> None:
-        """Away for ``down_s``, with all that it has; what was on its way from it is lost."""
+        """Unavailable for ``down_s``. The content is kept; replies in flight are lost."""
         self._connection += 1
         self._missed.clear()
         self.unavailable(down_s)
@@ -286,8 +286,8 @@ class EmulatedStore:
     def cut(
         self, replicas: Iterable[Replica], seconds: float, requests: bool = True, answers: bool = True
     ) -> None:
-        """Part ``replicas`` from the store for ``seconds``: what they ask, what they are told, or both.
-        What is on its way already arrives."""
+        """Partition ``replicas`` from the store for ``seconds``: their requests, the answers, or both.
+        Messages in flight still arrive."""
         until = self._kernel.now + seconds
         self._cuts.append(Cut(frozenset(replicas), until, requests, answers))
         self._kernel.at(until, self._catch_up, None)

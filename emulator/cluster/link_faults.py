@@ -64,7 +64,7 @@ class LinkFault(NamedTuple):
     seed: int = 0
 
     def check(self) -> None:
-        """Raises ConfigError naming the value that cannot be."""
+        """Raises ConfigError naming the invalid value."""
         if not 0.0 <= self.start < self.end:
             raise ConfigError(
                 f"a {self.kind} fault from {self.start} s to {self.end} s must end after it starts"
@@ -129,9 +129,9 @@ class LinkFaults:
         self._broken: dict[Link, Failure] = {}
         self._latest: dict[Link, float] = {}  # last arrival on a link while any fault was about
         self._sent: dict[Link, int] = {}  # messages on a lossy link
-        self._drawn: dict[tuple[LinkFaultKind, float, Link], int] = {}  # messages for which was drawn
-        self._until: dict[Address, float] = {}  # when no fault, and nothing it left, matters to a sender
-        self._quiet = 0.0  # no fault and nothing it left behind matters from here on
+        self._drawn: dict[tuple[LinkFaultKind, float, Link], int] = {}  # draws made so far
+        self._until: dict[Address, float] = {}  # by sender: when faults and their after-effects end
+        self._quiet = 0.0  # when all faults and their after-effects end
 
     def add(self, fault: LinkFault) -> None:
         fault.check()
@@ -159,7 +159,7 @@ class LinkFaults:
         return now < until
 
     def positions(self) -> frozenset[Position] | None:
-        """Positions whose messages any fault is about; None: all."""
+        """Positions whose messages a fault may affect; None: all."""
         return _positions([fault.source for fault in self._faults])
 
     def _sends(self, group: Group, replica: Replica) -> bool:
@@ -168,7 +168,7 @@ class LinkFaults:
         )
 
     def begin(self, source: Address, target: Address, now: float) -> float:
-        """When a message sent at ``now`` really sets out; infinity: never, and ``failure`` is known."""
+        """When a message sent at ``now`` departs. Infinity: never; see ``failure``."""
         link = (source, target)
         broken = self._broken.get(link)
         if broken is not None and now < broken.time:
@@ -188,7 +188,7 @@ class LinkFaults:
         return math.inf
 
     def _lasts(self, source: Address, time: float) -> None:
-        """What a fault has left matters to ``source`` until ``time``."""
+        """Record that a fault's after-effects last for ``source`` until ``time``."""
         self._quiet = max(self._quiet, time)
         self._until[source] = max(self._until.get(source, 0.0), time)
 

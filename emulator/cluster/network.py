@@ -10,7 +10,7 @@ are FIFO. Inside a replica only the tree's short messages travel, on a network o
 wait for nothing, and their size does not matter.
 
 Everything is a function of what the sender sent and of the faults, so each worker can work it out
-for its own ranks. Faults are in ``netfaults.py``; without one, a message costs no look at them.
+for its own ranks. Faults are in ``link_faults.py``, and cost nothing while there is none.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from ..devices.hardware import NetworkConfig
 from .link_faults import Failure, LinkFault, LinkFaults
 
 CONTROL_BYTES: Final = 128  # any message that carries no chunk and no range
-ROUNDED: Final = 0.999  # of a latency: what is surely less, however sums of times are rounded
+ROUNDED: Final = 0.999  # factor that keeps a lower bound on latency safe from rounding
 HOST: Final = -1  # size of a message about a fetch
 
 
 class Topology:
-    """Who stands where. Pure arithmetic on addresses; nothing is stored for each rank."""
+    """The placement of ranks. Pure arithmetic on addresses; nothing is stored for each rank."""
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
         self.replicas, self.ranks, self.config = replicas, ranks_per_replica, config
@@ -55,13 +55,13 @@ class Topology:
 
     def across(self, position: Position) -> tuple[Tier, ...]:
         """How far ranks of ``position`` are from each other, for each pair of replicas in the first building;
-        in others they stand as there. Where this is equal, rings have equal links."""
+        other buildings are laid out alike. Where this is equal, rings have equal links."""
         first = range(0, self.replicas, self.config.buildings)
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 
 
 class Network:
-    """Says when a message arrives. Keeps one number for each rank: when its NIC is free again.
+    """Computes arrival times. Keeps one number for each rank: when its NIC is free again.
 
     faulty:  whether any fault may matter now; all else is the fast path
     doubled: while ``faulty``: whether the last message whose ``arrival`` was asked for arrives twice
@@ -81,7 +81,7 @@ class Network:
         byte = 8.0 / (config.nic_gbps * 1e9)
         over = config.oversubscription
         self._byte = [byte, byte, byte * over, byte * over * over]
-        # Two replicas in different buildings are REGION at every position: one look settles it.
+        # Replicas in different buildings are REGION apart at every position, so one look-up suffices.
         self._far = [
             [self.topology.building(a) != self.topology.building(b) for b in range(replicas)]
             for a in range(replicas)
@@ -126,7 +126,7 @@ class Network:
         return start + latency
 
     def _slow_arrival(self, source: Address, target: Address, size: int, now: float) -> float:
-        """As ``arrival``, past the faults. A message that fails occupies no NIC: nothing leaves it."""
+        """``arrival`` with faults applied. A message that fails does not occupy the NIC."""
         faults = self._faults
         begin = faults.begin(source, target, now)
         if begin == math.inf:
@@ -143,7 +143,7 @@ class Network:
         return faults.in_order(source, target, departure + latency)
 
     def forget_old(self, now: float) -> None:
-        """Faults that are over, and all that they left, matter no more to what is sent from ``now`` on."""
+        """Return to the fast path if all faults and their after-effects have ended."""
         if self.faulty and self._faults.over(now):
             self._faults.clear()
             self.faulty = False
@@ -164,7 +164,7 @@ class Network:
         self.faulty = True
 
     def failure(self, source: Address, target: Address) -> Failure:
-        """How the last message for which ``arrival`` said infinity fails."""
+        """How the last message for which ``arrival`` returned infinity fails."""
         return self._faults.failure(source, target)
 
     def connected(self, source: Address, target: Address, now: float) -> float:

@@ -1,7 +1,7 @@
-"""What a person may choose for an emulation: one frozen object, checked before anything is built.
+"""The settings of an emulation: one frozen object, validated before anything is built.
 
-Whatever is wrong is refused here with a ConfigError (ScheduleError for a file of faults) of one line
-that names the value and the mend. A file of settings is read by ``settings_file.py``.
+Invalid values raise a one-line ConfigError (ScheduleError for a fault file) with the value and the remedy.
+``settings_file.py`` reads settings from a file.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MEMORY_FACTOR = {"fingerprint": 1, "tensor": 8}
 PATIENCE = 0.75  # of a step, for the chunk time-out
 REPAIR_HOURS = 24.0
 MOST_BUCKETS = 4_096
-HURRY_S = 0.5  # wall time that a busy machine may take to pass a word from process to process
+HURRY_S = 0.5  # wall time that a message between processes may take on a busy machine
 MOST_SPEED = 50.0  # virtual seconds a second: beyond, the time-outs of the protocol would be too short
 MOST_FAULTS = (
     50_000  # expected of a run: half of what a schedule may hold, for a run takes longer with faults
@@ -205,7 +205,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return faultinject.default_mtbf(self.shape())
 
     def check(self) -> RunSettings:
-        """Itself, if it can run here. Raises ConfigError."""
+        """Return self if the settings can run on this machine. Raises ConfigError."""
         job = self.job_config()
         if job.ftar.sums != "ring":
             raise ConfigError(
@@ -294,7 +294,7 @@ def _complaints(s: RunSettings) -> Iterator[str]:
     if s.locales:
         from ..devices.corpus import FakerCorpus
 
-        FakerCorpus(0, s.locales, streams=1)  # raises ConfigError for one that there is not
+        FakerCorpus(0, s.locales, streams=1)  # raises ConfigError for an unknown locale
     for path in s.corpus:
         if not Path(path).is_file():
             what = "is a directory" if Path(path).is_dir() else "is missing"
@@ -406,6 +406,6 @@ def memory_available() -> int:
 
 
 def _gib(size: int) -> str:
-    """With a digit behind the point, for integers of any length."""
+    """GiB with one decimal, for integers of any size."""
     tenths = size * 10 >> 30
     return f"{tenths // 10:,}.{tenths % 10}"

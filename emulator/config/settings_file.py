@@ -25,16 +25,16 @@ SCHEMA = 1
 SCHEMA_KEY = "run_schema"  # in the file that a run directory keeps
 MOST_BYTES = 1 << 20
 TABLES: dict[str, type[msgspec.Struct]] = {"ftar": Ftar, "catch_up": CatchUp, "timeouts": Timeouts}
-# A field given on the command line wins over what a file says of the same thing in bytes.
+# A command-line option overrides the corresponding key in the file's [ftar] table.
 IN_BYTES = {"buckets": "buckets", "bucket_mib": "buckets", "chunk_mib": "chunk_bytes", "slots": "slots"}
 
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
 
 
 def make_settings(given: Mapping[str, Any], file: Path | None = None) -> RunSettings:
-    """Defaults, over them ``file``, over it what was ``given`` (fields of RunSettings); checked.
+    """Validated settings: ``given`` (fields of RunSettings) overrides ``file``, which overrides the defaults.
 
-    Raises ConfigError, of which one about the file begins with its path.
+    Raises ConfigError; a message about the file begins with its path.
     """
     from_file: dict[str, Any] = {}
     if file is not None:
@@ -77,7 +77,7 @@ def _misfit(values: Any, message: str) -> str:
 
 
 def _choices(place: str) -> tuple[str, ...]:
-    """The words that may stand at ``place``, if it takes only some."""
+    """The allowed values at ``place``, if it is a Literal."""
     table, _, key = place.rpartition(".")
     hints = get_type_hints(TABLES.get(table, RunSettings))
     hint = hints.get(key)

@@ -1,1 +1,1 @@
-"""Mock GPUs in two fidelities, what they are made of, and what they read."""
+"""Emulated GPUs in two fidelities, their hardware model, and their input data."""

@@ -20,16 +20,16 @@ class Storage(dict[str, dict[Position, Shard]]):
         self._missing: set[tuple[str, Position]] = set()
 
     def save(self, name: str, position: Position, device: FingerprintDevice) -> None:
-        """The shard of ``position`` is durable, unless a fault waits for it."""
+        """Store the shard of ``position``, and apply any pending damage to it."""
         self.setdefault(name, {})[position] = (device.snapshot(), device.digest())
         for place, damage in [each for each in self._to_damage if each[0] == position]:
             self._to_damage.remove((place, damage))
             self._spoil(name, position, damage, device)
 
     def damage(self, position: Position, damage: str, device: FingerprintDevice | None) -> None:
-        """Spoil the shard of ``position`` in the newest checkpoint; if there is none, in the next one.
+        """Damage the shard of ``position`` in the newest checkpoint; if there is none, in the next one.
 
-        ``device``: any one, which knows how to tear a state; without one, it is cut short
+        ``device``: any device, used to flip a bit of a torn state; without one, the shard is truncated
         """
         names = [name for name, shards in self.items() if position in shards]
         if names:
@@ -59,6 +59,6 @@ class Storage(dict[str, dict[Position, Shard]]):
         return state, ""
 
     def delete(self, name: str) -> None:
-        """The checkpoint is gone, with all that is known of it."""
+        """Delete the checkpoint and the record of its missing shards."""
         del self[name]
         self._missing = {(other, position) for other, position in self._missing if other != name}

@@ -63,7 +63,7 @@ class FakerCorpus:
         for name in locales:
             if name not in LOCALES:
                 self._faker(name)  # refuses an unknown one now
-        # A faker is seeded and then asked several times: two threads must not come between.
+        # Seeding a faker and drawing from it must not interleave between threads.
         self._one_at_a_time = threading.Lock()
         self._cached = lru_cache(maxsize=cached)(self._write)
         self._digests = lru_cache(maxsize=cached)(self._digest)
@@ -75,7 +75,7 @@ class FakerCorpus:
         return self._cached(stream, index)
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:
-        """64 bits over the tokens of ``ranges`` in order. Asked by every rank, read once."""
+        """64 bits over the tokens of ``ranges`` in order. Cached, since every rank asks."""
         return self._digests(tuple(ranges))
 
     def name(self, ranges: Sequence[SampleRange]) -> int:

@@ -1,14 +1,12 @@
 """The mock GPU of one rank, in fingerprint fidelity: a shard is one integer, sums are exact.
 
-It does what a device and its share of the host do for a rank: computes gradients, takes part in FTAR
-(``chunks.py``), applies the optimizer, freezes and stages states, all within limits of memory, in
-the order of its streams and with faults of its own. It checks nothing that the protocol promises: told
-to do the wrong thing it does it, and the checker, which recomputes the arithmetic, sees the difference.
+It models a device and its share of the host: gradients, FTAR (``fingerprint_ring.py``), the optimizer, and
+frozen and staged states, with memory limits, stream order and faults. It does not validate the protocol's
+requests. A wrong one is executed, and the checker, which recomputes the arithmetic, detects it.
 
-Operations that take time change the content at once and return when they are done, for the driver
-to schedule. That nothing of a rank that hangs completes is the driver's doing. ``tensor`` fidelity
-(device_tensor.py, and device_pooled.py for all ranks of a replica at once) overrides the methods of the
-section "content".
+Operations that take time change the content at once and return their completion time, for the driver to
+schedule. Hangs are modelled by the driver. ``tensor`` fidelity (``tensor.py``, and ``tensor_pooled.py`` for
+all ranks of a replica at once) overrides the methods of the section "content".
 """
 
 from __future__ import annotations
@@ -55,7 +53,7 @@ class Shared(NamedTuple):
 
 
 class FingerprintDevice:
-    """One rank's device. ``state`` is its content; (step, lineage) is what the rank calls it."""
+    """One rank's device. ``state`` is its content; (step, lineage) identifies it."""
 
     __slots__ = (
         "replica", "position", "shared", "step", "lineage", "state", "hbm", "host",
@@ -85,9 +83,9 @@ class FingerprintDevice:
         self._computing = False
         self.compute_s = 0.0  # of the last launch
         self._ready: tuple[float, ...] = ()
-        self._rounds: dict[Round, Any] = {}  # an Exchange or a HeldRound, or what tensors have of them
+        self._rounds: dict[Round, Any] = {}  # an Exchange or a HeldRound, or their tensor versions
         self._served: tuple[Round, Any] | None = None  # applied, and still asked for by learners
-        self._kept_sums: dict[Round, Any] = {}  # the same, for as long as the protocol says
+        self._kept_sums: dict[Round, Any] = {}  # the same, until the protocol frees them
         self._frozen: dict[Lineage, State] = {}
         self._staged: dict[Lineage, dict[int, Any]] = {}
 
@@ -116,7 +114,7 @@ class FingerprintDevice:
         return [(a + b) & MASK for a, b in zip(kept, grads, strict=True)]
 
     def _corrupt(self, grads: Any) -> None:
-        """One bit of the gradient is wrong, and nobody notices."""
+        """Silently flip one bit of the gradient."""
         grads[0] ^= 1 << self.flip
 
     def _overflow(self, grads: Any) -> None:
@@ -172,7 +170,7 @@ class FingerprintDevice:
         return bool(mix(content + index) == checksum)
 
     def _join(self, parts: dict[int, Any]) -> State:
-        """The state that staged ranges make up; torn ones make a state that is nobody else's."""
+        """Join staged ranges into a state. Ranges of different states give a state that matches none."""
         states = [unmix(content) ^ index for index, (content, _) in sorted(parts.items())]
         if all(state == states[0] for state in states):
             return states[0]
@@ -216,7 +214,7 @@ class FingerprintDevice:
         return launched
 
     def _launched(self, ranges: Ranges, now: float) -> Launched:
-        """Let waiting faults strike the new gradients, and take the time for ``ranges``."""
+        """Apply pending faults to the new gradients, and schedule the compute time of ``ranges``."""
         finite = not self.nan
         if self.flip_probability:
             self._miscompute(self._grads, ranges)
@@ -264,8 +262,7 @@ class FingerprintDevice:
         return (self._fetch_retained(now),) * len(self.shared.bucket_bytes)
 
     def _make_room(self) -> None:
-        """Memory for gradients and activations in place of the last ones: all of it or, with OutOfMemory,
-        everything stays as it was."""
+        """Replace the allocations for gradients and activations. On OutOfMemory nothing changes."""
         before = self.hbm.used, self.host.used, self._computing
         old = self._grads, self._retained
         try:
@@ -407,7 +404,7 @@ class FingerprintDevice:
     # -- states: frozen, staged, installed ----------------------------------------------------------
 
     def freeze(self, lineage: Lineage, now: float) -> float:
-        """Copy the state to the host under ``lineage``; again is nothing. Returns when it is done.
+        """Copy the state to the host under ``lineage``; repeating it has no effect. Returns when it is done.
         Raises OutOfMemory."""
         if lineage in self._frozen:
             return now
@@ -445,7 +442,7 @@ class FingerprintDevice:
         return self._copied(now, self.shared.memory.state)
 
     def twin(self, position: Position, state: State) -> FingerprintDevice:
-        """A device at ``position`` that is as far as this one, which holds a state and nothing else."""
+        """A copy of this device for ``position``, with ``state``. This one must hold nothing but a state."""
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
         other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
@@ -485,7 +482,7 @@ class FingerprintDevice:
     # -- faults and resources ------------------------------------------------------------------------
 
     def slow_down(self, factor: float) -> None:
-        """What is asked for from now on takes ``factor`` times as long; 1 mends it."""
+        """Later operations take ``factor`` times as long; 1 restores the speed."""
         assert factor > 0.0
         self.slow = factor
 
@@ -502,7 +499,7 @@ class FingerprintDevice:
         self.state = self.flipped(self.state, part)
 
     def squeeze(self) -> None:
-        """Something else takes what is left of the device's memory: the next allocation fails."""
+        """Lower the memory limit so that the next allocation fails."""
         memory = self.shared.memory
         self.hbm.limit = memory.params + memory.optimizer + self.shared.slots_bytes
 
@@ -511,7 +508,7 @@ class FingerprintDevice:
         self.nan = True
 
     def close(self) -> None:
-        """The process has ended, and with it all that its device and its share of the host held."""
+        """Free everything on device and host, after the process has ended."""
         self.state = self._grads = self._retained = self._served = None
         self._rounds.clear()
         self._kept_sums.clear()

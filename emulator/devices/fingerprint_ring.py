@@ -98,7 +98,7 @@ def _sums(table: Layout, chunks: list[int]) -> list[int]:
 
 
 class RingShares:
-    """What the members of a ring put in, by index in the ring: all chunks of a round follow from it."""
+    """The gradients of a ring's members, by ring index. They determine all chunks of a round."""
 
     __slots__ = ("_gradients", "_members", "_sent", "_totals")
 
@@ -131,8 +131,8 @@ class Exchange:
     """One round of FTAR at one rank: its own gradients go in, the sums come out.
 
     The own gradients are only read; the sums lie in a buffer of their own (design 3.3). Finished chunks that
-    somebody worked out (``finish``) are kept as how many they are and what their buckets sum to.
-    tapped: learners will ask for finished chunks, also after the round was applied
+    were computed directly (``finish``) are stored as a count and the bucket totals. tapped: learners will ask
+    for finished chunks, also after the round was applied
     """
 
     __slots__ = (
@@ -193,7 +193,7 @@ class Exchange:
         return self._known + len(self._done)
 
     def finish(self, count: int, totals: Sequence[int]) -> None:
-        """Have ``count`` finished chunks, of buckets that sum to ``totals``: what taking each would leave."""
+        """Advance to ``count`` finished chunks of buckets that sum to ``totals``, as ``take`` would."""
         if self._done:
             self._done += self._chunks(totals, self.done, count)
         else:
@@ -210,7 +210,7 @@ class Exchange:
         return self._done[index - self._known]
 
     def reduced(self) -> list[int]:
-        """The digest of each bucket's sum. Ask once all chunks were taken: the answer stays."""
+        """The digest of each bucket's sum. It is cached, so call this only after all chunks were taken."""
         if self._result is None:
             self._result = self._sum()
         return self._result

@@ -1,4 +1,4 @@
-"""What the emulated machines are like: sizes and speeds of network, devices and hosts, as settings."""
+"""Settings of the emulated hardware: sizes and speeds of network, devices and hosts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     latency_factors:   by tier, for the latency of the others
     nic_gbps:          of one rank, each way
     oversubscription:  of the layer that joins zones, and again of the one that joins buildings
-    reset_after_s:     how long a connection tries before it is reset (netfaults.py)
+    reset_after_s:     how long a connection tries before it is reset (link_faults.py)
     """
 
     buildings: int = 12
@@ -33,7 +33,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reset_after_s: float = 15.0
 
     def check(self) -> None:
-        """Raises ConfigError naming the first value that cannot be."""
+        """Raises ConfigError naming the first invalid value."""
         for name in ("buildings", "ranks_per_host", "hosts_per_rack", "racks_per_zone"):
             _at_least(f"network.{name}", getattr(self, name), 1)
         _at_least("network.oversubscription", self.oversubscription, 1.0)
@@ -62,7 +62,7 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     copy_bps: float = 40e9
 
     def check(self) -> None:
-        """Raises ConfigError naming the first value that cannot be."""
+        """Raises ConfigError naming the first invalid value."""
         for name in self.__struct_fields__:
             value = getattr(self, name)
             least_excluded = name.endswith("_bps")
@@ -87,7 +87,7 @@ class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     activations: int = 24 << 30
 
     def check(self) -> None:
-        """Raises ConfigError naming the first value that cannot be."""
+        """Raises ConfigError naming the first invalid value."""
         for name in self.__struct_fields__:
             if getattr(self, name) < 1:
                 raise ConfigError(f"memory.{name} is {getattr(self, name)} bytes; it must be at least 1")

@@ -5,8 +5,8 @@ shifted by position and bucket, by least squares. Sums in ring order have the sa
 member, since every chunk is reduced in one place; digests are of the tensors' bytes.
 
 Each rank computes by itself here, with an optimizer of ``torch.optim``. Runs use ``PooledDevice``
-(device_pooled.py), which does the same for all ranks of a replica in one call; this is the reference
-that tests hold it against, bit by bit.
+(tensor_pooled.py), which does the same for all ranks of a replica in one call; this is the reference
+that tests compare it with, bit by bit.
 
 States and chunks are never changed in place: a frozen copy, a chunk in flight and the state that
 trains on may share memory without seeing each other.
@@ -170,7 +170,7 @@ def count_bytes(corpus: Corpus, config: TensorConfig) -> tuple[Tensor, int]:
 
 
 def shift(position: int, bucket: int) -> int:
-    """By how much the frequencies that a bucket fits are turned."""
+    """The rotation of the byte frequencies that a bucket fits."""
     return (position * 7 + bucket * 3) % 256
 
 

@@ -1,6 +1,6 @@
 """The optimizers of torch as functions, for one rank's flat tensors or for those of many ranks as rows.
 
-A rank of the reference path (device_tensor.py) makes a ``torch.optim`` object for each step; here are the
+A rank of the reference path (tensor.py) makes a ``torch.optim`` object for each step; here are the
 same calls in the same order, lerp_, addcmul_ and addcdiv_ among them, whose fused multiply-adds no other
 order of operations reproduces. Each element goes the same way in whichever shape it lies, so a row of
 a ``[ranks, n]`` tensor ends with the bits that torch.optim gives the rank alone, which the tests compare.
@@ -20,7 +20,7 @@ BETAS, EPSILON = (0.9, 0.999), 1e-8  # torch's defaults
 
 
 def update(config: TensorConfig, lr_factor: float, states: Tensor, grads: Tensor) -> Tensor:
-    """The states after one step from ``grads`` (left to be written on), which are rows alike; the count
+    """The states after one step from ``grads`` (may be overwritten), which has the same rows; the count
     of optimizer steps, a state's first element, must be equal in all rows."""
     after = states.clone()
     params, first, second = after[..., 1:].chunk(3, dim=-1)

@@ -1,21 +1,18 @@
-"""The tensors of all ranks of a replica as ``[ranks, n]`` blocks, and one torch call for what they do alike.
+"""Batches the tensor work of a replica's ranks: ``[ranks, n]`` blocks, and one torch call for all of them.
 
-A driver calls one rank after the other, and each wants its result at once, for the log. What a rank
-computes is a function of things at hand, though: gradients of its state and the samples, a new state
-of the old one and a round's sums. So whichever rank of a life of a replica asks first, its team computes
-for all that stand like it, and keeps the results for the others. A result is given only to a rank
-whose inputs are the very objects that it was computed from: a rank that differs in anything, or that
-never asks, costs work and changes nothing. Nothing here knows of retries, lives or faults.
+The driver calls one rank at a time and needs each result at once, for the log. But results are pure
+functions: gradients of state and samples, a new state of the old one and a round's sums. So when the first
+rank of a *team* (one life of a replica) asks, results are computed and cached for all ranks of its lineage. A
+rank gets a cached result only if its inputs are the identical objects. A rank that differs, or never asks,
+only wastes work. Retries and faults need no handling here.
 
-Blocks of states are never changed in place. A state is a row of one (``Row``), and its digest is
-computed with those of the whole block when first asked for: one copy to bytes, then BLAKE2b over each
-row, which takes half of the time of a hash made of vectorised operations. Ranks that go on together
-stay one block; states that come from elsewhere (ranges of donors, a checkpoint) are stacked once. Rows of
-gradients belong to the rank that asked for them, whose faults may spoil them.
+Blocks are never modified in place. A state is a row of one (``Row``). Digests are computed on demand for the
+whole block: one copy to bytes, then BLAKE2b over each row, which is twice as fast as a vectorised hash. Ranks
+that advance together stay in one block; fetched or restored states are stacked once. A gradient row belongs
+to its rank, whose faults may modify it.
 
-What stays: the blocks that states, frozen copies and gradients of a life are rows of, and results that
-were not asked for, at most one block of each kind until the next is computed. All initial states are one
-block for the whole job. ``leave`` lets go of all that the team keeps for a rank.
+Memory holds the blocks that states, frozen copies and gradients refer to, and at most one block of unclaimed
+results of each kind. All initial states of the job share one block. ``leave`` releases a rank's entries.
 """
 
 from __future__ import annotations
@@ -82,7 +79,7 @@ class Member(Protocol):
 
 
 def alone(state: Tensor) -> Row:
-    """A state that lies with no other rank's."""
+    """A state in a block of its own."""
     return Row(Block(state.unsqueeze(0)), 0)
 
 
@@ -96,7 +93,7 @@ class Update(NamedTuple):
 
 
 class Ahead:
-    """Results that wait for their ranks to ask; each is given once."""
+    """Precomputed results by position; each is returned once."""
 
     def __init__(self) -> None:
         self._key: Hashable = None
@@ -172,7 +169,7 @@ class Team:
         return device in self._devices.values()
 
     def gradients(self, device: Member, corpus: Corpus) -> Tensor:
-        """The flat gradient of ``device`` on its state; the caller's own, to write on."""
+        """The flat gradient of ``device`` on its state. The caller may modify it."""
         found = self._grads.take(corpus.digest, device.position, device.state)
         if found is None:
             self._compute_gradients(self._alike(device), corpus)
@@ -210,7 +207,7 @@ class Team:
         self._updates.keep(how, results)
 
     def _alike(self, device: Member) -> list[Member]:
-        """Who stands like ``device``, by position; it is one of them."""
+        """The devices with the lineage of ``device``, including itself, by position."""
         lineage = device.lineage
         return [d for _, d in sorted(self._devices.items()) if d is device or d.lineage == lineage]
 

@@ -1,8 +1,8 @@
 """A mock GPU in tensor fidelity whose numbers are rows of its team's blocks (tensor_pool.py).
 
 It does what ``TensorDevice`` does, to the last bit, and computes it together with the other ranks of its
-life of the replica. States are ``Row`` here, and go into storage and out of ranges as copies of their own,
-so that nothing keeps a block for one row of it longer than the ranks of the block do.
+life of the replica. States are ``Row`` here, and checkpoints and fetched states are copies, so that a single
+row does not keep its block alive.
 """
 
 from __future__ import annotations

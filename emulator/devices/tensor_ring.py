@@ -1,7 +1,7 @@
 """The data plane of FTAR in tensor fidelity: a chunk is a slice of a bucket's tensor.
 
 Every chunk of a finished sum has one place among the pieces of the rank's gradient, so what is finished
-is kept as it came and put together once, when somebody asks. Tensors that were given out or taken in
+is kept as it came and put together once, on demand. Tensors that were given out or taken in
 are never changed in place: a chunk in flight may be a view of the sender's gradient.
 """
 
@@ -92,8 +92,8 @@ def _buckets(geometry: Geometry, elements: int) -> list[Bucket]:
 
 
 class TensorShares:
-    """As ``chunks.RingShares``. A partition is summed from the member of its index on, in the order of the
-    ring: floating point to the last bit."""
+    """As ``fingerprint_ring.RingShares``. A partition is summed from the member of its index on, in the order
+    of the ring: floating point to the last bit."""
 
     def __init__(self, geometry: Geometry) -> None:
         self._geometry = geometry
@@ -146,7 +146,7 @@ def _sum_in_turns(shares: Tensor, turns: Tensor) -> Tensor:
 
 
 class TensorExchange:
-    """As ``chunks.Exchange``. ``grads``: the flat gradient of all buckets; None sends zeros."""
+    """As ``fingerprint_ring.Exchange``. ``grads``: the flat gradient of all buckets."""
 
     __slots__ = ("tapped", "_grads", "_index", "_layout", "_shares", "_sums")
     learned = False
@@ -167,7 +167,7 @@ class TensorExchange:
         return (self._shares or self._split())[place]
 
     def _split(self) -> tuple[Tensor, ...]:
-        """The own gradient as pieces, made for who needs one."""
+        """Split the own gradient into pieces, on first use."""
         self._shares = self._grads.split(self._layout.sizes)
         return self._shares
 
@@ -199,7 +199,7 @@ class TensorExchange:
         return self._sums.count
 
     def finish(self, count: int, totals: Sequence[Tensor]) -> None:
-        """Have ``count`` finished chunks: ``totals`` by place. What taking each would leave."""
+        """Advance to ``count`` finished chunks, as ``take`` would. ``totals``: the sums by place."""
         if self.done == 0 and count == len(totals):
             self._sums.fill(totals)
             return
@@ -212,7 +212,7 @@ class TensorExchange:
 
 
 class TensorHeld:
-    """As ``chunks.HeldRound``. ``like``: a flat tensor of the size and type of the sums."""
+    """As ``fingerprint_ring.HeldRound``. ``like``: a flat tensor of the size and type of the sums."""
 
     __slots__ = ("_layout", "_sums")
     learned = True
@@ -234,7 +234,7 @@ class TensorHeld:
 
 
 class Sums:
-    """The finished pieces of a gradient. What has not come is not a number."""
+    """The finished pieces of a gradient. Missing ones read as NaN."""
 
     __slots__ = ("pieces", "_left", "_like", "_sizes", "_whole")
 
@@ -250,7 +250,7 @@ class Sums:
         self._whole = None
 
     def fill(self, pieces: Sequence[Tensor]) -> None:
-        """All pieces, of which none has come."""
+        """Set all pieces at once; none may have arrived before."""
         self.pieces = list(pieces)
         self._left, self._whole = 0, None
 

@@ -3,9 +3,9 @@
 Order. Events run by time; events of one time run in *generations*: first those that were
 scheduled before the time was reached, in the order of scheduling, then those that they scheduled
 for the same time, and so on. Two events of one rank therefore keep their order (per-rank FIFO).
-Nothing may lean on the order of events of *different* ranks at one time: it is the order in which
-other ranks happened to run, and changes with the partition of ranks over workers. Whoever joins the
-words of several ranks (the store, a report) sorts them by (replica, position) first.
+Nothing may rely on the order of events of *different* ranks at one time: it is the order in which
+other ranks happened to run, and changes with the partition of ranks over workers. Code that merges messages
+of several ranks (the store, a report) sorts them by (replica, position) first.
 
 Speed. All events of one time lie in one flat list [handler, event, handler, event, ...], so a wave
 of 98,304 equal arrivals costs one heap operation, and an event costs no tuple: 0.11 us here against
@@ -25,9 +25,9 @@ from typing import Any
 
 Handler = Callable[[Any, float], object]  # handler(event, now)
 
-# An instant with more generations than this is two machines that talk without time passing.
+# More generations at one instant mean a livelock: state machines exchange events without time passing.
 MAX_GENERATIONS = 100_000
-OBJECTS_A_RANK = 100  # that may be made before somebody looks for garbage
+OBJECTS_A_RANK = 100  # allocations between garbage collections
 
 
 class KernelError(Exception):
@@ -35,7 +35,7 @@ class KernelError(Exception):
 
 
 class Lane:
-    """Events of one position's ring: they touch its ranks alone, and make only each other.
+    """The event queue of one position's ring. Its events affect only that position's ranks.
 
     What a lane has due before the next event outside lanes can run in one go (``Kernel.run``): the few
     ranks of a ring stay in the processor's cache, where a wave over all ranks would not.
@@ -48,8 +48,9 @@ class Lane:
         self.number = number
         self.voting = False  # a rank of the lane may have voted on the last round that was opened
         self.awake = False  # listed by the kernel among the lanes that have something to do
-        self.stands: Any = None  # how, if nothing has touched its ranks since it was known (``alike.py``)
-        self.behind: list[Any] = []  # what its ranks have not been told of yet
+        # The recording that describes its state, until a rank is touched (``lockstep.py``).
+        self.stands: Any = None
+        self.behind: list[Any] = []  # recordings not yet applied to its ranks
         self._due: dict[float, list[Any]] = {}
         self._times: list[float] = []
 
@@ -70,7 +71,7 @@ class Lane:
         due.append(event)
 
     def votes(self, now: float) -> None:
-        """A rank of the lane may vote now: what comes of that may come back ``horizon`` later."""
+        """A rank may vote now. Stop the lane after ``horizon``, when the vote's effects may return."""
         self.voting = True
         self._kernel.lane_limit = min(self._kernel.lane_limit, now + self._kernel.horizon)
 
@@ -87,11 +88,11 @@ class Lane:
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
-        """What is due comes when it is asked for; nothing before ``time``."""
+        """Drop the queue, which ``Kernel.settle`` rebuilds on demand. Nothing is due before ``time``."""
         self._due, self._times = {}, [] if time == math.inf else [time]
 
     def replace(self, due: list[tuple[float, list[Any]]]) -> None:
-        """Let exactly this be due."""
+        """Replace the queue with ``due``."""
         self._due = dict(due)
         self._times = [time for time, _ in due]
 
@@ -127,15 +128,15 @@ class Kernel:
     lookahead:  no message from one lane to another takes less, seconds
     careful:    numbers of lanes that must not run ahead, for something may make them differ; None: all
     tie:        up to when lanes may run ahead at most
-    settle:     brings the ranks of a lane to where it stands
-    runner:     runs lanes that may run ahead, returns how many events that were (``alike.py``)
-    horizon:    seconds before which nothing comes of a vote
-    until:      before which everything may run now but *leaves*: lanes that no other lane tells anything
+    settle:     applies a lane's deferred recordings to its ranks
+    runner:     runs lanes that may run ahead, returns how many events that were (``lockstep.py``)
+    horizon:    least seconds from a vote to its effect
+    until:      before which everything may run now but *leaves*: lanes that receive no votes
     limit:      before which lanes may run now, ``voting_limit`` those that vote, ``lane_limit`` this one
-    heavy:      an instant of more is left to the next run, so that other workers hear of what was done
-    inner_lanes: lanes of lower numbers are told votes by others
-    border:     no other lanes are told votes by other processes than those of lower numbers
-    outside_events: how often something was scheduled outside lanes that they may feel before ``horizon``
+    heavy:      an instant with more entries is left to the next run, so other workers get results first
+    inner_lanes: lanes of lower numbers receive votes from other lanes
+    border:     only lanes of lower numbers receive votes from other processes
+    outside_events: how often something was scheduled outside lanes that may affect them before ``horizon``
     """
 
     __slots__ = (
@@ -146,8 +147,7 @@ class Kernel:
     )  # fmt: skip
 
     def __init__(self, lookahead: float = 0.0, levels: tuple[int, ...] = (0,)) -> None:
-        """``levels``: the first lane of each level of the tree in which lanes are told votes, from its root,
-        and the first lane that nobody tells any."""
+        """``levels``: the first lane of each level of the vote tree, from the root, then the first leaf."""
         self.now = 0.0
         self.events = 0
         self.lookahead = lookahead
@@ -168,13 +168,13 @@ class Kernel:
         self._far_times: list[float] = []
         self._awake: tuple[list[Lane], list[Lane]] = ([], [])  # leaves, inner lanes
         self._levels, self.inner_lanes = levels, levels[-1]
-        self._first = [math.inf, math.inf]  # no lane of either kind has anything due before
+        self._first = [math.inf, math.inf]  # lower bounds on the next event of leaves and of inner lanes
         self._leaves_until = self._elsewhere = math.inf
         self._generations = 0
         self._instant = -1.0
 
     def lane(self, number: int) -> Lane:
-        """A lane of its own, with nothing due."""
+        """A new, empty lane."""
         return Lane(self, number)
 
     def lane_opened(self, lane: Lane, time: float) -> None:
@@ -200,8 +200,8 @@ class Kernel:
         self.outside_events += 1
 
     def vote(self, time: float, handler: Handler, event: object) -> None:
-        """As ``at``, after all others of that time but those ``in_order``, for a yes: nothing comes of it
-        before ``horizon``, so lanes run on past it."""
+        """As ``at``, for a yes vote: runs after plain events of that time and before those ``in_order``. It
+        has no effect before ``horizon``, so lanes may run past it."""
         due = self._votes.get(time)
         if due is None:
             self._check(time)
@@ -245,7 +245,7 @@ class Kernel:
         """Run every event due before ``until`` (strictly); afterwards ``now`` is the time of the last event,
         so events may still be scheduled between it and ``until``.
 
-        leaves_until: how far lanes that nobody tells anything may run, if further
+        leaves_until: how far leaf lanes may run, if further
         elsewhere:    no lane of another process has anything due before
         """
         self.until, self._leaves_until, self._elsewhere = until, max(until, leaves_until), elsewhere
@@ -289,14 +289,14 @@ class Kernel:
         return len(self._due.get(time, ())) + len(self._votes.get(time, ()))
 
     def _run_lanes(self) -> bool:
-        """Let each lane run before the next event that is not of lanes. Returns whether any did.
+        """Run lanes up to the next event outside lanes. Returns whether any event ran.
 
-        A lane runs ahead of the others, and of what lanes make outside of them, up to the next event that was
-        there before. That is sound while nothing that comes of those can touch a ring before it has come as
-        far by itself. A vote of yes does nothing before its replica has all of them and the store knows it
-        (``horizon``); but ranks with children cast theirs only when they have heard those of the children, so
-        *inner* lanes run behind. Where a no is possible without a timer, because links fail (``careful``),
-        lanes run first, instant by instant, and the others run no further than what came of that.
+        A lane runs ahead of other lanes, and of the outside events that they create, up to the next outside
+        event that was already scheduled. This is sound if none of those can affect its ring in that interval.
+        A yes vote has no effect until its replica has all votes and has reached the store (``horizon``). But
+        ranks with children vote only after them, so *inner* lanes run behind. Where link faults allow a no
+        vote without a timer (``careful``), those lanes run first, instant by instant, and the events that
+        they create limit the others.
         """
         (leaves, inner), careful, before = self._awake, self.careful(), self.events
         first = min(self._first)
@@ -323,8 +323,8 @@ class Kernel:
         self._run_free(free, first, limit)
 
     def _run_inner(self, lanes: list[Lane], leaves: list[Lane], first: float) -> None:
-        """Run ``lanes`` on, those deeper in the tree first: none goes past a vote that its ranks may hear,
-        for their own, cast ahead, would count too soon."""
+        """Run inner ``lanes``, deepest first. None may pass a vote that it could receive, or its own vote
+        would count too early."""
         deeper = min((lane.next_time for lane in leaves), default=math.inf)
         for begin, end in zip(self._levels[-2::-1], self._levels[:0:-1], strict=True):
             level = [lane for lane in lanes if begin <= lane.number < end]
@@ -334,7 +334,7 @@ class Kernel:
                 deeper = min(deeper, *[lane.next_time for lane in level])
 
     def _run_free(self, lanes: list[Lane], first: float, limit: float) -> None:
-        """Run ``lanes`` on."""
+        """Run ``lanes`` ahead, up to ``limit``."""
         self.limit = limit
         self.voting_limit = min(limit, min(first, self._elsewhere) + self.horizon)
         if lanes:
@@ -368,7 +368,7 @@ class Kernel:
             raise KernelError(f"the instant {time!r} s never ends: events beget events without time passing")
 
     def postpone(self, time: float) -> None:
-        """Let everything due before ``time`` be due then, in its order: this process has stood still."""
+        """Move all events before ``time`` to ``time``, in order, after this process was paused."""
         for lane in [lane for lanes in self._awake for lane in lanes]:
             late = [pair for at, due in lane.due() if at < time for pair in due]
             if late:
@@ -401,7 +401,7 @@ class Kernel:
 
     @property
     def _next_near(self) -> float:
-        """Time of the next event that lanes may feel at once."""
+        """Time of the next event that may affect lanes immediately."""
         return self._times[0] if self._times else math.inf
 
     @property
@@ -412,12 +412,12 @@ class Kernel:
 
     @property
     def _next_felt(self) -> float:
-        """No lane hears of anything outside lanes before."""
+        """The earliest time at which an outside event can affect a lane."""
         return min(self._next_near, self.next_vote, self.felt_from_afar)
 
     @property
     def felt_from_afar(self) -> float:
-        """Nothing comes of what is due ``afar`` before."""
+        """The earliest time at which an ``afar`` event can affect a rank."""
         return self._far_times[0] + self.horizon if self._far_times else math.inf
 
     def next_of(self, entries: int) -> float:
@@ -427,12 +427,12 @@ class Kernel:
 
     @property
     def next_vote(self) -> float:
-        """Time of the next yes that is heard; infinity when there is none."""
+        """Arrival time of the next yes vote; infinity when there is none."""
         return self._vote_times[0] if self._vote_times else math.inf
 
     @property
     def next_in_lanes(self) -> tuple[float, float]:
-        """No lane of leaves, and no inner lane, has anything due before."""
+        """Lower bounds on the next event of leaf lanes and of inner lanes."""
         return self._first[0], self._first[1]
 
     def coming(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
@@ -464,13 +464,12 @@ def _parted(lanes: list[Lane], numbers: Container[int]) -> tuple[list[Lane], lis
 
 @contextmanager
 def settled_heap(ranks: int = 0) -> Iterator[None]:
-    """Run the body, an emulation of ``ranks``, with the garbage collector kept off the objects that exist.
+    """Run the body, an emulation of ``ranks``, with existing objects excluded from garbage collection.
 
-    A job of 98,304 ranks is some ten million long-lived objects without a cycle that dies; walking
-    them costs more than the run. They are frozen, and young collections made rare rather than
-    switched off, so that a stray cycle of a long run is still found. How rare goes with the ranks, for each
-    makes objects that live through a step: with a million, looking among them took a tenth of the time.
-    Who has switched the collector off already, for many short runs, sees to that by themselves.
+    A job of 98,304 ranks has some ten million long-lived objects and no dying cycles; traversing them costs
+    more than the run. They are frozen. Young collections become rare but stay on, to catch stray cycles in
+    long runs. The threshold grows with the ranks, because each creates objects that live for a step: with a
+    million ranks, collection took a tenth of the time. Does nothing if the caller has disabled the collector.
     """
     if not gc.isenabled():
         yield

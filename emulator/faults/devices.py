@@ -1,4 +1,4 @@
-"""Strikes at devices: fail them, fill them, slow them down, spoil what they hold or compute."""
+"""Injects device faults: failure, lack of memory, slowness, and corrupt states or gradients."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Marks the named fault points of ``faultinject.points`` in what emulated ranks hear and ask for.
+"""Detects the named fault points of ``faultinject.points`` in the events and effects of emulated ranks.
 
-Nothing of this is there unless it is wanted: then the steps of each process are looked at, and points are
-counted. Where a fault waits for one, a mark is put before the effect that is the point (``Reached``). Whoever
-carries the effects out lets the fault strike there: before the effect or, in a lane, if it touches more than
-this rank, at the same instant after it.
+It is installed only on demand, and then wraps each process's step function to count points. If a fault waits
+for a point, a marker (``Reached``) is inserted before that effect. A fault of that rank alone (``OWN``) is
+injected at the marker, before the effect. Any other is sent as a hub command, and takes effect that much
+later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OWN = (v.Crash, v.Hang, v.Pause, v.LinkFlap)  # faults of one rank that touch no
 
 
 class Points:
-    """Counts the points that are reached, and tells which faults they let loose."""
+    """Counts the points that are reached, and triggers the faults that wait for them."""
 
     def __init__(self, job: Job, schedule: Schedule) -> None:
         self._job = job
@@ -66,8 +66,8 @@ class Points:
             self.reached[name] += 1
 
     def reach(self, name: str, address: Address, now: float) -> tuple[AnyFault, ...]:
-        """The rank at ``address`` has come to this point. Returns faults of its own that waited for that, and
-        has others strike as soon as all can have heard of it."""
+        """The rank at ``address`` has reached a point. Returns the triggered faults of that rank alone; the
+        others are injected through a hub command."""
         self.reached[name] += 1
         process = self._job.processes.get(address)
         step = 0 if process is None else process.rank.member.step
@@ -83,7 +83,7 @@ class Points:
         if self._job.processes.get(process.address) is process:
             self._job.inject(self.reach(name, process.address, now), now)
         else:
-            self.reached[name] += 1  # one that was taken for dead: faults hit its successor
+            self.reached[name] += 1  # a zombie: faults target its successor
 
     def _hits(self, fault: AnyFault, address: Address) -> bool:
         ranks = fault.target().ranks(self._job.shape)

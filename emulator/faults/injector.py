@@ -15,7 +15,7 @@ from ..job.hub import Hub
 from ..job.interface import Job
 from ..job.process import Process
 
-MANY = ("building", "link")  # targets whose replicas the log names besides
+MANY = ("building", "link")  # targets for which the log also lists the replicas
 
 
 class Injector:
@@ -28,8 +28,7 @@ class Injector:
     """
 
     def __init__(self, job: Job, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
-        """``effects``: what each kind does; those ``of_the_hub`` happen where that is, others wherever ranks
-        are run."""
+        """The handlers by fault kind: ``effects`` run in every worker, ``of_the_hub`` only at the hub."""
         self.job, self._hub = job, hub
         self._effects, self._of_the_hub = effects | of_the_hub, of_the_hub
         self.happened: list[AnyFault] = []
@@ -48,7 +47,7 @@ class Injector:
             self._effects[type(fault)](self, fault, now)
 
     def noted(self, fault: AnyFault, now: float) -> None:
-        """``fault`` happens now, whoever carries it out."""
+        """Record that ``fault`` happens now, without carrying it out."""
         self.happened.append(fault)
         self._log("fault", fault, now)
         ends = now + getattr(fault, "duration", 0.0)
@@ -66,10 +65,10 @@ class Injector:
             entry["replicas"] = sorted(target.replicas(self.job.shape))
         return entry
 
-    # -- what strikes ask for ----------------------------------------------------------------------
+    # -- helpers for the handlers ------------------------------------------------------------------
 
     def later(self, seconds: float, fault: AnyFault, act: Callable[[float], object] | None = None) -> None:
-        """When the fault ends: undo it and say so."""
+        """After ``seconds``, call ``act`` to undo the fault, and log its end."""
         self.lasting.append(fault)
 
         def heal(_: object, now: float) -> None:
@@ -91,7 +90,7 @@ class Injector:
         self._of_lives.append((life, fault))
 
     def life_ended(self, ended: Life, now: float) -> None:
-        """The launcher has ended this life. What is about one that comes after it goes on."""
+        """End the faults that were tied to this life or an earlier one."""
         over = [(life, fault) for life, fault in self._of_lives if life[0] == ended[0] and life <= ended]
         for each in over:
             self._of_lives.remove(each)
@@ -103,7 +102,7 @@ class Injector:
 
     @property
     def hub(self) -> Hub:
-        """Only where it is: see ``runs_hub``."""
+        """Available only if ``runs_hub``."""
         assert self._hub is not None, "only the process of the hub knows this"
         return self._hub
 
@@ -117,12 +116,12 @@ class Injector:
         self.careful |= {position for _, position in fault.target().ranks(self.job.shape)}
 
     def targets(self, fault: AnyFault) -> list[Process]:
-        """Living processes that the fault hits; a fault of a replica that is down hits nobody."""
+        """The live processes that the fault targets; none if their replica is down."""
         found = [self.job.processes.get(rank) for rank in fault.target().ranks(self.job.shape)]
         return [process for process in found if process is not None and process.alive]
 
     def registered(self, fault: AnyFault) -> list[Process]:
-        """Targets that may compute gradients: whoever is not registered yet has no part in the job."""
+        """The targets that are registered, and so may compute gradients."""
         return [process for process in self.targets(fault) if process.member.incarnation]
 
 

@@ -1,4 +1,4 @@
-"""A fault point among the effects of a rank. A Struct, and so beside ``points``, which is compiled."""
+"""The marker of a fault point. It is a Struct, so it cannot be in the compiled ``fault_points``."""
 
 from __future__ import annotations
 

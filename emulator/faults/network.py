@@ -1,4 +1,4 @@
-"""Strikes at the network: links that fail, lose, delay, double, or carry less (``netfaults.py``)."""
+"""Injects network faults: outages, loss, delay, duplicates and low bandwidth (``cluster/link_faults.py``)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from .injector import Effects, Injector
 def hinder(
     i: Injector, fault: v.AnyFault, kind: LinkFaultKind, amount: float, begin: float, end: float
 ) -> None:
-    """Everything that the fault's target sends, or that passes between its ends or groups, meets ``kind``."""
+    """Apply ``kind`` to all messages that the fault's target sends, or that pass between its ends or
+    groups."""
     seed = int(begin * 1000.0)
     for source, target in _ways(i, fault):
         i.job.network.add(LinkFault(kind, begin, end, source, target, amount, seed))
 
 
 def _ways(i: Injector, fault: v.AnyFault) -> Iterator[tuple[Group, Group]]:
-    """(who sends, who receives) of the messages that the fault hits."""
+    """The (sender, receiver) groups of the affected messages."""
     shape, target = i.job.shape, fault.target()
     if target.name == "link":
         one, other = (Group(frozenset({r}), frozenset(), frozenset({p})) for r, p in target.value)

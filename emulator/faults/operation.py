@@ -1,4 +1,4 @@
-"""Strikes by those who run the job: launchers that err, and operators."""
+"""Injects launcher faults and operator actions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Strikes at processes: end them, stop them, set their clocks wrong."""
+"""Injects process faults: crashes, hangs, pauses and wrong clocks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def hang_at_start(i: Injector, fault: v.HangAtStart, now: float) -> None:
 
 
 def pause(i: Injector, fault: v.Pause, now: float) -> None:
-    """Everything that the processes would hear meanwhile, they hear when they go on."""
+    """Events are queued during the pause and delivered afterwards."""
     targets = i.targets(fault)
     for process in targets:
         process.pause()
@@ -43,7 +43,7 @@ def pause(i: Injector, fault: v.Pause, now: float) -> None:
 
 
 def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
-    """The old processes stand still, are taken for dead, and go on after ``delay``."""
+    """The old processes are paused and presumed dead, and resume after ``delay``."""
     processes = i.job.hosts.detach(fault.replica)
     if not processes:
         return

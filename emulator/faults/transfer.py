@@ -1,4 +1,4 @@
-"""Strikes at data on its way or at rest: chunks, ranges, donors, checkpoints, samples."""
+"""Injects faults of data in transit or at rest: chunks, ranges, donors, checkpoints, samples."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Messages between the hub of a job and the hosts of its ranks.
 
-The hub has the consensus store, the launchers and the faults that wait for a phase; hosts have processes.
-What one tells the other takes time, wherever they are: so a run is the same in one process and in several
-workers, where nothing may act sooner than others can hear of it.
+The hub has the consensus store, the launchers and the faults that wait for a phase; hosts have the processes.
+Workers need a latency on every message. It also applies within one process, so that the trace does not depend
+on the number of workers.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Inject(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class Detach(HubMessage, frozen=True, array_like=True, tag=True):
-    """Take the processes of ``replica`` for dead, though they run on."""
+    """Treat the processes of ``replica`` as dead, although they keep running."""
 
     replica: Replica
 
@@ -74,8 +74,7 @@ class AskToGrow(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class Forget(HubMessage, frozen=True, array_like=True, tag=True):
-    """Storage keeps the checkpoints ``recorded``, and what may still come on record: no older than step
-    ``oldest``."""
+    """Delete the checkpoints that are not ``recorded`` and are older than step ``oldest``."""
 
     recorded: tuple[str, ...]
     oldest: Step

@@ -1,6 +1,6 @@
-"""What faults have left in one process: a wrong clock, data that will be spoilt, samples that come late.
+"""The fault state of one process: a wrong clock, pending data corruption, late samples.
 
-A process that is well has none of this, and nothing asks. ``process_faults.py`` has what comes of it.
+A healthy process has none. ``process_faults.py`` implements the effects.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import math
 
 
 class Clock:
-    """A clock that runs at its own rate, from a time at which it showed something else than the true one."""
+    """A clock with its own rate and offset."""
 
     __slots__ = ("_rate", "_shown", "_since")
 
@@ -38,9 +38,9 @@ class ProcessFaults:
     """What is wrong with one process. Times in seconds.
 
     clock:        None: the true one
-    doom:         of what the next kernel dies
-    chunks, ranges: how many of those that it sends next are spoilt on their way
-    asks:         how many donors die of its next requests
+    doom:         the error with which the next kernel fails
+    chunks, ranges: how many of those that it sends next are corrupted in transit
+    asks:         how many of its next range requests kill their donor
     host_slow:    how many times slower it hands out ranges
     late:         (until, seconds): a step that begins before ``until`` waits so long for its samples
     samples_at:   no samples before

@@ -1,4 +1,4 @@
-"""The hosts of a job's ranks: they start processes, end them, and report who died.
+"""The hosts of a job's ranks: they start processes, end them, and report deaths.
 
 Hosts know what happens on them and nothing else; when a replica starts or ends is the launcher's decision,
 and comes as a command (``commands.py``).
@@ -34,7 +34,7 @@ class Hosts:
         self._job = job
         self.teams: dict[Life, Team] = {}
         self.warm_up = [0.0] * job.config.replicas
-        self._ended: list[Process] = []  # whose devices still hold what they held
+        self._ended: list[Process] = []  # whose devices are not freed yet
         self._known: dict[Address, Incarnation] = {}  # the last life that was seen to end
 
     def hear(self, command: HubMessage, now: float) -> None:
@@ -83,8 +83,8 @@ class Hosts:
             self._job.elsewhere.ended(command.life, now)
 
     def _attach_older(self, address: Address) -> None:
-        """A process that was started too early went before it was registered, so it has fenced nobody: the
-        one beside which it was started still runs, and is reached again."""
+        """A process that was started too early ended before registering, so it fenced nothing. Route its
+        address to the older process again."""
         replica, position = address
         for life in sorted((life for life in self.teams if life[0] == replica), reverse=True):
             older = self.teams[life].get(position)
@@ -96,7 +96,7 @@ class Hosts:
                 return
 
     def detach(self, replica: Replica) -> list[Process]:
-        """Take the processes for dead without ending them: they may come back as zombies."""
+        """Treat the processes as dead without ending them: they may return as zombies."""
         found = [self._job.processes.pop((replica, p), None) for p in self._job.positions]
         processes = [process for process in found if process is not None]
         for process in processes:
@@ -106,8 +106,7 @@ class Hosts:
         return processes
 
     def free_ended(self) -> None:
-        """Free the devices of processes that were ended. Not at once: one may end in the midst of what its
-        device is told to do."""
+        """Free the devices of ended processes. Deferred, because a process may end during a device call."""
         for process in self._ended:
             process.device.close()
         self._ended.clear()
@@ -149,11 +148,11 @@ class Hosts:
             job.elsewhere.died(process, now)
 
     def saw(self, address: Address, incarnation: Incarnation) -> None:
-        """Somebody at ``address``, which is run elsewhere, has this life, or had it last."""
+        """Record an incarnation of the rank at ``address``, which another worker runs."""
         self._known[address] = max(incarnation, self._known.get(address, 0))
 
     def known(self, address: Address) -> Incarnation:
-        """The last life that anybody had a connection to at ``address``; 0 if none had."""
+        """The last known incarnation at ``address``; 0 if there is none."""
         process = self._job.processes.get(address)
         incarnation = 0 if process is None else process.member.incarnation
         return incarnation or self._known.get(address, 0)

@@ -1,8 +1,8 @@
-"""The hub of a job: what there is once, however many processes run its ranks.
+"""The hub: the parts of a job that exist once, however many workers run its ranks.
 
-It has the consensus store and the launchers, knows which faults wait for a phase, writes what is said of the
-whole job, and decides when the run is over. Leaders tell it where they are; everybody else hears from it by
-command (``commands.py``).
+It has the consensus store, the launchers and the faults that wait for a phase. It logs job-wide events and
+decides when the run is over. Leaders report their phase to it, and it sends commands to the hosts
+(``commands.py``).
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ class AnyLeader(Protocol):
 
 
 class Hub:
-    """What is there once in ``job``.
+    """The job-wide parts of ``job``.
 
-    hears_of_ends: whether hosts say when a life has ended
+    hears_of_ends: whether hosts report when a life has ended
     over:    when the run is over, virtual seconds; infinity while that is not known
     rounds:  the number of the last round that was opened
     """
@@ -63,7 +63,7 @@ class Hub:
         self.store = EmulatedStore(self.kernel, store, self._store_log)
         self.launcher = ShrinkingLauncher(self, FIRST_WARM_UP_S)
         self.agenda = Agenda(schedule)
-        self.hears_of_ends = False  # hosts say when nothing of a life is left
+        self.hears_of_ends = False  # true in real time
         self.over = float("inf")
         self.rounds = self.steps_committed = 0
         self.productive = 0.0
@@ -79,7 +79,7 @@ class Hub:
     # -- the store -------------------------------------------------------------------------------------
 
     def watch(self, leader: ProcessState) -> None:
-        """``leader`` is told of every change in the store from now on."""
+        """Subscribe ``leader`` to the store's changes."""
         self.store.watch(leader.address[0], leader.watched)
 
     def submit(self, replica: Replica, request: s.Request, reply: Reply) -> None:
@@ -101,25 +101,25 @@ class Hub:
         if entry[8] is not None:
             self._samples = sum(count for owned in entry[8]["ranges"] for _, _, count in owned)
         if head is not None and head.end.step >= self.settings.steps and not self.settings.agreed_end:
-            self.over = min(self.over, entry[1] + COMMAND_S)  # everybody can know that by then
+            self.over = min(self.over, entry[1] + COMMAND_S)  # time for all workers to learn of it
             self.kernel.end_by(self.over)
 
-    # -- what leaders say of themselves -------------------------------------------------------------------
+    # -- reports from leaders -----------------------------------------------------------------------------
 
     def noted(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """A leader says where it is: for spans, states, and faults that wait for a phase."""
+        """A leader reports its phase: update spans and states, and trigger faults that wait for it."""
         if note.what == "registered":
             self._log_start(leader, now)
         elif note.what == "growing":
             self.log(["grows", now, leader.address[0], leader.incarnation])
         if not leader.leads:
-            return  # of replicas that were taken for dead
+            return  # a zombie
         NOTED.get(note.what, Hub._nothing)(self, leader, note, now)
         if note.what in PHASES:
             self._phase(leader, PHASES[note.what], now)
 
     def _nothing(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """A note for people only."""
+        """The note is only informational."""
 
     def _log_start(self, leader: AnyLeader, now: float) -> None:
         replica, incarnation = leader.address[0], leader.incarnation
@@ -127,7 +127,8 @@ class Hub:
         self.log(["start", now, replica, incarnation, "first" if incarnation == 1 else "restarted"])
         if (layout := self.launcher.layouts.get(leader.life)) is not None:
             self.log(["shrunk", now, replica, incarnation, *shrunk_fields(self.config, layout)])
-        for position in self.launcher.hung_from_start.get(leader.life, ()):  # it had no name to be told by
+        # Logged now that it has an incarnation.
+        for position in self.launcher.hung_from_start.get(leader.life, ()):
             self.log(["hangs", now, replica, incarnation, position])
 
     def _registered(self, leader: AnyLeader, note: f.Note, now: float) -> None:
@@ -151,7 +152,7 @@ class Hub:
             self._spans.begin(replica, "catch-up", now)
 
     def _state(self, replica: Replica, state: str) -> None:
-        """A replica that is about to be ended stays what it is."""
+        """Set the replica's state, unless it is being ended."""
         if self.launcher.runs(replica):
             self.launcher.states[replica] = state
 
@@ -193,7 +194,7 @@ class Hub:
             self.command(Inject(due), now)
 
     def down(self, replica: Replica, now: float) -> None:
-        """The processes of the replica are as good as gone."""
+        """The replica's processes have ended or are being ended."""
         self._spans.end_all(replica, now)
         self._spans.begin(replica, "restart", now)
 
@@ -204,7 +205,7 @@ class Hub:
             self.kernel.end_by(self.over)
 
     def life_ended(self, life: Life, now: float) -> None:
-        """``life`` has been ended, and the faults that were about it with it."""
+        """End the faults that were tied to ``life``."""
         self._job.injector.life_ended(life, now)
 
     def finish(self, now: float) -> None:
@@ -216,7 +217,7 @@ class Hub:
     def _look_at_checkpoints(self, now: float) -> None:
         head: Head | None = self.store.head
         if head is None or head.known < self._newest:
-            return  # a store that lost heads says nothing about what storage should keep
+            return  # a reverted head must not decide which checkpoints are kept
         self._newest = head.known
         recorded = frozenset(c.name for c in head.checkpoints)
         if recorded == self._recorded:

@@ -1,4 +1,4 @@
-"""What the parts of a job may ask of it; ``Emulation``, which puts them together, fulfils this."""
+"""The interfaces through which the parts of a job use each other. ``Emulation`` implements ``Job``."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class PointsOfJob(PointsOfProcess, Protocol):
 
 
 class FaultsOfJob(Protocol):
-    """Those that happen. ``lasting``: that have not ended yet."""
+    """The fault injector. ``lasting``: faults that have not ended yet."""
 
     lasting: list[AnyFault]
 
@@ -57,7 +57,7 @@ class FaultsOfJob(Protocol):
 
 
 class Crossing(OtherWorkers, Protocol):
-    """The way to the other processes of an emulation.
+    """The link to the other processes of an emulation.
 
     positions:   whose ranks are run here
     is_hub:      whether the hub is here

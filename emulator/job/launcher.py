@@ -1,6 +1,5 @@
-"""The launchers: one per replica, in the manner of torchrun. They have processes started, see them die, have
-what is left of a replica ended, expire its lease, and start it again after the time that takes.
-"""
+"""Emulated launchers, one per replica, modelled on torchrun. They start processes and detect deaths. After a
+death they end the rest of the replica, expire its lease, and restart it after a modelled delay."""
 
 from __future__ import annotations
 
@@ -19,14 +18,14 @@ from ..config.settings import RunSettings
 from ..engine.kernel import Kernel
 from .commands import COMMAND_S, Command, Died, End, HubMessage, Left, Life, Start
 
-LOOKS_EVERY_S = 30.0  # at the lease of its replica: a leader that hangs dies of nothing else
-RENEWALS_MISSED = 2  # leases may be lost with the store: a leader that lives soon has one again
+LOOKS_EVERY_S = 30.0  # between checks of the replica's lease, the only way to detect a hung leader
+RENEWALS_MISSED = 2  # tolerated: the store may lose leases, which live leaders soon renew
 QUICK_S = 120.0  # a life shorter than this makes the next restart wait longer
 FIRST_BACKOFF_S, MOST_DOUBLED = 10.0, 6
 
 
 class HubOfLaunchers(Protocol):
-    """What launchers ask of the hub, where they run. ``hears_of_ends``: hosts say when a life has ended."""
+    """What launchers need of the hub. ``hears_of_ends``: hosts report when a life has ended."""
 
     config: JobConfig
     settings: RunSettings
@@ -63,7 +62,7 @@ class Launcher:
         self._quick = [0] * replicas
         self._delay = [0.0] * replicas
         self._lost: set[Replica] = set()
-        self._away_until = [0.0] * replicas  # until when a launcher sees nothing and starts nothing
+        self._away_until = [0.0] * replicas  # until when each launcher is down
         self._leased = [0.0] * replicas  # when the leader was last seen with a lease, or could not have one
         self._warm_up = [first_warm_up_s] * replicas
 
@@ -136,7 +135,7 @@ class Launcher:
         return self._hub.settings.restart_seconds
 
     def _backoff(self, replica: Replica, now: float) -> float:
-        """One that keeps crashing waits longer each time (design 3.5)."""
+        """Exponential back-off for a replica that keeps crashing."""
         if now - self._started[replica] >= QUICK_S + self._warm_up[replica]:
             self._quick[replica] = 0
             return 0.0
@@ -178,7 +177,7 @@ class Launcher:
             self.end(replica, report.reason, now)
 
     def _for_good(self, replica: Replica) -> None:
-        """A life asks not to be followed by another."""
+        """A life exited without requesting a restart."""
         self._lost.add(replica)
 
     def end(self, replica: Replica, reason: str, now: float, restart: bool = True) -> None:
@@ -220,12 +219,12 @@ class Launcher:
             self._hub.store.submit(member.replica, s.Expire(member), _ignore)
 
     def detach(self, replica: Replica, now: float) -> None:
-        """The processes are taken for dead without being ended: they may come back as zombies."""
+        """Treat the processes as dead without ending them: they may return as zombies."""
         self._hub.down(replica, now)
         self._restart_later(replica, now)
 
     def _look(self, replica: Replica, now: float) -> None:
-        """A leader that lives without a lease, while the store can be reached, hangs."""
+        """Restart a hung leader: one that has no lease although the store is reachable."""
         hub = self._hub
         hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
         incarnation = self._registered.get((replica, self.lives[replica] - 1), 0)

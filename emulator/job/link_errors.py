@@ -1,4 +1,4 @@
-"""What a process hears of connections to other replicas that fail, are refused, or are made anew."""
+"""Turns failed, refused and reopened connections to other replicas into protocol events."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from .process_state import ProcessState
 
 
 def refused(process: ProcessState, to: Address, back: float, now: float) -> None:
-    """Nobody is there, or not yet: the connection to the peer's last life is refused at once."""
+    """No registered process is at ``to``, so the connection is refused."""
     refused_by(process, to[0], process.job.hosts.known(to), back, now)
 
 
 def refused_by(process: ProcessState, peer: Replica, life: Incarnation, back: float, now: float) -> None:
-    """The protocol hears at ``back`` that nobody is where ``peer`` had ``life`` last."""
+    """Deliver PeerLost for incarnation ``life`` of ``peer`` at time ``back``."""
     if process.reported.get(peer, 0.0) > now:
         return  # under way already
     process.reported[peer] = back
@@ -25,7 +25,7 @@ def refused_by(process: ProcessState, peer: Replica, life: Incarnation, back: fl
 
 
 def failed(process: ProcessState, to: Address, round: Round, now: float) -> None:
-    """Tell the protocol, once, when the connection to ``to`` gives up."""
+    """Report the failure of the connection to ``to`` to the protocol, once."""
     failure = process.job.network.failure(process.address, to)
     peer = to[0]
     if process.reported.get(peer) == failure.time:
@@ -40,7 +40,7 @@ def failed(process: ProcessState, to: Address, round: Round, now: float) -> None
 
 
 def reconnect(process: ProcessState, effect: f.Reconnect, now: float) -> None:
-    """Up again when the network says; lost when it does not come back in time."""
+    """Schedule Reconnected, or PeerLost if the link does not recover in time."""
     job, to = process.job, (effect.peer, process.address[1])
     up = job.network.connected(process.address, to, now)
     if up == math.inf:
@@ -51,7 +51,7 @@ def reconnect(process: ProcessState, effect: f.Reconnect, now: float) -> None:
 
 
 def _life_at(process: ProcessState, to: Address) -> Incarnation:
-    """Of the process that is there; 0 if there is none."""
+    """The incarnation of the process at ``to``; 0 if there is none."""
     target = process.job.processes.get(to)
     if target is None and process.job.elsewhere is not None:
         return process.job.hosts.known(to)

@@ -1,4 +1,4 @@
-"""Launchers that err, and operators who take replicas out, bring them back, and change what they run."""
+"""Launcher faults, and operator actions: removing, adding and reconfiguring replicas."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from ftruntime.protocol.ids import Address, Position, Replica
 from .commands import AskToLeave, Detach, Life, Start
 from .launcher import HubOfLaunchers, Launcher
 
-LEAVES_WITHIN_S = 180.0  # after that, who was asked to leave is ended
+LEAVES_WITHIN_S = 180.0  # a replica that has not left by then is killed
 
 
 class OperatedLauncher(Launcher):
-    """As ``Launcher``, at the hands of people."""
+    """A ``Launcher`` with faults and operator actions."""
 
     def __init__(self, hub: HubOfLaunchers, first_warm_up_s: float) -> None:
         super().__init__(hub, first_warm_up_s)
@@ -29,10 +29,10 @@ class OperatedLauncher(Launcher):
             self.hung_from_start[life] = hang
         return Start(life, self._warm_up[replica], hang, replica in self._misconfigured)
 
-    # -- launchers that err ------------------------------------------------------------------------
+    # -- launcher faults ---------------------------------------------------------------------------
 
     def hang_next(self, address: Address) -> Life:
-        """The next process of this rank hangs as soon as it has started: it is of the life returned."""
+        """Make this rank's next process hang at start. Returns the life of that process."""
         self._hangs.add(address)
         return (address[0], self.lives[address[0]])
 
@@ -62,7 +62,7 @@ class OperatedLauncher(Launcher):
             self.start_beside(life[0], now)
 
     def stop_looking(self, replica: Replica, until: float) -> None:
-        """The launcher of ``replica`` is away."""
+        """The launcher of ``replica`` is down until ``until``."""
         self._away_until[replica] = max(self._away_until[replica], until)
 
     # -- operators ---------------------------------------------------------------------------------

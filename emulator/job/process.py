@@ -1,8 +1,7 @@
 """One emulated process: the protocol of a rank, its mock GPU, and its links to the others.
 
-The driver does what effects ask for and nothing of its own: when a device is done, when a message
-arrives and when a timer fires, the protocol hears of it as an event. Every entry of the event log
-about a device is written here, from what the device did.
+This driver only executes effects. Device completions, messages and timers reach the protocol as events. Log
+entries about a device record what the device actually did.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from .shard_effects import free_sums, install, keep_sums, recompute, restore, sa
 
 
 class Process(ProcessState):
-    """A rank's process, and how it acts: ``CARRY_OUT`` has what each effect of the protocol does."""
+    """A rank's process. ``CARRY_OUT`` maps each effect of the protocol to its handler."""
 
     __slots__ = ()
 
@@ -71,7 +70,7 @@ class Process(ProcessState):
                     return
 
     def _keep(self, handler: Handler, event: Any) -> None:
-        """A paused process hears of it later, one that is stuck or dead never."""
+        """Queue the event if the process is paused; drop it if the process is hung or dead."""
         if self.backlog is not None:
             self.backlog.append((handler, event))
 
@@ -84,7 +83,7 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_range(self, event: e.Received, now: float) -> None:
-        """A range arrived: the device checks its checksum before the protocol hears of it."""
+        """A range arrived: verify its checksum, then pass it to the protocol."""
         if self.deaf:
             self._keep(self.on_range, event)
             return
@@ -98,7 +97,7 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_clock(self, event: e.TimerFired, now: float) -> None:
-        """The clock of a ring. Mostly its round is over by then, and the protocol need not hear of it."""
+        """A ring's chunk timer. Dropped if its round is over, which is the usual case."""
         if event.tag in self.rank.member.shares:
             self.handle(event, now)
 
@@ -139,13 +138,13 @@ class Process(ProcessState):
     # -- pause and resume ------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """SIGSTOP: what happens meanwhile waits."""
+        """SIGSTOP: events are queued."""
         self.job.alike.settle(self.lane)
         if not self.deaf:
             self.backlog, self.deaf = [], True
 
     def resume(self, now: float) -> None:
-        """SIGCONT: everything that waited happens at once, in its order."""
+        """SIGCONT: handle the queued events in order."""
         self.job.alike.settle(self.lane)
         backlog, self.backlog = self.backlog, None
         self.deaf = not self.alive or self.stuck
@@ -153,7 +152,7 @@ class Process(ProcessState):
             handler(event, now)
 
     def stick(self, now: float) -> None:
-        """The process lives on and does nothing any more. The log tells it of a life that has a name."""
+        """Hang: the process stays alive but handles nothing. Logged if it is registered."""
         self.job.alike.settle(self.lane)
         member = self.member
         if member.incarnation and self.alive and not self.stuck:
@@ -164,7 +163,7 @@ class Process(ProcessState):
         self.job.alike.settle(self.lane)
         self.alive, self.deaf, self.backlog = False, True, None
 
-    # -- talk ------------------------------------------------------------------------------------
+    # -- messages --------------------------------------------------------------------------------
 
     def post(self, effect: f.Post, now: float) -> None:
         """The hot path: reduce and forward one chunk."""
@@ -201,7 +200,7 @@ class Process(ProcessState):
                 buffers.at(arrival, buffers.right, chunk)
 
     def _deliver_chunk(self, buffers: RingBuffers, chunk: m.Chunk, arrival: float, now: float) -> None:
-        """The neighbour is gone, the link fails, or the end of a transfer must be told."""
+        """The slow path: a remote or dead neighbour, a fault, or a completion that must be reported."""
         if buffers.right is None and self.job.elsewhere is None:
             broken_links.refused(self, buffers.target, now, now)
             return
@@ -233,7 +232,7 @@ class Process(ProcessState):
             self._tell_near(to, message, now)
 
     def _tell_near(self, to: Address, message: m.Message, now: float) -> None:
-        """To a rank of the own replica, over a link that works: what ``_transmit`` comes to."""
+        """The fast path to a rank of the own replica, over a healthy link."""
         found = self.near.get(to[1])
         if found is None:
             latency, _ = self.job.network.link(self.address, to)
@@ -249,7 +248,7 @@ class Process(ProcessState):
         if kind is m.Vote:
             ordered = self._note_vote(message.yes, arrival)  # type: ignore[attr-defined]
         elif kind is m.Sealed or kind is m.Fetched:
-            ordered = True  # what is passed on of several answers depends on which is heard first
+            ordered = True  # the combined answer depends on the order of arrival
         if hearer is None:
             assert job.crossing is not None, f"position {to[1]} is run nowhere"
             job.crossing.tell(self, to, message, arrival, ordered)
@@ -266,8 +265,8 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Of several no's only the first to be heard is passed on; so those of one instant are heard in the
-        order of speakers, as is what follows them. Returns whether this is one of them."""
+        """Whether this vote needs ordered delivery. Only the first no is forwarded, so simultaneous no votes,
+        and what follows them, are ordered by sender."""
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival
@@ -288,7 +287,7 @@ class Process(ProcessState):
         handler: Callable[[Process, Any, float], None],
         extra: float = 0.0,
     ) -> None:
-        """To a rank of another replica: when the network says; a process that is gone refuses it."""
+        """Send to a rank of another replica through the network model. A dead process refuses it."""
         job = self.job
         self.sent += 1
         arrival = job.network.arrival(self.address, to, size, now)
@@ -330,7 +329,7 @@ class Process(ProcessState):
     # -- compute ---------------------------------------------------------------------------------
 
     def launch(self, effect: f.Launch, now: float) -> None:
-        """Forward and backward; the protocol hears of each bucket when the device has it."""
+        """Forward and backward; schedules BucketReady for each bucket."""
         plan, task = effect.plan, effect.task
         if kernel_fails(self, now):
             return
@@ -364,16 +363,16 @@ class Process(ProcessState):
             took = e.Computed(plan.base.step, sample_count(ranges), self.device.compute_s)
             self.job.kernel.at(launched.ready[-1], self.handler, took)
         last = len(launched.ready) - 1
-        at = self.job.kernel.at if self.leads else self.lane.at  # the hub hears of a leader's
+        at = self.job.kernel.at if self.leads else self.lane.at  # a leader's events reach the hub
         for bucket, ready in enumerate(launched.ready):
             bad = task.strict and self.device.not_finite and not bucket
-            when = self.job.kernel.at if bad else at  # of this one comes a no, and not in its lane alone
+            when = self.job.kernel.at if bad else at  # causes a no vote, which affects other lanes
             when(ready, self.hears_ready(bucket == last), e.BucketReady(plan.round, bucket, not bad))
         if self.stall:
             self.job.kernel.at(launched.ready[-1] + STALL_AFTER_S, self._stick, None)
 
     def hears_ready(self, last: bool) -> Handler:
-        """What is called when a bucket is ready."""
+        """The handler for BucketReady."""
         return self.on_last_bucket if last else self.handler
 
     def _note_computed(self, plan: Plan, samples: Samples, reused: bool, now: float) -> None:
@@ -400,13 +399,13 @@ class Process(ProcessState):
         exchange = self.device.exchange(plan.round, shape, task.index, tapped=tapped, zeros=zeros)
         assert task.left is not None and task.right is not None
         self.job.alike.opened(self.address[1], task, plan.round, shape, exchange)
-        self.lane.voting = self.job.config.scalars == 0  # then a vote is not seen to come
+        self.lane.voting = self.job.config.scalars == 0  # without scalars, no Measure announces the vote
         link = self._link_to(task.right.replica)
         slow = link.hears is None or self.job.completions or self.faults is not None
         self.rings[plan.round] = RingBuffers(exchange, shape, task.index, task.left.replica, link, slow)
 
     def _link_to(self, replica: Replica) -> RingLink:
-        """The way to the rank of equal position in ``replica``."""
+        """The link to the rank of equal position in ``replica``."""
         job, network, to = self.job, self.job.network, (replica, self.address[1])
         process = job.processes.get(to)
         hears = None if process is None else process.chunk_handler
@@ -519,7 +518,7 @@ class Process(ProcessState):
         self.job.hosts.left(self, effect.reason, effect.restart, now)
 
     def finish(self, effect: f.Finish, now: float) -> None:
-        """The job is over. The launcher ends the replica's other ranks when they have heard of it, too."""
+        """The job is over. When the leader exits, the launcher ends the replica's other ranks."""
         member = self.member
         who = [member.replica, member.incarnation, self.address[1]]
         self.job.log(["over", now, *who, effect.step, effect.lineage])
@@ -530,7 +529,7 @@ class Process(ProcessState):
         self.job.hub_of_leaders.noted(self, effect, now)
 
     def die_of(self, reason: str, now: float) -> None:
-        """The device or the host failed: the protocol hears of it, and the process ends."""
+        """The device or the host failed: report a fatal error to the protocol, which ends the process."""
         self.job.log_crash(self, reason, now)
         self.handle(e.LocalError(ErrorReport(ErrorClass.LOCAL_FATAL, reason)), now)
 

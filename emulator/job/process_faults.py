@@ -1,8 +1,7 @@
 """The effects of the active faults of one process (``fault_state.py``).
 
-A healthy process has none (``Process.faults`` is None), and nothing asks. One that has some is no pattern
-for others, and follows none (``lockstep.py``), and while there is one, the job is not folded anew
-(``refold.py``).
+In a healthy process ``Process.faults`` is None. A process with faults is excluded from lockstep
+(``lockstep.py``), and prevents refolding (``refold.py``).
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class Checked(NamedTuple):
 
 
 def faults_of(process: ProcessState) -> ProcessFaults:
-    """What is wrong with ``process``, to add to."""
+    """The fault state of ``process``, created on first use."""
     if process.faults is None:
         process.faults = ProcessFaults()
         for buffers in process.rings.values():
@@ -38,7 +37,7 @@ def faults_of(process: ProcessState) -> ProcessFaults:
 
 
 def wrong_clock(process: ProcessState) -> Clock:
-    """The clock of ``process``, to be set wrong: from now on the protocol is told what that one shows."""
+    """Give ``process`` an adjustable clock, from which its protocol gets the time from now on."""
     faults = faults_of(process)
     if faults.clock is not None:
         return faults.clock
@@ -50,14 +49,14 @@ def wrong_clock(process: ProcessState) -> Clock:
 
 
 def fail(process: ProcessState, reason: str, now: float) -> None:
-    """Device or host fail at once. A process that hears nothing cannot end itself: its launcher sees it."""
+    """Device or host fail now. A hung or paused process cannot exit by itself, so it is crashed."""
     if process.deaf:
         process.job.hosts.crashed(process, reason, now)
     else:
         process.die_of(reason, now)
 
 
-# -- where a process meets its oddities ---------------------------------------------------------------
+# -- hooks that a process calls -----------------------------------------------------------------------
 
 
 def kernel_fails(process: ProcessState, now: float) -> bool:
@@ -95,7 +94,7 @@ def sends_range(process: ProcessState, data: Any) -> tuple[float, Any]:
 
 
 def asks_doomed_donor(process: ProcessState, message: m.Message, to: Address, now: float) -> None:
-    """The donor that is asked for a range may die of it."""
+    """Kill the donor of a range request, if a ``donor_lost`` fault is pending."""
     faults = process.faults
     if faults is not None and faults.asks and type(message) is m.RangeRequest:
         faults.asks -= 1
@@ -103,7 +102,7 @@ def asks_doomed_donor(process: ProcessState, message: m.Message, to: Address, no
 
 
 def _donor_dies(job: JobOfProcess, address: Address, now: float) -> None:
-    """The fault names the rank that asked; so the log says which one it hit."""
+    """The fault names the requesting rank, so log which donor it killed."""
     process = job.processes.get(address)
     if process is not None and process.alive:
         job.log(["fault", now, {"kind": "donor_lost", "rank": list(address)}])
@@ -111,7 +110,7 @@ def _donor_dies(job: JobOfProcess, address: Address, now: float) -> None:
 
 
 def send_spoilt(process: ProcessState, buffers: RingBuffers, chunk: m.Chunk, arrival: float) -> bool:
-    """Whether a chunk of ``process`` goes out to arrive with one wrong bit, and the checksum that it had."""
+    """If a corruption is pending, send the chunk with a flipped bit and its old checksum, and return True."""
     faults = process.faults
     if faults is None or not faults.chunks:
         return False
@@ -123,10 +122,10 @@ def send_spoilt(process: ProcessState, buffers: RingBuffers, chunk: m.Chunk, arr
 
 
 def _hear_checked(process: ProcessState, event: Checked, now: float) -> None:
-    """A chunk whose checksum does not go without saying: one that does not fit is never used."""
+    """Receive a chunk with an explicit checksum. On a mismatch it is dropped as a transient error."""
     chunk = event.chunk
     if process.deaf:
-        return  # a connection that nobody serves breaks: the chunk is sent again over the next one
+        return  # the unserved connection breaks, and the chunk is resent over the next one
     if process.device.chunk_sum(chunk.data) == event.checksum:
         process.on_chunk(chunk, now)
     elif chunk.round in process.rings:

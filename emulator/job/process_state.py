@@ -1,7 +1,7 @@
-"""What one emulated process holds, and all that it asks of the job that it belongs to.
+"""The state of one emulated process, and the interfaces that it needs from its job.
 
-``process.py`` adds how a process acts. Its helpers, such as ``link_errors.py``, know the state alone, and the
-job is known by interfaces, which ``Emulation`` fulfils.
+``process.py`` adds the behaviour. Its helpers, such as ``link_errors.py``, depend only on this state.
+``Emulation`` implements ``JobOfProcess``.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from .ring_buffers import RingBuffers
 
 
 class ProcessState(abc.ABC):
-    """A rank's process. ``alive`` until it crashes or is ended; ``stuck``: it hangs, and hears nothing.
+    """A rank's process. ``alive`` until it crashes or is ended; ``stuck``: it hangs, and handles no event.
 
-    leads: what it does is what its replica does: at position 0, and not taken for dead
+    leads: it is its replica's leader: at position 0, and not presumed dead
     mates: the processes of its life of the replica, by position
-    faults:   what faults have left in it; None while it is well
+    faults:   its fault state; None while it is healthy
     sent:  messages sent, for the report; weight: for how many positions (``folding.py``)
     """
 
@@ -56,7 +56,7 @@ class ProcessState(abc.ABC):
         self.alive, self.stuck, self.stall = True, False, False
         self.leads = address[1] == 0
         self.mates: Mapping[Position, ProcessState] = {}
-        self.near: dict[Position, tuple[float, Handler | None]] = {}  # way to a mate: seconds, who hears
+        self.near: dict[Position, tuple[float, Handler | None]] = {}  # to each mate: latency, handler
         self.unsent: dict[Address, deque[m.Message]] = {}  # to mates, over links that fail
         self.lane = job.lanes[address[1]]
         self.deaf = False  # dead, stuck or paused
@@ -70,8 +70,8 @@ class ProcessState(abc.ABC):
         self.reported: dict[Replica, float] = {}  # link failures that are on their way to the protocol
         self.source = ""  # where the staged state comes from
         self.host_free = 0.0
-        self.warm_at = 0.0  # until then its first step takes: compiling, allocating, connecting
-        self.no_at = 0.0  # when the last no that was said arrives
+        self.warm_at = 0.0  # end of its warm-up: compiling, allocating, connecting
+        self.no_at = 0.0  # arrival time of its last no vote
         self.sent, self.weight = 0, 1
         self.handler: Handler = self.handle
         self.chunk_handler: Handler = self.on_chunk
@@ -116,14 +116,14 @@ class ProcessState(abc.ABC):
 
     @abc.abstractmethod
     def die_of(self, reason: str, now: float) -> None:
-        """The device or the host failed: the protocol hears of it, and the process ends."""
+        """The device or the host failed: report a fatal error to the protocol, which ends the process."""
 
 
 # -- what a process asks of its job -----------------------------------------------------------------------
 
 
 class HostsOfProcess(Protocol):
-    """Who starts and ends processes."""
+    """Starts and ends processes."""
 
     warm_up: list[float]
 
@@ -133,7 +133,7 @@ class HostsOfProcess(Protocol):
 
 
 class HubOfLeaders(Protocol):
-    """Whom leaders tell where they are; it has the consensus store."""
+    """Receives leaders' phase reports and store requests."""
 
     def watch(self, leader: ProcessState) -> None: ...
     def submit(self, replica: Replica, request: s.Request, reply: Reply) -> None: ...
@@ -157,13 +157,13 @@ class LanesInStep(Protocol):
 
 
 class FoldedReplica(Protocol):
-    """Tells the ranks that are run what the others would hear."""
+    """Routes messages to the ranks that represent folded ones."""
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None: ...
 
 
 class OtherWorkers(Protocol):
-    """The way to the other processes of an emulation, which may run ranks of the same replica."""
+    """The link to the other processes of an emulation, which may run ranks of the same replica."""
 
     def tell(
         self, process: ProcessState, to: Address, message: m.Message, arrival: float, ordered: bool
@@ -185,7 +185,7 @@ class PointsOfProcess(Protocol):
 
 
 class JobOfProcess(Protocol):
-    """All that a process asks of its job. ``votes``: who said yes, where somebody wants to know."""
+    """What a process needs from its job. ``votes``: ranks that voted yes, while lockstep records."""
 
     config: JobConfig
     kernel: Kernel

@@ -24,14 +24,14 @@ def send_again(process: ProcessState, to: Address, now: float) -> deque[m.Messag
 
 
 class _Resending:
-    """What one process has still to tell a mate. ``_since``: when something last came through, seconds."""
+    """Retries the unsent messages to one mate. ``_since``: time of the last successful send."""
 
     def __init__(self, process: ProcessState, to: Address, now: float) -> None:
         self._process, self._to, self._since = process, to, now
         self.address = process.address
 
     def again(self, _: object, now: float) -> None:
-        """Send what the link lets through; look again in a moment."""
+        """Send what the link lets through, and schedule a retry for the rest."""
         process, to = self._process, self._to
         job, waiting = process.job, process.unsent[to]
         while waiting and process.alive:

@@ -48,12 +48,12 @@ class RingLink(NamedTuple):
 
 
 class RingBuffers:
-    """Slots and the way to the right neighbour: what ``RingLink`` has, and
+    """Slots and the link to the right neighbour: the fields of ``RingLink``, and
 
     take, produce:  of the device's exchange
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there
     slots:          what each send slot holds, for a chunk that is sent again
-    slow:           a chunk needs more than to be delivered
+    slow:           chunks take the slow path, ``Process._deliver_chunk``
     """
 
     __slots__ = (

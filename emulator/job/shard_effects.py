@@ -1,4 +1,4 @@
-"""A rank's shard, and where it comes from and goes to: storage, and what is staged."""
+"""Effects on a rank's shard: restore, install, checksum and save."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each replica does when, as spans for a trace viewer: read off what leaders say of themselves."""
+"""Each replica's phases as spans for a trace viewer, derived from its leader's reports."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ class Spans:
         self._open: dict[tuple[Replica, str], tuple[float, dict[str, object]]] = {}
 
     def begin(self, replica: Replica, name: str, now: float, **args: object) -> None:
-        """A span of this name that is open already goes on."""
+        """Open the span, unless it is open already."""
         if self._on_span is not None:
             self._open.setdefault((replica, name), (now, args))
 
     def end(self, replica: Replica, name: str, now: float) -> None:
-        """Close the span if it is open. A leader's ring may have run a little ahead of who ends it."""
+        """Close the span if it is open. A leader's ring may have run a little ahead of ``now``."""
         begun = self._open.pop((replica, name), None)
         if begun is not None and self._on_span is not None:
             self._on_span(replica, name, begun[0], max(begun[0], now), begun[1])

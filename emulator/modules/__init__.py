@@ -1,4 +1,4 @@
-"""Mocks of a model's modules: shapes, hooks and traffic as ever, no arithmetic and no memory.
+"""Mocks of a model's modules: real shapes, hooks and collectives, without arithmetic or memory.
 
 How they are used, and what is real: docs/emulate.md.
 """

@@ -1,7 +1,7 @@
-"""Where tensors of the script meet mocked modules: content is lost on the way in, and is zero on the way out.
+"""The boundary between the script's tensors and mocked modules: inputs lose their values, outputs are zeros.
 
-What the script gives is real, and its checksum decides what the mocked gradients are. What it gets is real
-too, so that its loss, its ``item()`` and its ``backward()`` are what they are on a GPU.
+The checksum of the real inputs determines the mocked gradients. Outputs are real tensors, so the script's
+loss, ``item()`` and ``backward()`` work as usual.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The mock of one module: it gives what the module would give, of the right shapes, and computes nothing.
 
-The module's own code runs once for each kind of input, on tensors without memory. That says what comes out,
-which parameters get a gradient and what a GPU would keep for the backward pass. From then on one node of
-autograd takes the place of all of it. A module with hooks further down runs its own code every time, and the
-modules in it are mocked instead: so every hook of FSDP and of the user fires, and in its order.
+The module's own code runs once for each kind of input, on tensors without memory. That determines the
+outputs, which parameters get a gradient and what a GPU would keep for the backward pass. From then on one
+node of autograd takes the place of all of it. A module with hooks further down runs its own code every time,
+and the modules in it are mocked instead: so every hook of FSDP and of the user fires, and in its order.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Mock:
             return self._run(leaves, spec)
         boundary = self._common.boundary
         leaves, seed, rows = boundary.enter(leaves)
-        if self._common.inside:  # a module made it from something that torch knows nothing of
+        if self._common.inside:  # created inside a module, bypassing the meta device
             return self._run(leaves, spec)
         self._common.kept = 0
         outputs, shape = tree_flatten(self._run(leaves, spec))
@@ -90,7 +90,7 @@ class Mock:
         return tree_unflatten(outputs, known.spec)
 
     def _kind(self, leaves: list[Any], spec: TreeSpec) -> Any:
-        """What the outputs may depend on; None if that cannot be told."""
+        """A cache key of everything that the outputs may depend on; None if it is not hashable."""
         parameters = tuple((p.dtype, p.requires_grad) for p in self._module.parameters())
         key = (
             str(spec), tuple(map(_described, leaves)), parameters, self._module.training,
@@ -106,7 +106,7 @@ class Mock:
         args, kwargs = tree_unflatten(leaves, spec)
         self._common.inside += 1
         try:
-            with torch.device("meta"):  # what the code makes itself
+            with torch.device("meta"):  # for tensors that the code creates
                 return self._code(*args, **kwargs)
         finally:
             self._common.inside -= 1
@@ -136,7 +136,7 @@ class Mock:
 
 
 class _Skipped(torch.autograd.Function):
-    """Everything between a module's inputs and its outputs."""
+    """One autograd node that replaces the module's whole graph."""
 
     @staticmethod
     def forward(ctx: Any, known: Signature, *sources: Tensor) -> tuple[Tensor, ...]:

@@ -1,4 +1,4 @@
-"""``mock_modules``: a model whose modules are mocks, and what stands for its parameters."""
+"""``mock_modules``: replaces a model's modules with mocks, and its parameters with small stand-ins."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MARK = "_fthsdp_mocked"
 
 
 class Mocked:
-    """What goes with a mocked ``model``.
+    """The state attached to a mocked ``model``.
 
     common:   what its mocks have in common, as the bytes kept for the backward pass
     buckets:  one for each FSDP module, in the order in which a backward pass finishes them; none without FSDP
@@ -39,7 +39,7 @@ class Mocked:
             self.common.boundary.backward = self._add_gradients
 
     def _add_gradients(self) -> None:
-        """Without FSDP: gradients are where a backward pass leaves them."""
+        """Without FSDP: accumulate the small gradients in ``.grad``, as a backward pass would."""
         boundary = self.common.boundary
         for name, value in self.values.items():
             gradient = small_gradient(value.detach(), boundary.seed, boundary.rows, zlib.crc32(name.encode()))
@@ -47,7 +47,7 @@ class Mocked:
 
 
 def mock_modules(model: nn.Module) -> nn.Module:
-    """Have ``model`` compute nothing, in place: every module gives outputs of the right shapes.
+    """Mock ``model`` in place: every module returns outputs of the right shapes without computing.
 
     Parameters keep their shapes and take no memory. Hooks fire in their order. What FSDP2 sends over its
     process group is a millionth of what it would be. Gradients exist, without content; what the model
@@ -63,6 +63,6 @@ def mock_modules(model: nn.Module) -> nn.Module:
 
 
 def mocked(model: nn.Module) -> Mocked:
-    """What goes with a model that ``mock_modules`` has changed. Raises AttributeError for any other."""
+    """The state of a model that ``mock_modules`` has changed. Raises AttributeError for any other."""
     found: Mocked = getattr(model, MARK)
     return found

@@ -24,10 +24,10 @@ from .small import small, small_gradient
 
 
 class Bucket:
-    """One FSDP module, of ``group``: to the trainer it is that module, with small gradients.
+    """A proxy for one FSDP module and its parameter ``group``, which gives the trainer small gradients.
 
     names:   of its parameters, for those that are trained
-    values:  this rank's shard of what stands for them
+    values:  this rank's shard of their small stand-ins
     """
 
     def __init__(self, module: Any, group: Any, names: dict[int, str], boundary: Boundary) -> None:
@@ -46,12 +46,12 @@ class Bucket:
         self._whole = torch.empty(ranks * self.elements)
         self._sum = torch.empty(self.elements)
         self._group = group
-        group._validate_no_meta_params = _skip_check  # which FSDP takes for a model that was never loaded
+        group._validate_no_meta_params = _skip_check  # FSDP would reject meta parameters as not loaded
         module.set_custom_all_gather(_Gather(self))
         module.set_custom_reduce_scatter(_Reduce(self))
 
     def group(self) -> Group:
-        """As ``ftruntime.train`` knows buckets."""
+        """This bucket as a ``Group`` of ``ftruntime.train``."""
         pieces, start = [], 0
         for value in self.values:
             pieces.append(Piece(value, start, local(value).numel()))
@@ -113,7 +113,7 @@ class _Reduce(DefaultReduceScatter):
 
 
 def _sharded(value: Tensor, mesh: DeviceMesh) -> nn.Parameter:
-    """As FSDP has its own parameters, so that a checkpoint knows that each rank has another part."""
+    """Wrap it as a sharded DTensor, as FSDP does, so that checkpoints keep each rank's part."""
     return nn.Parameter(DTensor.from_local(value, mesh, [Shard(0)], run_check=False))
 
 

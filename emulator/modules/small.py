@@ -1,8 +1,8 @@
-"""The small real tensors that stand for the parameters of a mocked model.
+"""The small real tensors that represent the parameters of a mocked model.
 
-One number stands for a million, and at least one for each parameter. They are what travels, is trained,
-fetched and checked. Each is drawn towards points that follow from what the script fed into the model, so
-every sample leaves its mark, as in real training.
+There is one element per million, and at least one for each parameter. These are communicated, trained,
+fetched and checked. Their gradients depend on the model's inputs, so every sample affects the state, as in
+real training.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ def stand_in(model: nn.Module, optimizer: torch.optim.Optimizer) -> Trained:
 
 
 def _print_footprint_once(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Say what a GPU would hold, when the first forward pass has shown it; one rank of the job does."""
+    """On one rank of the job, print the GPU memory footprint after the first forward pass."""
     if {os.environ.get(name, "0") for name in ("FTHSDP_REPLICA", "RANK")} != {"0"}:
         return
 

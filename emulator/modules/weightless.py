@@ -1,8 +1,8 @@
 """Modules that are made from now on have parameters and buffers of full shape that take no memory.
 
 A parameter is replaced as a module registers it. By then torch has reserved its memory, but nothing has
-touched it, and it is given back at once: so a layer of any size costs nothing. A script may send its model to
-a device as ever: there is nothing to send.
+touched it, and it is given back at once: so a layer of any size costs nothing. Moving such a model to a
+device does nothing.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def _buffer(module: nn.Module, name: str, buffer: Tensor | None) -> Tensor | Non
 
 
 def _to(module: nn.Module, *where: Any, **how: Any) -> nn.Module:
-    """It stays where it is, and takes on the type."""
+    """A weightless module changes its dtype but not its device."""
     if not _weightless(module):
         return _real_to(module, *where, **how)
     _, dtype, *_ = torch._C._nn._parse_to(*where, **how)

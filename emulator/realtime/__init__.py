@@ -1,4 +1,4 @@
-"""One job against real time: a hub, and workers that are hosts which can really die (design 5)."""
+"""One job in real time: a hub, and worker processes that act as hosts and can be killed (design 5)."""
 
 from .crew import host_crew
 

@@ -27,7 +27,7 @@ from .hub_side import HubSide
 from .link import LOOPBACK
 
 REAPED_S = 1.0  # until a process that lost its connection is seen to have ended
-LEAVES_S = 2.0  # for a worker that has said farewell to end
+LEAVES_S = 2.0  # for a worker to exit after its Farewell
 
 
 class HostProcess:
@@ -43,7 +43,7 @@ class HostProcess:
 
     @property
     def stopped(self) -> bool:
-        """Whether it stands still: SIGSTOP."""
+        """Whether it is stopped by SIGSTOP."""
         with contextlib.suppress(psutil.Error):
             return bool(self._seen.status() == psutil.STATUS_STOPPED)
         return False
@@ -92,8 +92,8 @@ class HostCrew:
         return worker
 
     def _bury(self, worker: HostProcess) -> None:
-        """Nobody has seen the effect of what it had not finished to write. Raises WorkersError if it failed
-        by itself."""
+        """Reap the worker and truncate its partial log block, whose effects no other process has seen. Raises
+        WorkersError if it failed by itself."""
         worker.process.join(REAPED_S)
         worker.end()
         del self._workers[worker.number]
@@ -105,23 +105,23 @@ class HostCrew:
             raise WorkersError(f"worker {worker.number} {worker.how} by itself, with status {code}{where}")
 
     def _tell_pids(self) -> None:
-        """Who runs what, for whoever wants to kill one."""
+        """Write each worker's pid and replicas to a file, so that users can kill one."""
         found = [
             {"worker": w.number, "pid": w.process.pid, "replicas": w.replicas} for w in self._workers.values()
         ]
         write_atomic(self._log.with_name(PIDS), msgspec.json.encode(found) + b"\n")
 
     def gently(self) -> contextlib.AbstractContextManager[None]:
-        """Ctrl-C ends the run between two turns. In the middle of one it could leave things half done that
-        are needed to see the workers off, and what came of that hid the Ctrl-C (!)."""
+        """Defer Ctrl-C to the end of a turn. Within a turn it could break the shutdown of the workers, and
+        the resulting error would hide the Ctrl-C (!)."""
         return gently(self.crossing)
 
     def finish(self) -> None:
-        """The run is over, and workers were seen off by the hub."""
+        """Nothing to do: the hub has already shut the workers down."""
 
     @property
     def messages(self) -> int:
-        """That ranks sent."""
+        """The number of messages that ranks sent."""
         return sum(envelope.messages for envelope in self.crossing.farewells)
 
     def total(self, log: EventLog) -> RunTotals:
@@ -155,7 +155,7 @@ def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
     from ..workers.ports import free_port
 
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # a name look-up may take 5 s without
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # that a store is gone at the end is no news
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # hide warnings when the store closes at the end
     port = settings.port or free_port()
     try:
         store = GuardedStore(Endpoint(LOOPBACK, port), descendants=True)

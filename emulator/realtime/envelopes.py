@@ -1,7 +1,7 @@
 """Messages between the processes of a real-time run.
 
-Every word has the virtual time at which it is heard; who hears it later than that hears it at once. So times
-in the logs of all processes agree with what came of what.
+Each carries its virtual delivery time; one that arrives later is delivered at once. So timestamps in the logs
+of all processes respect causality.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ftruntime.protocol.ids import Address, Incarnation, Replica, Round, Step
 
 from ..job.commands import Died, End, Forget, Inject, Left, Life, Start
 
-# What ranks of different replicas tell each other.
+# Messages between ranks of different replicas.
 Across = (
     m.Join | m.Chunk | m.Ack | m.Probe | m.Waiting | m.Tap | m.TapAck | m.TapEnd
     | m.RangeRequest | m.RangeData | m.NotHere | m.Checksums
@@ -43,7 +43,7 @@ class RankMessage(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Refused(Envelope, frozen=True, array_like=True, tag=True):
-    """Nobody is at ``peer``, whose last life was ``incarnation``: to the rank ``to`` that spoke to it."""
+    """To the sender ``to``: no process is at ``peer``, whose last incarnation was ``incarnation``."""
 
     to: Address
     peer: Address
@@ -65,13 +65,13 @@ class Heartbeat(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Ready(Envelope, frozen=True, array_like=True, tag=True):
-    """Connected with all ``peers`` that it was told of."""
+    """The worker is connected to all ``peers`` that the hub has announced."""
 
     peers: tuple[int, ...]
 
 
 class Stuck(Envelope, frozen=True, array_like=True, tag=True):
-    """Worker ``number`` has taken nothing for so long that it was given up."""
+    """The link to worker ``number`` was dropped because its send queue overflowed."""
 
     number: int
 
@@ -85,13 +85,13 @@ class StoreRequest(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class StoreWatch(Envelope, frozen=True, array_like=True, tag=True):
-    """The leader of ``life`` wants to hear of every change in the store."""
+    """The leader of ``life`` subscribes to the store's changes."""
 
     life: Life
 
 
 class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
-    """Where a leader is. ``leads``: it was not taken for dead. ``trains``: it is in a round that trains."""
+    """A leader's status. ``leads``: it is not presumed dead. ``trains``: it is in a round that trains."""
 
     life: Life
     incarnation: Incarnation
@@ -101,7 +101,7 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
-    """A leader says ``what`` (a note of the protocol, or what its device does: a method of the hub)."""
+    """A leader's report. ``what``: a protocol note if ``note``, else the hub's method for a device phase."""
 
     leader: LeaderStatus
     what: str

@@ -1,8 +1,7 @@
-"""The hub of a run against real time: it has the store and the launchers, and no ranks.
+"""The hub of a real-time run: it has the store and the launchers, and no ranks.
 
-It sees of its workers what an operator sees of hosts: that one is dead, stands still, or is not heard. The
-first it tells the launchers; of the others nobody is told, but the log has it, for whoever reads why
-something happened.
+It detects workers that are dead, stopped or unreachable. Deaths are reported to the launchers. The other two
+are only logged as faults, to explain their consequences.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from .side import LOOKS_EVERY_S, Side
 if TYPE_CHECKING:
     from ..emulation import Emulation
 
-LEAVES_S = 5.0  # for a worker to say farewell
-CUT_OFF_S = 3.0  # a worker that runs and was not heard for so long: the network is in between
-MOST_EARLY = 3  # workers of the same replicas, one after the other, that die before they have met the others
+LEAVES_S = 5.0  # timeout for a worker's Farewell
+CUT_OFF_S = 3.0  # a running worker that is silent for this long counts as partitioned
+MOST_EARLY = 3  # limit on consecutive workers of the same replicas that die before connecting
 
 
 class Worker(Protocol):
@@ -59,11 +58,11 @@ class Leader:
 
 
 class HubSide(Side):
-    """The way from the hub to its workers.
+    """The hub's links to its workers.
 
     start:     starts a worker for these replicas, with the number and the time of zero
-    final_states:  of all leaders, once workers have been seen off
-    gone:      numbers of those that said farewell
+    final_states:  of all leaders, once workers have been shut down
+    gone:      numbers of those that sent Farewell
     farewells: of workers that ended by themselves
     """
 
@@ -86,16 +85,16 @@ class HubSide(Side):
         self.farewells: list[w.Farewell] = []
         self._numbers = itertools.count(1)
         self._leaving = False
-        self.gone: set[int] = set()  # who said farewell
+        self.gone: set[int] = set()  # workers that sent Farewell
         self._early: dict[tuple[Replica, ...], int] = {}  # workers that died before they had met the others
         self._ready: dict[int, tuple[int, ...]] = {}
         self._over: dict[Replica, int] = {}  # the last life of each that has ended
-        self._stopped: dict[int, float] = {}  # since when workers stand still
-        self._cut: dict[int, float] = {}  # since when workers that run are not heard
+        self._stopped: dict[int, float] = {}  # since when each worker is stopped
+        self._cut: dict[int, float] = {}  # since when each running worker is silent
         self._look = 0.0
 
     def begin(self, job: Emulation) -> None:
-        """Start all workers. Raises WorkersError when they do not come."""
+        """Start all workers. Raises WorkersError if they do not connect."""
         self.attach(job)
         job.away = self
         self.hub = job.the_hub
@@ -108,7 +107,7 @@ class HubSide(Side):
         """What to run in the next turn; None when the run is over. Raises WorkersError."""
         self.turn()
         self._look_at_workers()
-        # Nothing is put off here: what comes late to the store is not a fault of anybody.
+        # Unlike workers, the hub postpones no events: lateness at the store is not a fault.
         self.until = min(max(self.until, self.now()), stop)
         over = self.interrupted or self.until >= min(stop, self.hub.over)
         return None if over else (self.until,)
@@ -144,7 +143,7 @@ class HubSide(Side):
             self.say(number, w.Peer(self.until, other.number, other.replicas))
         self.workers[number] = worker
 
-    # -- workers that die or stand still ---------------------------------------------------------------
+    # -- dead and stopped workers ----------------------------------------------------------------------
 
     def _look_at_workers(self) -> None:
         if time.monotonic() < self._look:
@@ -163,7 +162,7 @@ class HubSide(Side):
                 self._listen(worker)
 
     def _listen(self, worker: Worker) -> None:
-        """For whether it can be heard: each says something twice a second, if it can."""
+        """Detect the start and end of a partition. Workers send at least two messages a second."""
         heard = self.heard.get(worker.number)
         silent = heard is not None and time.monotonic() - heard > CUT_OFF_S
         if silent and worker.number not in self._cut and not worker.stopped:
@@ -204,8 +203,8 @@ class HubSide(Side):
         injector.last_ended = max(injector.last_ended, now)
 
     def lost(self, other: int) -> None:
-        """The worker is dead, or what is left of it can do nothing any more. Raises WorkersError if that is
-        not the doing of somebody who killed it."""
+        """Replace a dead or unusable worker. Raises WorkersError if it failed by itself or during
+        start-up."""
         worker = self.workers.pop(other, None)
         if worker is None:
             return
@@ -215,7 +214,7 @@ class HubSide(Side):
         self._bury(worker)
         self._stopped.pop(other, None)
         if other in self._cut:
-            self._heard_again(worker)  # it is no matter any more whether it can be heard
+            self._heard_again(worker)  # end its logged partition
         if self._leaving:
             return
         self._early[worker.replicas] = 0 if other in self._ready else self._early.get(worker.replicas, 0) + 1
@@ -240,7 +239,7 @@ class HubSide(Side):
             for incarnation in incarnations:
                 self.job.log(["crash", now, replica, incarnation, position, cause])
 
-    # -- what is told -----------------------------------------------------------------------------------
+    # -- sending ----------------------------------------------------------------------------------------
 
     def command(self, command: HubMessage, now: float) -> None:
         """To the hosts that it concerns. Faults go out when they happen (``inject``)."""
@@ -262,13 +261,13 @@ class HubSide(Side):
     def tell(self, *_: object) -> None:
         raise AssertionError("the hub has no ranks")
 
-    # -- what is heard ----------------------------------------------------------------------------------
+    # -- receiving --------------------------------------------------------------------------------------
 
     def hear(self, other: int, envelope: w.AnyEnvelope) -> None:
         HEAR[type(envelope)](self, other, envelope)
 
     def connected(self, other: int) -> None:
-        """A worker is connected; it says itself when it is with all others, too."""
+        """Nothing to do: the worker sends Ready once it is connected to all others."""
 
     def _is_ready(self, other: int, envelope: w.Ready) -> None:
         self._ready[other] = envelope.peers
@@ -327,12 +326,12 @@ class HubSide(Side):
         self.gone.add(other)
 
     def _beat(self, other: int, envelope: w.Heartbeat) -> None:
-        """It came: that is all."""
+        """Only its arrival matters."""
 
     # -- the end --------------------------------------------------------------------------------------------
 
     def see_off(self) -> float:
-        """Have all workers end. Returns when the run is over: no log has anything later."""
+        """Shut all workers down. Returns the run's end time, which no log entry exceeds."""
         self._leaving, limit = True, time.monotonic() + LEAVES_S
         for number in self.workers:
             self.say(number, w.Finish(self.until))
@@ -342,7 +341,7 @@ class HubSide(Side):
         return max([self.until, self.now(), *(envelope.time for envelope in self.farewells)])
 
     def _waits(self) -> bool:
-        """For any that can still say farewell."""
+        """Whether any worker can still send Farewell."""
         return any(
             number not in self.gone and not worker.stopped and not worker.dead
             for number, worker in self.workers.items()

@@ -21,10 +21,10 @@ import torch.distributed as dist
 LOOPBACK = "127.0.0.1"
 FIRST = 1 << 14  # bytes of the first message of a packet; what does not fit comes in a second
 HEADER = struct.Struct("<I")
-LOOKS_EVERY_S = 0.02  # for whether the other process is there
+LOOKS_EVERY_S = 0.02  # polling interval while waiting for the other process
 SILENT_S = 3600.0  # a connection on which nothing came for so long is lost
 BEATS_EVERY_S = 0.5
-MOST_WAITING = 256 << 20  # bytes that may wait for a peer that takes nothing
+MOST_WAITING = 256 << 20  # bytes that may be queued for a peer that does not read
 TAG = 1
 
 Gloo: Any = dist.ProcessGroupGloo  # of which torch has no complete types
@@ -37,7 +37,7 @@ class Link:
     nth:   how many connections with it there were before: both sides count, and so meet again
     heard: called, from a thread of its own, with (other, packet); with None when the connection is lost
     up:    whether both sides are connected
-    full:  the other process takes nothing: it was given up, and may know nothing of that
+    full:  the send queue overflowed, so the link was closed; the other process may be unaware of that
     """
 
     def __init__(self, port: int, own: int, other: int, nth: int, heard: Heard) -> None:
@@ -54,7 +54,7 @@ class Link:
         self._receiver.start()
 
     def send(self, packet: bytes) -> None:
-        """Send it when the connection is there, after what was sent before. To one that is lost: nothing."""
+        """Queue ``packet``, to be sent in order once connected. Dropped if the link is closed."""
         with self._lock:
             if self.closed:
                 return
@@ -69,7 +69,7 @@ class Link:
 
     @property
     def silent(self) -> bool:
-        """Nothing was sent for so long that the other side should hear a beat."""
+        """Whether a heartbeat is due."""
         return time.monotonic() - self._sent_at > BEATS_EVERY_S
 
     def close(self) -> None:
@@ -112,7 +112,7 @@ class Link:
         """Meet the other process; None if the link is closed before. Raises RuntimeError."""
         low, high = sorted((self._own, self.other))
         limit = datetime.timedelta(seconds=SILENT_S)
-        # A store of its own: one who waits in a store keeps all others of that store waiting.
+        # A separate client: a blocking call would block all other users of a shared one.
         tcp = dist.TCPStore(LOOPBACK, self._port, is_master=False, wait_for_workers=False, timeout=limit)
         store = dist.PrefixStore(f"{low}-{high}-{self.nth}", tcp)
         store.set(f"here/{self._own}", "")
@@ -156,4 +156,4 @@ class Link:
                 with self._lock:
                     self._waiting -= len(packet)
         except RuntimeError:
-            return  # the receiver sees it, too, and says so
+            return  # the receiving thread reports the loss

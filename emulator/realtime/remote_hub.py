@@ -19,7 +19,7 @@ MOST_ASKED = 4_096  # requests whose answers are waited for: some are never answ
 class RemoteHub:
     """The methods of ``Hub`` that leaders call.
 
-    say: sends the hub a word
+    say: sends a message to the hub
     now: virtual seconds
     """
 

@@ -1,8 +1,7 @@
 """The base of hub and workers: a clock, links to the other processes, and the event loop.
 
-In a turn a process runs what is due, makes its log safe, tells the others, and waits for the next event or
-word. The log comes first: so nobody has ever seen the effect of something that a process which is killed has
-not logged.
+In each turn a process runs due events, flushes its log, sends its messages, and waits for the next event or
+message. Flushing before sending ensures that a killed process has logged everything that others have seen.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from .link import Link
 if TYPE_CHECKING:
     from ..emulation import Emulation
 
-LOOKS_EVERY_S = 0.05  # at most that long nobody looks around
-STOPPED_S = 0.5  # a process that comes so much too late has stood still: what was due happens now
+LOOKS_EVERY_S = 0.05  # longest wait in a turn
+STOPPED_S = 0.5  # a process that is this late was paused: its overdue events are moved to now
 
 
 class Side(abc.ABC):
@@ -42,7 +41,7 @@ class Side(abc.ABC):
         self.over = math.inf
         self.links: dict[int, Link] = {}
         self.running_links: WeakSet[Link] = WeakSet()  # closed ones too, while their threads live
-        self.heard: dict[int, float] = {}  # when each other process was last heard, by the monotonic clock
+        self.heard: dict[int, float] = {}  # monotonic time of the last packet from each process
         self._out: dict[int, list[AnyEnvelope]] = {}
         self._inbox: queue.SimpleQueue[tuple[Link, bytes | None]] = queue.SimpleQueue()  # filled by links
         self._flush: Callable[[], object] = lambda: None
@@ -79,7 +78,7 @@ class Side(abc.ABC):
         link.start()
 
     def say(self, other: int, envelope: AnyEnvelope) -> None:
-        """At the end of the turn."""
+        """Queue ``envelope``, to be sent at the end of the turn."""
         self._out.setdefault(other, []).append(envelope)
 
     def linked(self, other: int) -> bool:
@@ -87,7 +86,7 @@ class Side(abc.ABC):
         return link is not None and link.up
 
     def turn(self) -> None:
-        """Make the log safe, tell the others, and hear them; wait if there is nothing to do."""
+        """Flush the log, send, and receive; wait if there is nothing to do."""
         self._flush()
         self._send()
         wait = min(LOOKS_EVERY_S, self._wall_until(self.job.kernel.next_time))
@@ -108,7 +107,7 @@ class Side(abc.ABC):
     def _hear(self, link: Link, packet: bytes | None) -> None:
         other = link.other
         if self.links.get(other) is not link:
-            return  # what a link says that was given up
+            return  # from a link that was dropped
         self.heard[other] = time.monotonic()
         if packet is None:
             self.links.pop(other).close()
@@ -121,14 +120,14 @@ class Side(abc.ABC):
             self.connected(other)
 
     def at(self, envelope: AnyEnvelope, handler: Callable[[Any, float], object], event: object) -> None:
-        """Call ``handler(event, now)`` when ``envelope`` is heard."""
+        """Call ``handler(event, now)`` at the delivery time of ``envelope``."""
         self.job.kernel.at(max(envelope.time, self.until), handler, event)
 
     # -- what each side does with it --------------------------------------------------------------------
 
     @abc.abstractmethod
     def hear(self, other: int, envelope: AnyEnvelope) -> None:
-        """Process ``other`` says something."""
+        """Handle a message from process ``other``."""
 
     @abc.abstractmethod
     def connected(self, other: int) -> None:
@@ -140,5 +139,5 @@ class Side(abc.ABC):
 
     @abc.abstractmethod
     def stuck(self, other: int) -> None:
-        """The link with ``other`` was given up, since it takes nothing. It does not know of that (!), and
-        would never connect once more."""
+        """The link to ``other`` was dropped because its send queue overflowed. That process is unaware of
+        this (!), and will not reconnect."""

@@ -21,7 +21,7 @@ from ..workers.errors import WorkersError
 from .envelopes import Farewell
 from .worker_side import WorkerSide
 
-FAREWELL_S = 2.0  # for the last word to be sent
+FAREWELL_S = 2.0  # timeout for sending the last message
 
 
 def work(
@@ -32,10 +32,10 @@ def work(
     zero: float | None,
     path: Path,
 ) -> None:
-    """Run ``replicas`` until the hub says that all is over, or is gone. Never returns: gloo's threads do not
+    """Run ``replicas`` until the hub ends the run, or is gone. Never returns: gloo's threads do not
     end by themselves, and waiting for them has no bound."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all: the hub decides what comes of it
-    sys.setswitchinterval(0.001)  # who waits for a message should not wait for another thread
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # only the hub handles Ctrl-C
+    sys.setswitchinterval(0.001)  # receiving threads need the GIL promptly
     status = 0
     try:
         _work(settings, number, port, zero, path)

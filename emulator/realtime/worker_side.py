@@ -1,7 +1,7 @@
-"""A worker of a run against real time: the host of whole replicas, whose ranks talk to those of others.
+"""A worker of a real-time run: the host of whole replicas.
 
-What a peer of a rank that dies would see of its connections, peers in other workers see of the connection of
-the two processes: it is reset when one is killed, and says nothing when one stands still.
+The link between two workers represents all connections between their ranks. It is reset when a worker is
+killed, and silent while one is stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class WorkerSide(Side):
-    """The way from a worker to the hub and to other workers.
+    """A worker's links to the hub and to other workers.
 
     hub:    the hub, as leaders see it
     where:  the worker of each replica that is not run here
@@ -54,21 +54,22 @@ class WorkerSide(Side):
     def next(self, stop: float) -> tuple[float] | None:
         """What to run in the next turn; None when the run is over."""
         self.turn()
-        orphaned = self._parent is not None and not self._parent.is_alive()  # and be so from the start (!)
+        # Possibly before any link was up (!).
+        orphaned = self._parent is not None and not self._parent.is_alive()
         if self.finished or orphaned:
             return None
         return (self.advance(),)
 
     def leave(self, envelope: w.AnyEnvelope, seconds: float) -> None:
-        """Say ``envelope``, the last one, to the hub; wait at most ``seconds`` until it is sent."""
+        """Send the final ``envelope`` to the hub; wait at most ``seconds`` until it is sent."""
         if 0 in self.links:
             self.links[0].send(w.encode([envelope]))
             self.links[0].leave(seconds)
 
-    # -- what is told ---------------------------------------------------------------------------------
+    # -- sending --------------------------------------------------------------------------------------
 
     def carry(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> bool:
-        """A rank tells one of another replica; False if no worker that can be reached has that one."""
+        """Send a message to a rank of another replica; False if no reachable worker runs it."""
         number = self.where.get(to[0])
         if number is None or not self.linked(number):
             return False
@@ -102,20 +103,20 @@ class WorkerSide(Side):
         self._look_ready()
 
     def _look_ready(self) -> None:
-        """Tell the hub when all peers that it has told of are connected."""
+        """Send Ready once all announced peers are connected."""
         peers = tuple(sorted(set(self.where.values())))
         if peers != self._reported_ready and self.linked(0) and all(self.linked(peer) for peer in peers):
             self._reported_ready = peers
             self.say(0, w.Ready(self.until, peers))
 
     def lost(self, other: int) -> None:
-        """The connections of all ranks here with those of that worker are reset.
+        """Reset the connections of all local ranks to that worker's ranks.
 
-        It may be there all the same, if it was the network that reset them: then both connect once more. The
-        hub says who takes its place if it is dead.
+        If only the network failed, both workers reconnect. If the worker is dead, the hub announces its
+        replacement.
         """
         if other == 0:
-            self.finished = True  # nobody is left to tell anything
+            self.finished = True  # the hub is gone
             return
         if other in self.where.values():
             self._lost[other] = self._lost.get(other, 0) + 1
@@ -138,7 +139,7 @@ class WorkerSide(Side):
                 life = job.hosts.known((replica, position))
                 job.kernel.at(self.until, process.handler, e.PeerLost(replica, life, "connection reset"))
 
-    # -- what is heard ----------------------------------------------------------------------------------
+    # -- receiving --------------------------------------------------------------------------------------
 
     def hear(self, other: int, envelope: w.AnyEnvelope) -> None:
         HEAR[type(envelope)](self, envelope)
@@ -204,7 +205,7 @@ class WorkerSide(Side):
         self.finished = True
 
     def _beat(self, envelope: w.Heartbeat) -> None:
-        """It came: that is all."""
+        """Only its arrival matters."""
 
 
 HEAR: dict[type[Any], Callable[[WorkerSide, Any], None]] = {

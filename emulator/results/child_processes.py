@@ -10,9 +10,9 @@ from threading import Thread
 
 
 def obey_the_parent() -> None:
-    """Called first in a process of a pool: Ctrl-C is for the parent to handle, and who has lost it ends.
+    """Initialiser of pool processes: ignore Ctrl-C, which the parent handles, and exit if the parent dies.
 
-    A pool whose parent was killed would otherwise work on for nobody, and then wait for ever.
+    An orphaned pool would otherwise finish its work and then wait for ever.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     Thread(target=_end_with_the_parent, name="parent", daemon=True).start()

@@ -21,7 +21,7 @@ effective = sum(contributors / R x expected) / virtual seconds.
 With a constant batch every step counts in full. One in which a replica trains more than its own share is
 expected to take longer by that factor: this time is the cost of the missing replica, and no stall.
 
-A shrunk replica counts by its samples, and is expected to take as long for them as its speed says.
+A shrunk replica counts by its samples, and is expected to take as long for them as its speed implies.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class Timeline:
         }
 
     def observe(self, entry: Entry) -> None:
-        self.now = max(self.now, entry[1])  # "last_fault" tells an earlier time
+        self.now = max(self.now, entry[1])  # "last_fault" has an earlier time
         handler = self._handlers.get(entry[0])
         if handler is not None:
             handler(entry)
@@ -132,7 +132,7 @@ class Timeline:
             self._gap.quiet = False
 
     def _on_dropped(self, entry: Entry) -> None:
-        """A contributor gave the open round up. What a catcher drops, or what is over, delays nobody."""
+        """Mark a contributor's drop of the open round. Drops by catchers or of old rounds delay nothing."""
         if entry[5] == self._round and (entry[2], entry[3]) in self._plan and self._given_up < self._round:
             self._given_up = self._round
             self._mark("close", self._round)
@@ -206,7 +206,7 @@ class Timeline:
         self._lacking = len(speeds) * gap.stretch - self._shares if min(speeds) < 1 else 0.0
 
     def finish(self) -> Stalls:
-        """What came of it. The timeline takes no more entries after this."""
+        """Compute the result. No entries may follow."""
         commits = len(self.gaps)
         expected = _expected(self.gaps)
         gap, self._gap = self._gap, None

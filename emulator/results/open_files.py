@@ -12,10 +12,10 @@ import resource
 from ..config.settings import RunSettings
 
 OF_ONE = 24  # of one process alone: log, trace, schedule, libraries while they are loaded
-OF_THE_GATE = 4  # before the store; it also triples what each connection to the store takes
+OF_THE_GATE = 4  # of the store's gate, which also triples the cost of each store connection
 OF_A_WORKER = 6  # pipes and connections of one more worker, seen from the first
 OF_A_HOST = 8  # the same against real time: a gloo device for each connection
-MOST = 1 << 16  # that are tried: nobody who may open so many runs out of them
+MOST = 1 << 16  # at most this many are opened as a test
 
 
 def check_descriptors(settings: RunSettings, first: bool = True) -> str:
@@ -46,7 +46,7 @@ def needed(settings: RunSettings, first: bool = True) -> int:
 
 
 def too_few(error: Exception) -> str:
-    """The line for the user if ``error`` says that no more files can be opened, else ""."""
+    """The line for the user if ``error`` means that no more files can be opened, else ""."""
     said = str(error)
     if getattr(error, "errno", None) != errno.EMFILE and "open files" not in said and "EMFILE" not in said:
         return ""

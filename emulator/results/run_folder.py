@@ -1,14 +1,14 @@
 """The folder of a run, and its files.
 
-settings.json        what was asked for; with it a folder is known as a run's
+settings.json        the settings; also marks the folder as a run's
 schedule.json        every fault that happened: a schedule that can be run again
 events.log           the event log; events.1.log ...: of other workers, read together with it
-summary.json         what came of it
+summary.json         the results
 trace.perfetto.json  for ui.perfetto.dev
 workers.json         with --clock wall, while it runs: its worker processes
 error.txt            only if the emulation itself failed: the traceback
 
-Every file but the log is written beside its place and moved there, so none is ever half there.
+Every file but the log is written atomically, by renaming a temporary file.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PIDS = "workers.json"
 SUMMARY, TRACE, ERROR = "summary.json", "trace.perfetto.json", "error.txt"
 OF_WORKERS = ("events.*.log", "events.*.error")
 FILES = (SETTINGS, SCHEDULE, EVENTS, SUMMARY, TRACE, ERROR, PIDS)
-RUNS = Path("runs")  # where a run goes that names no folder
+RUNS = Path("runs")  # parent of default run folders
 MOST_BYTES = 64 << 20  # of a summary
 MOST_NAMES = 1_000
 
@@ -50,7 +50,7 @@ class RunDir:
 
     @classmethod
     def create(cls, path: Path | None, settings: RunSettings) -> RunDir:
-        """A folder with nothing but the settings in it. A run that lay there is replaced.
+        """A folder with nothing but the settings in it. An earlier run in it is replaced.
 
         None: a new folder in ``runs``. Raises ConfigError for a folder that is in use for something else, and
         where the run would run out of file descriptors.
@@ -148,7 +148,7 @@ def is_run(path: Path) -> bool:
 
 
 def write_atomic(path: Path, content: bytes) -> None:
-    """Whoever looks sees the old file or the new one, never a part. Raises OSError."""
+    """Replace ``path`` atomically. Raises OSError."""
     part = path.with_name(f"{path.name}.{os.getpid()}.part")
     try:
         part.write_bytes(content)
@@ -167,7 +167,7 @@ def _check_free(path: Path) -> None:
 
 
 def _new_folder(seed: int) -> Path:
-    """One that nobody has: two runs may start in the same second."""
+    """Create a unique folder: two runs may start in the same second."""
     name = f"{time.strftime('%Y%m%d-%H%M%S')}-seed{seed}"
     for number in range(1, MOST_NAMES):
         path = RUNS / (name if number == 1 else f"{name}-{number}")

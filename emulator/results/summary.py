@@ -51,7 +51,7 @@ def summary(
 ) -> dict[str, Any]:
     """The object of summary.json. Times in seconds; ``invariants``: name -> {checked, violated}.
 
-    effective_training_time: share of the virtual time, as ``stalls.py`` defines it
+    effective_training_time: share of the virtual time, as ``lost_time.py`` defines it
     faults_injected:         how many faults took effect; ``faults_by_kind`` and ``causes`` split them up
     causes:                  all rows of the table of causes when faults are drawn from it, else those seen
     mtbf_seconds:            what they were drawn with
@@ -59,7 +59,7 @@ def summary(
                              ranks_per_replica, and at most; "refolds": how often others began to be run;
                              "window": faults unfolded ahead; "seats": what a replay needs
     complete:                whether all the steps that were asked for are committed
-    trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: says where runs differ
+    trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: shows where runs differ
     """
     faults = counts.faults_injected
     return {

@@ -22,7 +22,7 @@ class Followed(Progress):
         self._other.building(ranks)
 
     def update(self, run: Running) -> None:
-        """The emulation stands here: a frame of the page."""
+        """Publish a frame of the page."""
         self._other.update(run)
         self._page.publish(
             run.now,

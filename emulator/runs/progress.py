@@ -42,13 +42,13 @@ class Progress:
         self.stop()
 
     def meeting(self, here: int, workers: int) -> None:
-        """So many of the processes that run the job are there. Called often, before all else."""
+        """``here`` of ``workers`` have connected. Called repeatedly, before all other methods."""
 
     def building(self, ranks: int) -> None:
         """The ranks are being made; before the first ``update``."""
 
     def update(self, run: Running) -> None:
-        """The emulation stands here. Called a few times a second."""
+        """Show the run's current state. Called a few times a second."""
 
     def widening(self, window: int) -> None:
         """A run that folds begins again, with ``window`` faults known ahead."""
@@ -57,7 +57,7 @@ class Progress:
         """The checker has read ``done`` of ``total`` entries."""
 
     def stop(self) -> None:
-        """Nothing more is told."""
+        """End the display."""
 
 
 class Lines(Progress):
@@ -140,7 +140,7 @@ def _again(window: int) -> str:
 
 
 def progress(steps: int, quiet: bool = False, stream: TextIO | None = None) -> Progress:
-    """What fits ``stream`` (standard error)."""
+    """The display that suits ``stream`` (default: standard error)."""
     stream = sys.stderr if stream is None else stream
     if quiet:
         return Progress()
@@ -148,7 +148,7 @@ def progress(steps: int, quiet: bool = False, stream: TextIO | None = None) -> P
 
 
 def fields(run: Running, steps: int, wall: float) -> dict[str, str]:
-    """What is told of a run, in order. ``wall``: seconds since it began."""
+    """The progress fields of a run, in order. ``wall``: seconds since it began."""
     return {
         "step": f"{run.steps_committed:,} of {steps:,}{_left(run.steps_committed, steps, wall)}",
         "virtual time": clock(run.now),
@@ -164,7 +164,7 @@ def one_line(run: Running, steps: int, wall: float) -> str:
 
 
 def states(replicas: Sequence[str]) -> str:
-    """How many replicas are in each state; "up" is told always."""
+    """How many replicas are in each state; "up" is always shown."""
     count = Counter(replicas)
     known = [name for name in STATES if count[name] or name == "up"]
     return ", ".join(f"{count[name]} {name}" for name in [*known, *sorted(set(count) - set(STATES))])

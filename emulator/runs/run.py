@@ -1,6 +1,6 @@
-"""One emulation from settings to summary: runs it into a folder, checks its log, writes what came of it.
+"""One emulation from settings to summary: runs it, checks its log, and writes the results to a folder.
 
-Whatever ends a run early (Ctrl-C, a failure of the emulation itself), what there is by then is written.
+Partial results are written if Ctrl-C or a failure of the emulator ends the run early.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .progress import Progress
 if TYPE_CHECKING:
     from ..workers.wire import Meeting
 
-CHECK_EVERY = 1 << 15  # entries between two words about the progress of the check
+CHECK_EVERY = 1 << 15  # entries between progress updates of the check
 OnSpan = Callable[[int, str, float, float, dict[str, Any]], None]
 
 
@@ -41,7 +41,7 @@ class RunError(Exception):
 
 @dataclass
 class Outcome:
-    """What came of a run. ``offending``: the first events of each violated invariant."""
+    """The result of a run. ``offending``: the first events of each violated invariant."""
 
     summary: dict[str, Any]
     expected: frozenset[str] = frozenset()
@@ -53,7 +53,7 @@ class Outcome:
 
 @dataclass
 class Checked:
-    """What the log says of the invariants and of the time. ``error``: traceback if the check broke off."""
+    """The verdicts and lost time from the log. ``error``: traceback if the check failed."""
 
     result: Result
     stalls: Stalls
@@ -73,9 +73,9 @@ class Ended(NamedTuple):
 def make_emulation(
     settings: RunSettings, faults: Faults, log: EventLog, on_span: OnSpan | None, crossing: Any = None
 ) -> Any:
-    """The driver of emulated ranks. The one place that knows which; tests put another in its place.
+    """Create the ``Emulation``. Tests replace this function.
 
-    crossing: the way to other workers that run a part of the job
+    crossing: the link to other workers that run a part of the job
     """
     from ..emulation import Emulation
 
@@ -91,9 +91,9 @@ def run(
 ) -> Outcome:
     """Run, check, write.
 
-    meeting: where workers are met that somebody else has started
+    meeting: the rendezvous of externally started workers
     A run that folds begins anew, with more faults known ahead, when one struck a rank that was folded.
-    Raises RunError or ConfigError for what the user can mend, OSError of the disk.
+    Raises RunError or ConfigError for what the user can fix, OSError of the disk.
     """
     began, window = time.perf_counter(), 0
     while True:
@@ -157,7 +157,7 @@ def _crew(
 
 
 def _keep_faults(settings: RunSettings, folder: RunDir, emulation: Any) -> str:
-    """Before anything else goes wrong: the faults make the run repeatable. Returns why they are not kept."""
+    """Save the faults first, since they make the run repeatable. Returns a traceback on failure, else ""."""
     try:
         folder.write_schedule(settings.shape(), emulation.faults_injected)
     except ScheduleError:
@@ -211,7 +211,7 @@ def drive(emulation: Any, log: EventLog, progress: Progress, team: Crew | None =
 def check(path: Path, entries: int, steps: int, trace: TraceWriter, progress: Progress) -> Checked:
     """One pass over the log for the invariants, the lost time, and the instants of the trace.
 
-    Ctrl-C, or a log that cannot be read on, ends the pass; what was found until then stands.
+    Ctrl-C, or a log that cannot be read on, ends the pass; the results so far are kept.
     """
     reader, timeline = LogReader(path), Timeline(steps)
     checker: Checker | None = None
@@ -239,7 +239,7 @@ def _result(checker: Checker | None, reader: LogReader, failed: bool) -> Result:
         return Result({}, failures=["the event log is empty: nothing was checked"])
     if not failed:
         return checker.finish(reader.truncated)
-    # The checker may be in the middle of something: only what it has counted is to be had.
+    # The checker's state may be inconsistent, so use only its counts.
     found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in checker.invariants}
     lines = [f"{name}: violated {each.violated} times" for name, each in found.items() if each.violated]
     return Result(found, failures=lines, entries=checker.entries)
@@ -265,6 +265,6 @@ def _write(
 def _outcome(found: dict[str, Any], result: Result, interrupted: bool, error: str) -> Outcome:
     offending = {name: each.first for name, each in result.invariants.items() if each.violated}
     failures = result.failures
-    if interrupted or error:  # what was never checked may just not have come yet
+    if interrupted or error:  # unchecked invariants are no failure of a partial run
         failures = [line for line in failures if line.split(":")[0] in offending]
     return Outcome(found, result.expected, failures, offending, interrupted, error)

@@ -1,10 +1,9 @@
-"""Keeps a job folded: positions that behave alike are run once and counted (design 5).
+"""Keeps a job folded: of positions that behave alike, one representative is run (design 5).
 
-Faults are known before they happen. The positions that the next few of them touch (the *window*) are run for
-themselves, and whatever stands in another relation to them in the tree than the rest, too: the run is
-*unfolded* there before a fault can make a difference. When one of them has happened and the job has
-recovered, the positions are seated anew (``reseat.py``). Where faults come too densely for that, one will
-strike a position that is folded: then the run begins again from the start with twice the window.
+Faults are known in advance. The positions that the next few (the *window*) affect are *unfolded*, that is,
+run individually; positions that relate differently to them in the tree get separate classes. After such a
+fault and the recovery, representatives are chosen again (a *seating*, see ``refold.py``). If faults come too
+densely for that, one hits a folded position, and the run restarts from the beginning with twice the window.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Widen(Exception):
 
 
 class Folds:
-    """Who is run in a job, and when that changes.
+    """Decides which positions are run, and when that changes.
 
     window:  how many faults are unfolded ahead
     seats:   (round, positions that were unfolded on purpose) of each seating
@@ -59,7 +58,7 @@ class Folds:
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
 
     def repeat(self, seats: list[tuple[Round, list[Position]]]) -> None:
-        """Seat as an earlier run did, which knew faults that it did not live to see."""
+        """Reuse an earlier run's seatings, which may depend on faults drawn for after its end."""
         self._repeated = dict(seats)
 
     def begin(self) -> None:
@@ -67,7 +66,7 @@ class Folds:
         self._sit(0, self._positions(0), [])
 
     def meta(self) -> dict[str, object]:
-        """What the log's first entry says of who is run."""
+        """The representatives and class sizes, for the log's first entry."""
         return {"positions": list(self.seating.positions), "counts": self.seating.sizes}
 
     def report(self) -> dict[str, Any]:
@@ -89,7 +88,7 @@ class Folds:
         process.rank.member.hear_only(self.seating.family(position))
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None:
-        """``process`` tells its parent or child something, while no link fails."""
+        """Send to a parent or child over a healthy link."""
         latency = self._latency.get((process.address, to))
         if latency is None:
             latency = self._job.network.link(process.address, to)[0]
@@ -97,7 +96,7 @@ class Folds:
         self.deliver(process, to, message, now + latency)
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Whoever is run for ``to`` hears it, once for all who are told the same."""
+        """Deliver to the representative of ``to``, once for its whole class."""
         replica, at = process.address
         speaker, hearer, times = self.seating.route(at, to[1])
         process.sent += times
@@ -112,7 +111,7 @@ class Folds:
     # -- faults --------------------------------------------------------------------------------------
 
     def happens(self, fault: AnyFault) -> None:
-        """``fault`` is about to take effect. Raises Widen if what it hits is not run for itself."""
+        """``fault`` is about to take effect. Raises Widen if it hits a folded position."""
         self._coming.happened(fault)
         self._planned = [other for other in self._planned if other is not fault]
         shape, target = self._job.shape, fault.target()
@@ -131,7 +130,7 @@ class Folds:
     # -- seating -------------------------------------------------------------------------------------
 
     def committed(self, round: Round) -> None:
-        """``round`` was committed. Half-way through the update that follows is the time to look."""
+        """After a commit, try to refold halfway through the update, if that is due."""
         if self._due(round):
             self._job.kernel.at(self._job.now + LOOK_AFTER_S, self._look, round)
 
@@ -165,7 +164,7 @@ class Folds:
         return sorted({p for fault in self._planned for p in fault.target().positions(self._job.shape)})
 
     def _sit(self, round: Round, touched: list[Position], keys: list[tuple[object, ...]]) -> None:
-        """Seat so that ``touched`` are run for themselves, and none that stand unlike for each other."""
+        """Choose representatives: ``touched`` run individually, and different ``keys`` separate classes."""
         job, ranks = self._job, self.seating.ranks
         alone: dict[Position, Hashable] = {position: position for position in touched}
         colours = combined(ranks, self._links, alone, *([keys] if keys else []))

@@ -1,16 +1,15 @@
 """Of positions whose rings are in the same state, one runs and the others copy its result.
 
-Until something from outside comes between, the rings of all positions usually stand alike: equal
-counters, equal times, equal messages under way. Then one position's ring runs as always, event by
-event through the protocol; what came of it (the state of its rings, the times of its NICs, what is still
-under way) is copied to the other positions. What differs is worked out for each rank: the data, from the
-gradients of its own position, and its vote, by the protocol itself.
-A position that differs in anything runs by itself, and so does every position when something other than
-messages of the ring passed. ``tests/emulator/test_alike.py`` holds the traces of both ways together.
+Between outside events, the rings of all positions usually have equal counters, times and messages in flight.
+One of them then runs through the protocol, event by event, and its result (ring states, NIC times, messages
+in flight) is copied to the others. Data and votes are still computed for each rank: the data from its
+position's gradients, the vote by the protocol itself. A position that differs in any way runs by itself, and
+so do all if anything but ring messages occurred. ``tests/emulator/test_alike.py`` compares the traces with
+and without this.
 
-Nor are the others brought there at once, as long as their ranks have nothing to say: a crash makes a round
-of many short stretches, and to walk over all ranks at each would cost more than what happens there.
-Whoever touches a rank from outside its ring *settles* its lane first.
+Copying is deferred until a rank can vote: a crash splits a round into many short intervals, and visiting all
+ranks in each would cost more than their events. Code that touches a rank from outside its ring must *settle*
+its lane first.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from ..job.process import RING, Process
 from ..job.process_state import ProcessState
 
 Due = list[tuple[float, list[Any]]]
-Plain = list[tuple[float, list[tuple[Replica, Replica, Any]]]]  # hears, speaks, what; without data
-DEVICE = -2  # who speaks when a gradient is ready
-GONE = -3  # in place of who speaks to a process that has ended
+Plain = list[tuple[float, list[tuple[Replica, Replica, Any]]]]  # receiver, sender, message without data
+DEVICE = -2  # the sender of BucketReady
+GONE = -3  # replaces the sender if the receiver has ended
 KEPT = 4  # rounds whose gradients are kept
-SHORT = 30  # events of a lane that are run sooner than they are copied
-FEWEST = 4  # lanes for which looking whether they are alike is worth its while
+SHORT = 30  # up to this many events, running a lane is faster than copying
+FEWEST = 4  # with fewer lanes, comparing them does not pay
 
 
 class LaneRank(NamedTuple):
@@ -81,7 +80,7 @@ class RecordedRank(NamedTuple):
 class Recording(NamedTuple):
     """The result of running a lane, which equal lanes copy.
 
-    number: of this record; lanes that stand where it ended have it
+    number: identifies the recording, and the state of lanes that are at its end
     marks: of each rank of the party
     ready: (time, number) of each rank that may vote, or has voted, in order of time
     due:   what is still under way
@@ -97,8 +96,8 @@ class Recording(NamedTuple):
 
 
 class _Recordings:
-    """Ways by how the lane stood. They are few, and mostly the last one fits again: comparing is quicker than
-    hashing a key of some hundred numbers.
+    """Recordings by initial lane state. There are few, and the last used one usually matches: comparing is
+    quicker than hashing a key of some hundred numbers.
 
     recording: of the key that ``has`` found
     """
@@ -124,7 +123,7 @@ class LockStep:
     """Runs lanes for the kernel, alike ones once.
 
     folded:   counts the lanes that were not run
-    deferred_lanes: how many lanes stand where a record ended, touched by nothing since
+    deferred_lanes: how many lanes are at the end of a recording, untouched since
     """
 
     def __init__(self, job: Job) -> None:
@@ -134,7 +133,7 @@ class LockStep:
         self._recorded = self._records = 0
         self._defers = job.settings.clock == "virtual" and not job.settings.fold
         self._links: dict[Position, tuple[Tier, ...]] = {}
-        # What the members of a ring put in: position -> round.
+        # The gradients of each ring's members, by position and round.
         self._shares: list[dict[Round, Any]] = [{} for _ in range(job.config.ranks_per_replica)]
 
     def opened(self, position: Position, task: Task, round: Round, shape: Geometry, exchange: Any) -> None:
@@ -169,7 +168,7 @@ class LockStep:
     # -- alike? ------------------------------------------------------------------------------------
 
     def _lane_key(self, lane: Lane) -> object | None:
-        """A key that is equal for lanes that stand alike; None for a lane that must run by itself."""
+        """A key that is equal for lanes in the same state; None for a lane that must run by itself."""
         if lane.stands is not None:
             return lane.stands.number, lane.voting
         party = self._party(lane.number)
@@ -181,7 +180,7 @@ class LockStep:
         return lane.voting, self._links_of(lane.number), images, moving
 
     def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Rings with no message under way show nothing of their links, and go on differently."""
+        """Part of the key: rings with no message in flight look equal even if their links differ."""
         links = self._links.get(position)
         if links is None:
             links = self._links[position] = self._job.network.topology.across(position)
@@ -201,7 +200,7 @@ class LockStep:
             if share is not None and (len(shares) > 1 or share.ring is None):
                 return None
             if share is not None and share.plan.round not in self._shares[position]:
-                return None  # of long ago: what was put in is no longer kept
+                return None  # an old round, whose gradients are no longer kept
             party.append(LaneRank(process, share))
         return party if any(part.share for part in party) else None
 
@@ -212,7 +211,7 @@ class LockStep:
     # -- run one ---------------------------------------------------------------------------------
 
     def _record(self, lane: Lane) -> Recording | None:
-        """Run the lane, and what came of it; None if it cannot be a pattern for others."""
+        """Run the lane and record the result; None if other lanes cannot copy it."""
         self.settle(lane)
         job, party = self._job, self._party(lane.number)
         assert party is not None, "a lane that stands somewhere has ranks that do"
@@ -241,7 +240,7 @@ class LockStep:
     # -- let others follow ---------------------------------------------------------------------------
 
     def _follow(self, lane: Lane, recording: Recording) -> int:
-        """The lane comes to where the recorded one came."""
+        """Apply ``recording`` to the lane, deferred if possible."""
         self.folded += 1
         lane.behind.append(recording)
         lane.voting = recording.voting
@@ -261,7 +260,7 @@ class LockStep:
         lane.stands = recording
 
     def settle(self, lane: Lane) -> None:
-        """Something touches a rank of ``lane``."""
+        """Bring the ranks of ``lane`` up to date. Call it before touching one."""
         if lane.behind:
             self._catch_up(lane)
         elif lane.stands is not None:
@@ -269,13 +268,13 @@ class LockStep:
             self.deferred_lanes -= 1
 
     def settle_all(self) -> None:
-        """Something may touch any rank."""
+        """Settle all lanes."""
         if self.deferred_lanes:
             for lane in self._job.lanes:
                 self.settle(lane)
 
     def _catch_up(self, lane: Lane) -> Party:
-        """The ranks of the lane become what those of the recorded ones became."""
+        """Apply the lane's deferred recordings to its ranks."""
         ways: list[Recording] = lane.behind
         lane.behind = []
         self.settle(lane)
@@ -302,7 +301,7 @@ class LockStep:
             self._fill(process, share)
 
     def _fill(self, process: Process, share: Share) -> None:
-        """Give a rank the data that its counters say it has: finished chunks, and what lies in slots."""
+        """Give a rank the data that its counters imply: finished chunks, and the content of its slots."""
         ring, round, i = share.ring, share.plan.round, share.task.index
         assert ring is not None
         shares = self._shares[process.address[1]][round]
@@ -312,7 +311,7 @@ class LockStep:
             exchange.finish(count, shares.totals())
         buffers = process.rings.get(round)
         if buffers is None:
-            return  # it applies the round already, while others still hear acknowledgements
+            return  # it is already applying the round, while others still receive acknowledgements
         slots = len(buffers.slots)
         for number in range(ring.freed, ring.filled):
             buffers.slots[number % slots] = shares.passed(i, number)
@@ -351,7 +350,7 @@ class LockStep:
 
 
 class EndedProcess:
-    """A process that has ended, for another position: nothing comes of what it is told."""
+    """A stand-in for an ended process in a copied lane. It ignores all events."""
 
     alive = False
 
@@ -372,7 +371,7 @@ class _Before:
         self._voted = part.share is not None and part.share.state >= ShareState.VOTED
 
     def mark(self, votes: list[ProcessState], free: float) -> RecordedRank:
-        """What it has now; but for its vote, which each rank casts for itself."""
+        """The rank's state now, without its vote, which each rank casts itself."""
         process, share = self.part
         sent = process.sent - self._sent - votes.count(process)
         stale = process.rank.member.stale - self._stale
@@ -389,7 +388,7 @@ class _Before:
 class _Ready:
     """When each rank of a party was measured or, later, had its last acknowledgement: what a vote needs.
 
-    strangers: whether somebody heard something who is not of the party: a zombie, whose successor is
+    strangers: whether a process outside the party, a zombie, handled an event
     """
 
     def __init__(self, party: Party) -> None:

@@ -1,9 +1,9 @@
 """Which positions do the same, and which of them is run for all: arithmetic on the tree of a replica.
 
 The positions of a replica are coloured by all that makes them differ: their links, what is about to happen
-to them, how they stand. A *class* is a set of positions of one colour whose parents are of one class, and
+to them, their state. A *class* is a set of positions of one colour whose parents are of one class, and
 whose children fall into the same classes as often (colour refinement; on a tree, once up and once down is
-all of it). Then what one position of a class sends and hears, the others send and hear, too: one is run and
+all of it). Then what one position of a class sends and receives, the others do, too: one is run and
 counted.
 """
 
@@ -20,8 +20,7 @@ from ..cluster.network import Topology
 
 
 class Route(NamedTuple):
-    """``hearer``, which is run, hears it as from ``speaker``; it stands for ``times`` messages of the
-    sender."""
+    """The representative ``hearer`` receives the message as from ``speaker``; it counts ``times`` times."""
 
     speaker: Position
     hearer: Position
@@ -53,7 +52,7 @@ def classes(colours: Sequence[int], fan_out: int) -> list[int]:
 def link_colours(topology: Topology, fan_out: int) -> list[int]:
     """Colours by the links of a position: to its parent, and to its like in replicas of one building.
     Position 0 has its own: the leader is there."""
-    firsts = range(0, topology.replicas, topology.config.buildings)  # the others stand as one of these does
+    firsts = range(0, topology.replicas, topology.config.buildings)  # other buildings are laid out alike
     names: dict[object, int] = {}
     colours = []
     for position in range(topology.ranks):
@@ -74,11 +73,11 @@ def combined(ranks: int, *shades: Sequence[Hashable] | dict[Position, Hashable])
 
 
 class Seating:
-    """Who is run.
+    """The representatives of a folded job.
 
     positions:  those that are run, in ascending order
-    stands_in:  by position: who is run for it
-    counts:     by position that is run: for how many
+    stands_in:  the representative of each position
+    counts:     the class size of each representative
     """
 
     def __init__(self, of_class: Sequence[int], fan_out: int, preferred: Iterable[Position] = ()) -> None:
@@ -104,7 +103,7 @@ class Seating:
         return self.counts[self.stands_in[position]] == 1
 
     def family(self, position: Position) -> tuple[Position, ...]:
-        """The children whom ``position``, which is run, tells and hears: the first of each class."""
+        """The children with which representative ``position`` communicates: the first of each class."""
         first: dict[Position, Position] = {}
         for child in self._children(position):
             first.setdefault(self.stands_in[child], child)

@@ -1,11 +1,10 @@
 """Changes which positions of a folded job are run, at moments when that is safe.
 
-It is made while every rank of every replica applies one and the same round: a fifth of a second in which
-nothing is under way but the answers of the devices (``ftruntime/protocol/twin.py``). A replica that has no
-process then is no hindrance; one that catches up is. A position that begins to be run becomes what the one
-was that has stood for it, with a state of its own made from that one's: the same in all replicas, though not
-the one that it would have come to by itself. A position that is run no more goes without a trace: who stands
-for it equals it.
+It is safe while all ranks apply the same round: 0.2 s in which only device completions are pending
+(``ftruntime/protocol/twin.py``). A replica without processes does not prevent it; one that catches up does. A
+newly run position is cloned from its former representative, with a state derived from that one's. This state
+is equal in all replicas, but differs from that of an unfolded run. A position that is no longer run is simply
+dropped, since its representative is equivalent.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from .position_classes import Seating
 
 
 def state_of(position: Position, state: int) -> int:
-    """A state for ``position`` from the ``state`` of who has stood for it."""
+    """Derive a state for ``position`` from the ``state`` of its former representative."""
     return mix(state ^ mix(position * GOLDEN + 1))
 
 
@@ -59,7 +58,7 @@ def _bare(device: FingerprintDevice, now: float) -> bool:
 
 
 def position_key(job: Job, position: Position, now: float) -> tuple[object, ...]:
-    """How the ranks at ``position`` stand in all replicas: where equal, they do the same from here on."""
+    """The state of ``position`` in all replicas. Positions with equal keys behave alike from here on."""
     found: list[object] = []
     for replica in range(job.config.replicas):
         process = job.processes.get((replica, position))
@@ -74,8 +73,7 @@ def position_key(job: Job, position: Position, now: float) -> tuple[object, ...]
 
 
 def reseat(job: Job, old: Seating, new: Seating) -> list[list[Any]]:
-    """Run the positions of ``new`` from here on. Returns what the log says of those that were not run
-    before."""
+    """Switch to the positions of ``new``. Returns the log fields of the newly run ones."""
     for process in job.processes.values():
         job.messages_of_the_dead += process.sent * process.weight
         process.sent = 0
@@ -92,7 +90,7 @@ def reseat(job: Job, old: Seating, new: Seating) -> list[list[Any]]:
 
 
 def _share_out(job: Job, old: Seating, fresh: list[Position]) -> None:
-    """Checkpoints have a shard for each position that is run; one of long ago is still the position's."""
+    """Add shards for the ``fresh`` positions to all checkpoints, keeping any that exist."""
     for shards in job.storage.values():
         for position in fresh:
             if position not in shards:
@@ -101,7 +99,7 @@ def _share_out(job: Job, old: Seating, fresh: list[Position]) -> None:
 
 
 def _seat(job: Job, replica: Replica, old: Seating, fresh: list[Position]) -> list[Any]:
-    """Processes for ``fresh`` in ``replica``; what the log says of them."""
+    """Create processes for ``fresh`` in ``replica``, and return their log fields."""
     mates = job.hosts.teams[job.processes[replica, 0].life]
     said: list[list[int]] = []
     for position in fresh:
@@ -113,7 +111,7 @@ def _seat(job: Job, replica: Replica, old: Seating, fresh: list[Position]) -> li
 
 
 def _double(job: Job, model: Process, position: Position) -> Process:
-    """A process at ``position`` that is as far as ``model``: it applies, and will say so when it is done."""
+    """Clone ``model`` for ``position`` in mid-update, and schedule its Applied event."""
     address = (model.address[0], position)
     device = model.device.twin(position, state_of(position, model.device.state))
     process = Process(job, twin(model.rank, position), device, address, model.life)

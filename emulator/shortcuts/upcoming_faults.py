@@ -12,7 +12,7 @@ MOST_DRAWN = 8  # interruptions drawn ahead for each fault that is looked for: n
 
 
 class DrawnFaults(Iterator[Interruption]):
-    """An endless iterator of interruptions that can be looked at before they come, and begun anew.
+    """An endless iterator of interruptions with look-ahead and restart.
 
     due: what was taken last and has not happened yet
     """
@@ -30,7 +30,7 @@ class DrawnFaults(Iterator[Interruption]):
         return found
 
     def coming(self, number: int) -> list[Interruption]:
-        """The next ``number`` of them, which stay to come."""
+        """Peek at the next ``number`` interruptions."""
         while len(self._ahead) < number:
             drawn = next(self._source, None)
             if drawn is None:

@@ -54,7 +54,7 @@ class WorkerResult(msgspec.Struct, array_like=True):
 
 
 class RunTotals(NamedTuple):
-    """What the logs of all workers come to, and the bytes of memory that all had at most."""
+    """Totals over the logs of all workers, and the sum of their peak memory in bytes."""
 
     trace_hash: str
     sums: Sums
@@ -63,7 +63,7 @@ class RunTotals(NamedTuple):
 
 
 class Interruptible(Protocol):
-    """``interrupted``: the run is to end when it next looks around."""
+    """``interrupted``: the run is to end at its next check."""
 
     interrupted: bool
 
@@ -106,7 +106,7 @@ class Crew:
         return nullcontext() if self.crossing is None else gently(self.crossing)
 
     def finish(self) -> None:
-        """The run is over: hear what the others have done. Raises WorkersError."""
+        """Collect the other workers' results. Raises WorkersError."""
         if self._wire is not None:
             for rank in self._wire.others:
                 part = msgspec.msgpack.decode(self._wire.hear(rank), type=WorkerResult)
@@ -123,7 +123,7 @@ class Crew:
 
     @property
     def messages(self) -> int:
-        """That ranks of the other workers sent."""
+        """The number of messages that ranks of the other workers sent."""
         return sum(part.messages for part in self.parts)
 
     def total(self, log: EventLog) -> RunTotals:
@@ -144,7 +144,7 @@ def crew(
 ) -> Iterator[Crew]:
     """The workers of a run. They write their logs beside ``log``.
 
-    meeting: where workers that somebody else has started are met; None: this one starts the others
+    meeting: the rendezvous of externally started workers; None: this one starts the others
     on_arrival:    how many are there, while they are waited for
     Raises WorkersError when they do not meet.
     """
@@ -246,7 +246,7 @@ def _see_off(others: list[Any]) -> None:
 
 
 def agree(wire: Wire, settings: RunSettings) -> None:
-    """Raises WorkersError if the workers are not of one version, or were not told the same."""
+    """Raises WorkersError if the workers differ in version or settings."""
     wire.agree("version", release() or "?")
     encoded = msgspec.json.encode(msgspec.structs.replace(settings, port=0, corpus=()))
     wire.agree("settings", hashlib.blake2b(encoded, digest_size=8).hexdigest())
@@ -258,7 +258,7 @@ def part_path(log: Path, rank: int) -> Path:
 
 
 def _spawned(settings: RunSettings, schedule: Schedule | None, meeting: Meeting, log: Path) -> None:
-    """A worker that worker 0 has started, and that it speaks for: nothing is printed here."""
+    """The main function of a spawned worker. Errors go to a file, which worker 0 reports."""
     threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
         work(settings, schedule, meeting, log)
@@ -275,14 +275,14 @@ def _end_with_parent() -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
-    time.sleep(ORPHANED_S)  # it may see for itself, and close its log
+    time.sleep(ORPHANED_S)  # time to detect the loss itself and close its log
     os._exit(QUIET)
 
 
 def work(
     settings: RunSettings, schedule: Schedule | None, meeting: Meeting, log: Path, elsewhere: bool = False
 ) -> None:
-    """What a worker but worker 0 does, to its end.
+    """Run any worker other than worker 0.
 
     elsewhere: ``log`` lies where worker 0 does not see it, and is sent
     Raises WorkersError when the workers do not meet, do not match, or one is lost.
@@ -291,7 +291,7 @@ def work(
         raise WorkersError(line)
     from .wire import Wire
 
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all: worker 0 decides what comes of it
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # only worker 0 handles Ctrl-C
     wire = Wire(meeting)
     try:
         agree(wire, settings)

@@ -1,6 +1,6 @@
 """What one worker sends another: one packet for each window of virtual time.
 
-A message is encoded once, however many ranks hear it, and is one object again for all that hear it there.
+A message is encoded once, however many ranks receive it, and decoded into one shared object.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ class Delivery(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
-    """Times in virtual seconds.
+    """A worker's bounds, in virtual seconds.
 
-    next:   of its next event
-    felt:   before which no event outside its lanes can be felt by another worker
-    quiet:  the same, by one that is told no votes while no leader heeds a yes at once
-    lanes:  of the next event in its lanes
-    voted:  before which nothing that its lanes do can be felt
-    heavy:  of the next instant that takes long
+    next:   its next event
+    felt:   the earliest effect on another worker of its events outside lanes
+    quiet:  the same for a worker that receives no votes, while no leader reacts to a yes at once
+    lanes:  the next event in its lanes
+    voted:  the earliest effect of its lanes on another worker
+    heavy:  its next instant with many events
     """
 
     next: float
@@ -58,12 +58,12 @@ class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packet(msgspec.Struct, array_like=True):
-    """What a worker says to another at the end of a window. Times in virtual seconds.
+    """What a worker sends to another at the end of a window. Times in virtual seconds.
 
-    progress: how far it is, beside what it is told now
-    sent_bounds:  by worker, how soon it tells that one anything, and when others can feel that (felt, quiet)
+    progress: its bounds, without the messages that it receives in this exchange
+    sent_bounds:  by worker, the earliest delivery to it, and that delivery's bounds (felt, quiet)
     careful:  whether links fail, as far as it knows
-    heeded:   whether some leader heeds a yes at once
+    heeded:   whether some leader reacts to a yes at once
     tie:      up to when lanes may run at most
     over:     when the run is over, if it is known
     """
@@ -83,7 +83,7 @@ _packet = msgspec.msgpack.Decoder(Packet)
 
 
 class Outbox:
-    """What is to be told to one worker at the end of the window."""
+    """The messages to send to one worker at the end of the window."""
 
     def __init__(self) -> None:
         self._seen: dict[int, int] = {}  # by identity: equal messages are mostly one object
@@ -91,7 +91,7 @@ class Outbox:
         self.deliveries: list[Delivery] = []
         self.messages: list[bytes] = []
         self.hub_messages: list[tuple[float, Any]] = []
-        # When the first thing is heard, and can be felt by others: as ``WorkerProgress`` has it.
+        # The earliest delivery, and its earliest effects on other workers, as in ``WorkerProgress``.
         self.first = self.felt = self.quiet = float("inf")
 
     def message(self, message: m.Message) -> int:

@@ -7,13 +7,13 @@ import random
 import socket
 from typing import Final
 
-OWN: Final = range(15_000, 32_000)  # no kernel gives one of these to a connection that asks for any port
+OWN: Final = range(15_000, 32_000)  # below the default range of ephemeral ports
 TRIES: Final = 100
 
 
 def free_port() -> int:
-    """A port of the loopback that nobody has just now. Seconds may pass until somebody listens there, and no
-    connection gets it by chance meanwhile. Raises OSError if there is none."""
+    """A loopback port that is free now. It is not ephemeral, so no outgoing connection takes it in the
+    seconds before a server binds it. Raises OSError if there is none."""
     for _ in range(TRIES):
         port = random.SystemRandom().choice(OWN)
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):

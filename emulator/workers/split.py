@@ -1,8 +1,8 @@
 """Which worker runs which positions in virtual time.
 
-A worker has the same positions of all replicas, so that rings, taps and fetches stay inside it; what crosses
-is what ranks of one replica tell each other in its tree. Whole subtrees go to one worker, so that few edges
-of the tree are cut; position 0, with the leaders, is worker 0's.
+A worker has the same positions of all replicas, so that rings, taps and fetches stay inside it; only messages
+in a replica's tree cross between workers. Whole subtrees go to one worker, so that few edges of the tree are
+cut; position 0, with the leaders, is worker 0's.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..cluster.network import ROUNDED, Network
 
 
 class Split(NamedTuple):
-    """Who runs what.
+    """The assignment of positions to workers.
 
     owners:     worker by position
     positions:  those of each worker, in ascending order
@@ -32,8 +32,8 @@ class Split(NamedTuple):
     torn: frozenset[Position]
 
     def distances(self, network: Network, fan_out: int) -> list[float]:
-        """For each position: seconds before anything that happens to its ranks can be felt by another worker.
-        What ranks of a replica tell each other goes along the edges of its tree."""
+        """For each position, the least seconds until an event there can affect another worker: the shortest
+        path along the replica's tree."""
         ranks = len(self.owners)
         found = [math.inf] * ranks
         edges: list[list[tuple[Position, float]]] = [[] for _ in range(ranks)]
@@ -59,7 +59,7 @@ class Split(NamedTuple):
 
 
 def _latency(network: Network, a: Position, b: Position) -> float:
-    """The least over all replicas; those of one building stand as others do in theirs."""
+    """The least latency over all replicas. Buildings are laid out alike, so the first suffices."""
     topology = network.topology
     firsts = range(0, topology.replicas, topology.config.buildings)
     return ROUNDED * min(network.link((replica, a), (replica, b))[0] for replica in firsts)

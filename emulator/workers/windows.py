@@ -1,13 +1,13 @@
-"""Windows of virtual time: how far each worker may run before it must hear of the others.
+"""Windows of virtual time: how far each worker may run before it must synchronise with the others.
 
-No worker touches another sooner than ``lookahead`` seconds, so whoever knows everybody's next event knows up
-to when nothing can come from them. Lanes that nobody tells anything before a vote is done run further, up to
-what comes of others' events outside of lanes (``kernel.py``). What a worker tells in a window shortens it,
-for an answer may come.
+No worker affects another within ``lookahead`` seconds, so the workers' next event times bound when a message
+can arrive. Leaf lanes receive nothing before a vote completes, so they run further, up to the earliest effect
+of other workers' events outside lanes (``kernel.py``). Sending a message shortens the window, because a reply
+may come.
 
-Mostly the worker of the leaders alone hears votes of others. What the rest hear of a yes comes from the
-store, ``horizon`` later, unless a leader knows already what became of the round: so they run on past each
-other's votes, and all come to the end of a round together.
+Usually only the leaders' worker receives votes from other workers. A yes affects the rest only through the
+store, ``horizon`` later, unless a leader already knows the round's outcome. So they run past each other's
+votes, and all reach the end of a round together.
 """
 
 from __future__ import annotations
@@ -72,16 +72,16 @@ class Windows:
         self._felt = EffectBounds(job.kernel.coming, self._distance)
         self._votes_felt = EffectBounds(job.kernel.coming_votes, self._distance)
         self._horizon = job.kernel.horizon
-        self._quiet = False  # no leader heeds a yes at once, and no link fails
+        self._quiet = False  # no leader reacts to a yes at once, and no link fails
         leaves = [p for p in self.positions if p >= job.kernel.inner_lanes]
         self._from_leaves = min((self._distance[p] for p in leaves), default=math.inf)
 
-    # -- what is told ------------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------------------
 
     def tell(
         self, process: ProcessState, to: Address, message: m.Message, arrival: float, ordered: bool
     ) -> None:
-        """A rank tells another of its replica, which is run elsewhere."""
+        """Send a message to a rank of the same replica in another worker."""
         rank = self._owners[to[1]]
         out = self._out[rank]
         index = out.message(message)
@@ -92,20 +92,20 @@ class Windows:
             self._job.kernel.outside_events += 1
 
     def command(self, command: HubMessage, now: float) -> None:
-        """The hub tells the hosts of all others."""
+        """Send a hub command to all other workers."""
         for out in self._out.values():
             out.hub_messages.append((now + COMMAND_S, command))
             self._note_sent(out, now + COMMAND_S, self._lookahead)
 
     def report(self, report: HubMessage, now: float) -> None:
-        """A host tells the hub, which is elsewhere."""
+        """Send a host's report to the hub's worker."""
         out = self._out[0]
         out.hub_messages.append((now + SEES_DEATH_S, report))
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """Something is heard at ``arrival``, and an answer can be here ``distance`` later; or ``quiet``, if
-        it is a yes that no leader heeds at once."""
+        """A message arrives at ``arrival``, so end the window before a reply can come: ``distance`` later, or
+        ``quiet`` later for a yes to which no leader reacts at once."""
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)
@@ -140,7 +140,7 @@ class Windows:
         return min(stop, *(min(other.felt, other.voted) for other in others))
 
     def _progress_of(self, rank: int, packets: dict[int, Packet]) -> WorkerProgress:
-        """How far worker ``rank`` is, with what all have told it now."""
+        """The bounds of worker ``rank``, including the messages sent to it in this exchange."""
         own = packets[rank].progress
         bounds = [packet.sent_bounds[rank] for packet in packets.values()]
         first, felt, quiet = (min(times) for times in zip(*bounds, strict=True))
@@ -149,7 +149,7 @@ class Windows:
         )
 
     def _exchange(self) -> dict[int, Packet]:
-        """Tell the others how far this worker is, and take in what they tell. By worker, this one too."""
+        """Exchange packets with the other workers. Returns them by worker, including this one's."""
         job, nobody = self._job, (math.inf, math.inf, math.inf)
         sent_bounds = [nobody] * self._wire.workers
         for rank, out in self._out.items():
@@ -157,7 +157,7 @@ class Windows:
         careful = job.careful() != frozenset()
         over, tie = (math.inf, math.inf) if job.hub is None else (job.hub.over, job.tie())
         if self.interrupted:
-            over = 0.0  # everybody ends here
+            over = 0.0  # ends all workers
         common = (self._own_progress(), sent_bounds, careful, self._heeded(), tie, over)
         raw = {}
         for rank, out in self._out.items():
@@ -182,7 +182,7 @@ class Windows:
         )
 
     def _heeded(self) -> bool:
-        """Whether some leader would tell its ranks something as soon as they have all said yes."""
+        """Whether some leader would send to its ranks as soon as all have voted yes."""
         if not self.is_hub:
             return False
         leaders = [team[0].rank.leader for team in self._job.hosts.teams.values() if 0 in team]
@@ -202,9 +202,9 @@ class Windows:
 
 
 class EffectBounds:
-    """Before when nothing of what is due here outside of lanes (``coming``) can be felt by another worker.
+    """The earliest time at which the local events outside lanes (``coming``) can affect another worker.
 
-    distances: seconds that this takes from each position; others, of the hub say, may be felt at once
+    distances: the delay from each position; events without one, such as the hub's, get the least
     """
 
     def __init__(self, coming: UpcomingFaults, distances: list[float]) -> None:
@@ -213,13 +213,13 @@ class EffectBounds:
         self._known: dict[float, tuple[int, float]] = {}  # of each time: events looked at, least distance
 
     def soonest(self) -> float:
-        """Virtual seconds. Looks at what is due soon, once at each event."""
+        """The bound in virtual seconds. Examines only early events, and each of them once."""
         found, known = math.inf, {}
         for time, due, last in self._coming():
             if time + self._least >= found:
                 break
             count, least = self._known.get(time, (0, math.inf))
-            if count > len(due):  # others than were looked at
+            if count > len(due):  # the list was replaced
                 count, least = 0, math.inf
             if least > self._least:
                 least = self._closest(due[count::2], least)
@@ -240,7 +240,7 @@ class EffectBounds:
 
 
 def _nothing(_: object, now: float) -> None:
-    """Nobody is there to hear it."""
+    """The receiver has ended."""
 
 
 def _deliver(process: Process, delivery: Delivery, message: m.Message) -> None:

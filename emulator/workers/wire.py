@@ -1,7 +1,7 @@
 """Packets between workers over torch.distributed's gloo: one send and one receive for each peer and window.
 
 gloo's own waiting has no bound but that of its group, and a lost peer shows as an error of the pending
-receive. Both are told in one line that names the worker.
+receive. Both are reported in one line that names the worker.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ..results.open_files import too_few
 from .errors import WorkersError
 
 LOOPBACK = "127.0.0.1"
-LOOKS_EVERY_S = 0.02  # for who has come
+LOOKS_EVERY_S = 0.02  # polling interval of the rendezvous
 REAPED_S = 1.0  # until a process that lost its connection is seen to have ended
 FIRST = 1 << 14  # bytes of the first message of a packet; what does not fit comes in a second
 HEADER = struct.Struct("<I")
@@ -52,9 +52,9 @@ class Meeting(NamedTuple):
 class Wire:
     """The group of all workers.
 
-    lost: says of processes that this one started which have ended, and how; "" if none has. Told whether all
-          have met: one that leaves before that is not one that lost another
-    on_arrival: how many of how many are there, while they are waited for
+    lost: describes a spawned worker that has ended; "" if none has. Its argument is whether all have met:
+          before that, no exit can be due to the loss of a peer
+    on_arrival: called with (arrived, total) during the rendezvous
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Wire:
         on_arrival: Callable[[int, int], object] = lambda here, workers: None,
     ) -> None:
         """Meet the others. Raises WorkersError when one does not come in time, or the port is taken."""
-        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # what went wrong is told in one line, here
+        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # errors are reported here, in one line
         self.rank, self.workers = meeting.rank, meeting.workers
         self.others = [rank for rank in range(meeting.workers) if rank != meeting.rank]
         self._lost_children = lost
@@ -93,7 +93,7 @@ class Wire:
             ) from None
 
     def agree(self, what: str, value: str) -> None:
-        """Hold ``value`` against every other worker's. Raises WorkersError naming who differs."""
+        """Compare ``value`` with every other worker's. Raises WorkersError naming one that differs."""
         for rank, theirs in self.exchange(dict.fromkeys(self.others, value.encode())).items():
             if theirs.decode() != value:
                 raise WorkersError(
@@ -223,7 +223,7 @@ def _host(meeting: Meeting) -> str:
 
 
 def _served(meeting: Meeting, host: str, token: bytes, opened: ExitStack) -> dist.Store:
-    """Workers that others have started can be told from strangers only with a token."""
+    """Externally started workers can only be authenticated with a token."""
     where = f"{meeting.address}:{meeting.port}"
     try:
         if meeting.spawned or token:
@@ -246,7 +246,7 @@ def _gather(
     lost: Callable[[bool], str],
     on_arrival: Callable[[int, int], object],
 ) -> None:
-    """Wait until all are there. Raises WorkersError that names who is not."""
+    """Wait for all workers. Raises WorkersError naming the missing ones."""
     store.set(f"here/{meeting.rank}", "")
     missing, until = list(range(meeting.workers)), time.monotonic() + meeting.seconds
     while missing := [rank for rank in missing if not store.check([f"here/{rank}"])]:
