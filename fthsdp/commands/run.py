@@ -41,6 +41,10 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 @click.option("--faults", type=PATH, metavar="FILE", help="A schedule of faults.")
 @click.option("--random-faults", type=click.IntRange(1, 10_000), help="So many, one every third step.")
 @click.option("--seed", default=0, help="Of the random faults.")
+@click.option(
+    "--on-gpu-loss", type=click.Choice(["restart", "shrink"]), default="restart",
+    help="Only restart can be rehearsed; fthsdp launch and fthsdp emulate can shrink.",
+)  # fmt: skip
 @click.option("--order-seed", type=int, help="Delay GPU work, and interleave streams as this seed decides.")
 @click.option("--memory-gib", type=AMOUNT, help="Of each GPU, in place of the model's.")
 @click.option(
@@ -73,6 +77,11 @@ def run(**options: Any) -> int:
 @contextlib.contextmanager
 def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
     check_command(o["command"])
+    if o["on_gpu_loss"] == "shrink":  # it reshards the real state, which placeholders and folded ranks lack
+        raise ConfigError(
+            "--on-gpu-loss shrink does not run on mock GPUs: give it to fthsdp launch with a small model on "
+            "CPUs, or to fthsdp emulate (docs/shrink.md)"
+        )
     _, on_host = parse_gpus(o["mock_gpu"])
     for name in ("faults", "random_faults", "folder", "slowdown"):
         if o[name] and not o["replicas"]:

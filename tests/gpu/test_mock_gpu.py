@@ -126,6 +126,7 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 --ranks 8192 -- a.py", "give --fold"),
         ("h100:8 --fold --unfold 8 -- a.py", "--ranks above 8"),
         ("h100 --random-faults 1 -- a.py", "give --replicas"),
+        ("h100:2 --replicas 2 --on-gpu-loss shrink -- a.py", "give it to fthsdp launch"),
         ("h100 --replicas 2 --folder . -- a.py", "not empty"),
         ("h100 --replicas 2 --faults f.json -- a.py", "zombie needs fthsdp emulate"),
     ],
