@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from .checkpoints.catalogue import durable
 from .formats import refusal_of_json
 
 FORMAT: Final = 1
@@ -42,10 +42,7 @@ class ShrinkRules(msgspec.Struct, frozen=True):
 
 def write_rules(folder: Path, rules: ShrinkRules) -> None:
     """Atomically, also when several replicas do it at once. Raises OSError."""
-    folder.mkdir(parents=True, exist_ok=True)
-    fresh = folder / f"{FILE}.{secrets.token_hex(4)}"
-    fresh.write_bytes(msgspec.json.encode(rules))
-    fresh.replace(folder / FILE)
+    durable(folder / FILE, msgspec.json.encode(rules))
 
 
 def read_rules(folder: Path) -> ShrinkRules:

@@ -7,7 +7,6 @@ faults.jsonl if somebody noted what was done to the processes: entries of the lo
 
 from __future__ import annotations
 
-import os
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import msgspec
 
 from conformance.checker import Entry, LogReader
+from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import INCOMPLETE
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import JobConfig
@@ -29,6 +29,7 @@ CONFIG = "job.json"  # in the folder of journals
 FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
 FAULTS = "faults.jsonl"
 FOLDING = "folding.json"  # in the folder of journals, if the job is folded
+FOLDING_FORMAT = 1
 INJECTED = "injected"  # the cause of a crash that the rank has noted itself
 SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
 
@@ -39,28 +40,30 @@ class Folding(msgspec.Struct, frozen=True):
     positions: tuple[int, ...]
     counts: tuple[int, ...]
     launched: tuple[int, ...]
+    format: int = FOLDING_FORMAT
 
 
 def write_folding(folder: Path, folding: Folding) -> None:
     """All replicas write the same, perhaps at once."""
-    fresh = folder / "journals" / f"{FOLDING}.{os.getpid()}"
-    fresh.write_bytes(msgspec.json.encode(folding))
-    fresh.replace(fresh.with_name(FOLDING))
+    durable(folder / "journals" / FOLDING, msgspec.json.encode(folding))
 
 
 def read_folding(folder: Path) -> Folding | None:
     path = folder / "journals" / FOLDING
-    return msgspec.json.decode(path.read_bytes(), type=Folding) if path.exists() else None
+    return msgspec.json.decode(_read_json(path, FOLDING_FORMAT), type=Folding) if path.exists() else None
 
 
 def read_config(folder: Path) -> JobConfig:
     """Raises OSError, ConfigError for a newer format, and msgspec.ValidationError or DecodeError for a file
     that is none."""
-    path = folder / "journals" / CONFIG
+    return msgspec.json.decode(_read_json(folder / "journals" / CONFIG, FORMAT), type=JobConfig)
+
+
+def _read_json(path: Path, known_format: int) -> bytes:
     content = path.read_bytes()
-    if why := refusal_of_json(content, FORMAT):
+    if why := refusal_of_json(content, known_format):
         raise ConfigError(f"{path}: {why}")
-    return msgspec.json.decode(content, type=JobConfig)
+    return content
 
 
 def whole_log(folder: Path) -> list[Entry]:

@@ -14,6 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.profiler import record_function
 
 from ftruntime.checkpoints import folder_of
+from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.errors import ConfigError
@@ -89,9 +90,7 @@ class RankProcess:
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), shelf)]
         if me.journals is not None and me.position == 0:
-            fresh = me.journals / f"job.{me.replica}"  # all replicas write the same; nobody sees half of it
-            fresh.write_bytes(msgspec.json.encode(self.drivers[0].config))
-            fresh.replace(me.journals / "job.json")
+            durable(me.journals / "job.json", msgspec.json.encode(self.drivers[0].config))
 
     def _samples(self, samples: int | None, accumulation: int | None) -> int:
         """Of a replica in a step."""

@@ -11,7 +11,7 @@ import faultinject
 from conformance.checker import LogReader
 from conformance.results import load as load_report
 from emulator.config.settings_file import make_settings
-from emulator.journals.run_log import read_config
+from emulator.journals.run_log import Folding, read_config, read_folding, write_folding
 from emulator.results.run_folder import RunDir
 from fthsdp.commands.faults import _reached
 from fthsdp.fuzz.replay import read_case
@@ -20,6 +20,7 @@ from ftruntime.driver.journal import Journal
 from ftruntime.formats import header, refusal, refusal_of_json
 from ftruntime.observe.store_query import connect
 from ftruntime.protocol.config import LATER, JobConfig
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DurableRegister, history_of
 from tests.released import surface
 from tests.released.test_surface import RELEASED
@@ -94,3 +95,14 @@ def test_a_job_that_the_first_release_began_has_the_same_digest():
     fresh = surface.files()[what].keys() - RELEASED["files"][what].keys()
     fresh = {key for key in fresh if key.rpartition(".")[0] not in fresh}
     assert fresh <= set(LATER), "name new settings in LATER, or jobs of earlier releases cannot go on"
+
+
+def test_folding_is_written_with_a_number_and_read_without_one(tmp_path):
+    folding, file = Folding((0, 1), (1, 7), (0,)), tmp_path / "journals" / "folding.json"
+    write_folding(tmp_path, folding)
+    assert json.loads(file.read_text())["format"] == 1
+    file.write_text('{"positions": [0, 1], "counts": [1, 7], "launched": [0]}')
+    assert read_folding(tmp_path) == folding
+    file.write_text('{"format": 2}')
+    with pytest.raises(ConfigError, match="format 2 is newer than 1"):
+        read_folding(tmp_path)
