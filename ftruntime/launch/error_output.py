@@ -64,8 +64,8 @@ class ErrorOutput:
     def file(self, name: str, life: int) -> IO[bytes]:
         """Standard error for the process ``name`` in ``life``. The caller closes it."""
         path, old = (self._folder / f"{name}-{number}.txt" for number in (life, life - LIVES_KEPT))
-        self.forward()
         if name in self._outputs:
+            self._forward(self._outputs[name])
             self._outputs.pop(name).file.close()
         for stale in [path, *([old, Path(f"{old}.1")] if self._limit_bytes < math.inf else [])]:
             stale.unlink(missing_ok=True)
@@ -75,19 +75,23 @@ class ErrorOutput:
 
     def last(self, name: str) -> str:
         """The last line of the process that looks like an error, or else its last line."""
-        self.forward()
-        tail = self._outputs[name].tail if name in self._outputs else ""
-        lines = [line.strip() for line in tail.splitlines() if line.strip()]
+        if (output := self._outputs.get(name)) is None:
+            return ""
+        self._forward(output)
+        lines = [line.strip() for line in output.tail.splitlines() if line.strip()]
         errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
         return short((errors or lines or [""])[-1])
 
     def forward(self) -> None:
         """Write what is new to this process's standard error."""
         for output in self._outputs.values():
-            with ignoring_write_errors():
-                if text := output.read(self._limit_bytes):
-                    sys.stderr.write(CONTROL.sub(lambda found: found[1] or plain(found[0]), text))
-                    sys.stderr.flush()
+            self._forward(output)
+
+    def _forward(self, output: _Output) -> None:
+        with ignoring_write_errors():
+            if text := output.read(self._limit_bytes):
+                sys.stderr.write(CONTROL.sub(lambda found: found[1] or plain(found[0]), text))
+                sys.stderr.flush()
 
     def close(self) -> None:
         self._timer.cancel()

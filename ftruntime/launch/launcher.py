@@ -122,7 +122,6 @@ class Launcher:
         self._rest_s, self._longest_s, self._journal, self._changed = rest_s, longest_s, journal, changed
         self._error, self._hosts, self._hang_s = error, hosts or ThisMachine(loop), hang_seconds()
         self._replicas = {number: _Replica(number, self._lives_before(number), tries) for number in replicas}
-        self._registered: dict[Replica, tuple[int, str]] = {}
         self.head: Head | None = None
         self._calls = 0
         self.repeated = RepeatedErrors(tries)
@@ -156,7 +155,9 @@ class Launcher:
 
     def incarnation(self, number: Replica) -> int:
         """Of the present life; 0 while it has not registered."""
-        incarnation, nonce = self._registered.get(number, (0, ""))
+        if self.head is None or number >= len(self.head.incarnations):  # relaunched with more replicas
+            return 0
+        incarnation, nonce = self.head.incarnations[number]
         return incarnation if nonce.startswith(f"{number}/{self._replicas[number].life}/") else 0
 
     # -- starting ------------------------------------------------------------------------------
@@ -403,7 +404,7 @@ class Launcher:
 
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
-            self.head, self._registered = change.head, dict(enumerate(change.head.incarnations))
+            self.head = change.head
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
 

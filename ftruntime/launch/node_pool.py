@@ -97,6 +97,7 @@ class NodePool:
         self._nodes: dict[str, _Node] = {}
         self._busy: dict[str, _Part] = {}  # by node
         self._parts: dict[Replica, list[_Part]] = {}  # of the newest life
+        self._failed: set[Replica] = set()  # a rank of the newest life has failed
         self._reserved: list[_Node] = []
         self._missing: tuple[Position, ...] = ()  # in the life for which those are reserved
         self._tick = 0
@@ -139,6 +140,7 @@ class NodePool:
             nodes, self._reserved, count = self._reserved, [], self._job.local_ranks
             meeting = nodes[position // count].report.meeting
             self._parts[replica] = self._split(Assignment(replica, life, 0, count, meeting, self._missing))
+            self._failed.discard(replica)
             self.release(replica)
             for part, node in zip(self._parts[replica], nodes, strict=False):
                 if part.ranks:
@@ -264,18 +266,17 @@ class NodePool:
             for other in self._parts[part.assignment.replica]:
                 self._order(other, "notice")
         for ended in report.exits:
-            if ended.status and part.action == "run" and not self._has_failed(part.assignment.replica):
+            if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
                 say(f"rank {part.assignment.replica}/{ended.position} failed first, on node {report.name}")
                 node.home, node.failed_tick = None, self._tick
             self._exited(part, ended.position, ended.status, ended.error)
-
-    def _has_failed(self, replica: Replica) -> bool:
-        return any(rank.status for part in self._parts[replica] for rank in part.ranks.values())
 
     def _exited(self, part: _Part, position: Position, status: int, error: str) -> None:
         rank = part.ranks[position]
         if rank.status is None:
             rank.status, rank.error = status, error
+            if status:
+                self._failed.add(part.assignment.replica)
             if not _alive(part):
                 self._busy.pop(part.node, None)
             rank.exited()

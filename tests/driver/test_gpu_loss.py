@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import signal
+from types import SimpleNamespace
 
 import pytest
 
-from ftruntime.launch import launcher, node, node_pool
+from ftruntime.launch import launcher
 from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
 from ftruntime.protocol.ids import MemberId
-from ftruntime.protocol.store import LeaseChanged
+from ftruntime.protocol.store import HeadChanged, LeaseChanged
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import Endpoint
 from tests.wire.pair import turn_until
 
-from .test_nodes import Site
+from .test_nodes import Site, running
 
 SINGLE = ShrinkRules(((0,), (1,), (2,), (3,)), (2, 3, 4))
 PAIRS = ShrinkRules(((0, 1), (2, 3)), (1, 2))
@@ -42,9 +43,10 @@ class ShrinkingSite(Site):
         return told
 
     def registers(self):
-        for r in (0, 1):
-            life = self.launcher.life(r)
-            self.launcher._registered[r] = (life + 1, f"{r}/{life}/nonce")
+        lives = {r: self.launcher.life(r) for r in (0, 1)}
+        incarnations = [(life + 1, f"{r}/{life}/nonce") for r, life in lives.items()]
+        self.launcher._watched(HeadChanged(SimpleNamespace(incarnations=incarnations)))
+        for r, life in lives.items():
             self.launcher._watched(LeaseChanged(MemberId(r, life + 1), True))
 
     def fail(self, name, number=signal.SIGTERM):
@@ -55,17 +57,9 @@ class ShrinkingSite(Site):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    for module in (node, node_pool):
-        monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
-    for name in ("RETRY_S", "GROW_S", "VERDICT_S"):
-        monkeypatch.setattr(launcher, name, 0.02)
-    made = ShrinkingSite(tmp_path)
-    made.rules(SINGLE)
-    made.join("abcd")
-    made.expect("aabb", "ccdd")
-    yield made
-    for part in (made.pool, made.launcher, *made.nodes.values()):
-        part.close()
+    write_rules(tmp_path / "layouts", SINGLE)
+    with running(ShrinkingSite, tmp_path, monkeypatch, "abcd") as made:
+        yield made
 
 
 def test_a_replica_returns_without_the_lost_gpu_and_grows_when_its_file_is_deleted(site):

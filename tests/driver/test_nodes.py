@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 
 import pytest
@@ -77,16 +78,27 @@ class Site:
             del self.nodes[name]._report
 
 
+@contextlib.contextmanager
+def running(kind, folder, monkeypatch, nodes):
+    """A ``Site`` of this kind with short timers, whose replicas have started."""
+    for module in (node, node_pool):
+        monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
+    for name in ("RETRY_S", "GROW_S", "VERDICT_S"):
+        monkeypatch.setattr(launcher, name, 0.02)
+    made = kind(folder)
+    try:
+        made.join(nodes)
+        made.expect("aabb", "ccdd")
+        yield made
+    finally:
+        for part in (made.pool, made.launcher, *made.nodes.values()):
+            part.close()
+
+
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    for module, name in ((node, "HEARTBEAT_S"), (node_pool, "HEARTBEAT_S"), (launcher, "RETRY_S")):
-        monkeypatch.setattr(module, name, 0.02)
-    made = Site(tmp_path)
-    made.join("abcde")
-    made.expect("aabb", "ccdd")
-    yield made
-    for part in (made.pool, made.launcher, *made.nodes.values()):
-        part.close()
+    with running(Site, tmp_path, monkeypatch, "abcde") as made:
+        yield made
 
 
 def test_the_node_of_a_failed_rank_changes_places_with_the_spare_for_any_replica(site):
