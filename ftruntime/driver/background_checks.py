@@ -13,12 +13,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
 import numpy as np
+import xxhash
 
 from .memory import Bytes
 from .ring_bytes import as_floats
 
+HASHED_BYTES: Final = 8 << 20  # in one call; beside busy Python code each call waits 5 ms for the GIL
 PIECE: Final = 1 << 20  # bytes that a processor's cache holds
-ROWS: Final = 256  # of a piece, as it is checked on its way
+ROWS: Final = 256  # of a piece, in the earlier checksum of ranges
 
 
 class BackgroundChecks:
@@ -44,10 +46,22 @@ def checksums(parts: Iterable[Bytes]) -> bytes:
     return b"".join(_sum(part).to_bytes(8, "little") for part in parts)
 
 
-def range_check(part: Bytes) -> int:
-    """32 bits for a range on its way: a CRC of what the rows and columns of its pieces add up to, so that a
-    word that changed or changed its place shows. A CRC of all of it takes three times as long, at both ends
-    of a fetch."""
+def range_check(part: Bytes, before_block: Callable[[], object] = lambda: None) -> bytes:
+    """The checksum that is sent with a range of a state. ``before_block`` may wait."""
+    digest = xxhash.xxh3_64()
+    for start in range(0, len(part), HASHED_BYTES):
+        before_block()
+        digest.update(part[start : start + HASHED_BYTES].data)
+    return digest.digest()
+
+
+def range_matches(part: Bytes, check: object) -> bool:
+    """Donors of earlier releases send an integer, and upgraded replicas fetch from them."""
+    return check == (_earlier_range_check(part) if isinstance(check, int) else range_check(part))
+
+
+def _earlier_range_check(part: Bytes) -> int:
+    """A CRC of the row and column sums of each piece."""
     whole = len(part) // PIECE * PIECE
     check = zlib.crc32(part[whole:].data)
     for piece in part[:whole].view(np.uint64).reshape(-1, ROWS, PIECE // 8 // ROWS):

@@ -1,7 +1,10 @@
-"""Keeps a donor's transfers out of the end of each step.
+"""Keeps a donor's work for a fetch out of the end of each step.
 
 From the last gradient to the next launch the job waits for a chain of small messages. Each would queue behind
-ranges of a fetch, on the control thread and in the network. Before that, computing hides such delays.
+ranges of a fetch: in the network, on the control thread, and for a core. Before that, computing hides delays.
+
+A pause begins shortly before the last gradient is expected, so that ranges in flight have drained by then, or
+at the latest with that gradient. It ends shortly after the next launch.
 """
 
 from __future__ import annotations
@@ -12,26 +15,51 @@ from typing import Final
 from ftruntime.wire import Loop, Timer
 
 LONGEST_S: Final = 20e-3
-PER_SECOND_SENT: Final = 1 / 3  # so a fetch keeps three quarters of the time, however short the steps are
+PER_SECOND_SENT: Final = 1 / 2  # so a fetch keeps two thirds of the time, however short the steps are
+DRAIN_S: Final = 5e-3  # for full socket buffers, or one piece of a snapshot
+LAUNCH_S: Final = 1e-3  # for the training thread to take up its work
 
 
 class BulkPause:
-    """``pause(True)`` stops the bulk lane, and ``pause(False)`` resumes it."""
+    """``pause(True)`` suspends the work, ``pause(False)`` resumes it; ``serving()``: there is such work."""
 
-    def __init__(self, loop: Loop, pause: Callable[[bool], None]) -> None:
-        self._loop, self._pause = loop, pause
-        self._timer: Timer | None = None
-        self._resumed_at = loop.now()
+    def __init__(self, loop: Loop, pause: Callable[[bool], None], serving: Callable[[], bool]) -> None:
+        self._loop, self._pause, self._serving = loop, pause, serving
+        self._begin_timer: Timer | None = None
+        self._end_timer: Timer | None = None
+        self._launched_at = self._changed_at = loop.now()
+        self._compute_s = self._credit_s = 0.0
 
-    def begin(self) -> None:
-        """It also ends by itself, since the round may be waiting for the fetch."""
-        if self._timer is None:
-            earned_s = PER_SECOND_SENT * (self._loop.now() - self._resumed_at)
-            self._timer = self._loop.after(min(LONGEST_S, earned_s), self.end)
+    def launched(self) -> None:
+        """A step begins. It is expected to compute for as long as the last one."""
+        self._launched_at = self._loop.now()
+        if self._end_timer is not None and self._end_timer.due > self._launched_at + LAUNCH_S:
+            self._end_timer.cancel()
+            self._end_timer = self._loop.after(LAUNCH_S, self._end)
+        if self._begin_timer is not None:
+            self._begin_timer.cancel()
+        if self._compute_s > LONGEST_S:
+            self._begin_timer = self._loop.after(self._compute_s - DRAIN_S, self._begin)
+
+    def computed(self) -> None:
+        """The last gradient of the step is ready."""
+        self._compute_s = self._loop.now() - self._launched_at
+        self._begin()
+
+    def _begin(self) -> None:
+        """A pause also ends by itself, since the round may be waiting for the fetch."""
+        if self._end_timer is None and self._serving():
+            self._account(PER_SECOND_SENT)
+            self._end_timer = self._loop.after(min(LONGEST_S, self._credit_s), self._end)
             self._pause(True)
 
-    def end(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer, self._resumed_at = None, self._loop.now()
-            self._pause(False)
+    def _end(self) -> None:
+        self._account(-1.0)
+        self._end_timer = None
+        self._pause(False)
+
+    def _account(self, per_second: float) -> None:
+        """Credit is kept for two pauses, as the first may have come too early."""
+        now = self._loop.now()
+        credit_s = self._credit_s + per_second * (now - self._changed_at)
+        self._credit_s, self._changed_at = min(max(credit_s, 0.0), 2 * LONGEST_S), now

@@ -30,6 +30,7 @@ class Copying:
         self._turn = {view: turn for turn, view in enumerate(order)}
         self._copied = 0  # views, in their order
         self._begun, self._wanted = False, True
+        self._paused = self._all_awaited = False
         self.over = False  # all of it is copied, or given up
         self._news = threading.Condition()
 
@@ -48,12 +49,24 @@ class Copying:
         block = self._pool.take(starts[-1])
         for copied, view in enumerate(dict.fromkeys((*self._turn, *range(len(views)))), 1):
             for start in range(0, len(views[view]), PIECE):
+                if self._turn and view not in self._turn:
+                    self._wait_while_paused()
                 if not self._wanted:
                     return None
                 part, at = views[view][start : start + PIECE], starts[view] + start
                 self._save(part, block[at : at + len(part)])
             self._tell(copied)
         return block
+
+    def pause(self, paused: bool) -> None:
+        """Suspend the part of the copy that no update waits for, such as frozen parameters."""
+        with self._news:
+            self._paused = paused
+            self._news.notify_all()
+
+    def _wait_while_paused(self) -> None:
+        with self._news:
+            self._news.wait_for(lambda: not self._paused or self._all_awaited or not self._wanted)
 
     def give_up(self) -> None:
         """Nobody wants it any more, and nobody who changes the state is to wait for it."""
@@ -70,10 +83,14 @@ class Copying:
     def free(self, view: int) -> None:
         """Wait until ``view`` may be changed; one that was not in the order, until all may be."""
         turn = self._turn.get(view)
+        if turn is None:
+            return self.result()
         with self._news:
-            self._news.wait_for(lambda: self.over or (turn is not None and self._copied > turn))
+            self._news.wait_for(lambda: self.over or self._copied > turn)
 
     def result(self) -> None:
         """Wait until all of it may be."""
         with self._news:
+            self._all_awaited = True
+            self._news.notify_all()
             self._news.wait_for(lambda: self.over)

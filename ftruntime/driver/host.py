@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -24,20 +25,18 @@ from ftruntime.seams import Ranges, Summing
 from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
-from .background_checks import BackgroundChecks, checksums, range_check
+from .background_checks import BackgroundChecks, checksums, range_check, range_matches
 from .copying import Copying
 from .duplication import Duplication
 from .memory import Bytes
 from .place import Place
 from .recomputation import Recomputation
 from .ring_bytes import HeldBytes, RingBytes, SummedBytes, adder, as_lists, whole_units
-from .staged import Staged, bounds
+from .staged import RangeMemory, Staged, bounds
 from .worker import Awaited, Order, Trainee, UpdatesInParts, Work, Worker, compared_parts
 
 SMALL = 64 << 10  # bytes of sums whose norm takes less time than handing them to another thread
-RangePart = tuple[
-    int, int
-]  # (bytes of the whole state, ``range_check`` of the range), sent along with a range
+RangePart = tuple[int, bytes]  # sent with a range: bytes of the whole state, and ``range_check``
 
 
 class Frozen(NamedTuple):
@@ -95,8 +94,11 @@ class Host:
         self.rounds: dict[Round, RingBytes | HeldBytes | SummedBytes] = {}
         self.kept_sums: dict[Round, list[Any]] = {}  # finished chunks of applied rounds, for learners
         self._frozen: dict[Lineage, Frozen] = {}
+        self._serving = threading.Event()  # cleared by ``pause_serving``
+        self._serving.set()
         self._staged: dict[Lineage, Staged] = {}
         self.state_bytes = sum(len(view) for view in trainee.state())
+        self.range_memory = RangeMemory(self.pool, self.state_bytes, ranges)
         self._state_changed()
 
     # -- compute -------------------------------------------------------------------------------
@@ -213,11 +215,7 @@ class Host:
         return self.work is not None and self.reported == len(self._buckets)
 
     def warm_up(self, done: Callable[[], object]) -> None:
-        """A donor's snapshot must not wait for pages: the optimizer's step waits for the snapshot."""
-        reserved = self._beside(
-            self._copier, lambda: _if_there_is_memory(lambda: self.pool.reserve(self.state_bytes))
-        )
-        self._worker.put(Order(self._trainee.warm_up, lambda: self._loop.call(done), (reserved,)))
+        self._worker.put(Order(self._trainee.warm_up, lambda: self._loop.call(done)))
 
     # -- rounds --------------------------------------------------------------------------------
 
@@ -329,12 +327,26 @@ class Host:
 
     # -- states --------------------------------------------------------------------------------
 
+    def reserve(self) -> None:
+        """Before the rank registers: memory for a snapshot or a fetch, so that neither waits for pages."""
+        _if_there_is_memory(lambda: self.pool.reserve(self.state_bytes))
+
     def freeze(self, lineage: Lineage) -> None:
         """Copy the state beside whatever goes on; nothing changes it before that is done."""
         if lineage not in self._frozen:
             copying = self._copying()
             copy = self._beside(self._copier, lambda: _if_there_is_memory(copying.make))
             self._frozen[lineage] = Frozen(copying, copy)
+
+    def pause_serving(self, paused: bool) -> None:
+        """Suspend or resume a donor's snapshots and range checksums (``bulk_pause.py``)."""
+        if paused:
+            self._serving.clear()
+        else:
+            self._serving.set()
+        for frozen in self._frozen.values():
+            # The copying thread works in order, and an update may need a later copy.
+            frozen.copying.pause(paused and len(self._unfinished()) == 1)
 
     def _beside(self, thread: ThreadPoolExecutor, act: Callable[[], Any]) -> Future[Any]:
         """Do ``act`` on ``thread``, in order. What fails there fails the rank."""
@@ -383,25 +395,22 @@ class Host:
         def cut() -> None:
             copy = frozen.copy.result()
             if copy is None:
-                self._loop.call(lambda: done((0, 0), None))
+                self._loop.call(lambda: done((0, b""), None))
                 return
             part = copy[bounds(self.state_bytes, self._ranges, index)]
-            check = range_check(part)
+            check = range_check(part, self._serving.wait)
             self._loop.call(lambda: done((self.state_bytes, check), part.data))
 
         self._beside(self._ranger, cut)
-
-    def landing_range(self, size: int) -> memoryview:
-        """Where a range of ``size`` bytes is to be received: in memory of its own (``staged``)."""
-        return self.pool.take(size).data
 
     def check_range(self, index: int, part: object, data: memoryview, done: Callable[[bool], object]) -> None:
         """Whether range ``index`` has arrived as the ``RangePart`` that came with it says."""
         where = bounds(self.state_bytes, self._ranges, index)
 
         def check() -> None:
-            fits = len(data) == where.stop - where.start
-            intact = fits and part == [self.state_bytes, range_check(np.frombuffer(data, np.uint8))]
+            size, checksum = part if isinstance(part, list) and len(part) == 2 else (None, None)
+            fits = (size, len(data)) == (self.state_bytes, where.stop - where.start)
+            intact = fits and range_matches(np.frombuffer(data, np.uint8), checksum)
             self._loop.call(lambda: done(intact))
 
         self._beside(self._ranger, check)
@@ -423,9 +432,10 @@ class Host:
         """Make the staged state the state."""
         staged = self._staged.pop(lineage)
         assert staged.whole, "a state is installed when all of its ranges are staged"
+        block = self.range_memory.block_of(staged)
 
         def act() -> None:
-            self._put(staged)
+            self._put(staged, block)
             self._trainee.installed()
 
         def changed() -> None:
@@ -436,14 +446,15 @@ class Host:
         after: tuple[Awaited, ...] = (*self._unsummed(), *self._unfinished())
         self._change(act, changed, after)
 
-    def _put(self, staged: Staged) -> None:
-        """Into the place of the state."""
+    def _put(self, staged: Staged, block: Bytes | None) -> None:
+        """Overwrite the state. ``block``: the staged ranges in one piece, if they arrived so."""
         if self._place.near:
             staged.pour(self._trainee.state())
             return
-        state = self.pool.take(self.state_bytes)
-        staged.pour([state.data])
-        self._place.load(self._trainee.state(), state)
+        if block is None:
+            block = self.pool.take(self.state_bytes)
+            staged.pour([block.data])
+        self._place.load(self._trainee.state(), block)
 
     def copied(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
         """Give a copy of the present state to ``done``, on the copying thread, before it can change; in turn,
@@ -512,6 +523,7 @@ class Host:
         }
 
     def close(self) -> None:
+        self.pause_serving(False)
         self._worker.put(None)
         self._checks.close()
         for threads in (self._copier, self._ranger, self._norms):

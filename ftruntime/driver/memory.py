@@ -26,7 +26,7 @@ MAPPED = 1 << 20  # bytes from which a block is mapped
 
 
 class Pool:
-    """Blocks by size, which ``fresh`` makes. It keeps no more free bytes than were ever in use at once.
+    """Blocks by size, which ``fresh`` makes. Free bytes are limited to the reserve plus the peak use.
 
     used, most:  bytes in use now, and at most so far
     """
@@ -35,7 +35,7 @@ class Pool:
         self._fresh = fresh or _fresh
         self._free: dict[int, list[Block]] = {}
         self._lock = threading.RLock()  # the collector may give a block back in the middle of ``_give`` (!)
-        self.used = self.most = self.free = 0
+        self.used = self.most = self.free = self._reserved = 0
 
     def take(self, size: int) -> Bytes:
         """``size`` bytes of anything, as uint8. Raises MemoryError."""
@@ -51,18 +51,25 @@ class Pool:
         weakref.finalize(lease, self._give, block).atexit = False
         return np.frombuffer(cast(bytearray, lease), np.uint8)  # numpy's types omit ctypes arrays
 
-    def reserve(self, size: int) -> None:
-        """Have a block of ``size`` bytes ready, so that who takes it waits for no page.
+    def take_free(self, size: int) -> Bytes | None:
+        """As ``take``, but None where that would allocate."""
+        with self._lock:
+            return self.take(size) if self._free.get(size) else None
 
-        Raises MemoryError.
-        """
-        self.take(size)[:] = 0
+    def reserve(self, size: int) -> None:
+        """Keep a free block of ``size`` bytes whose pages are faulted in. Raises MemoryError."""
+        block = self._fresh(size)
+        np.frombuffer(block, np.uint8)[:: mmap.PAGESIZE] = 0
+        with self._lock:
+            self._reserved += size
+            self.free += size
+            self._free.setdefault(size, []).append(block)
 
     def _give(self, block: Block) -> None:
         size = len(block)
         with self._lock:
             self.used -= size
-            if self.free + size <= self.most:
+            if self.free + size <= self.most + self._reserved:
                 self.free += size
                 self._free.setdefault(size, []).append(block)
 

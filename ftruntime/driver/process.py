@@ -94,6 +94,7 @@ class Driver:
             begins, settings.audit, self._failed,
         )  # fmt: skip
         check_ranges(self.host.state_bytes, self.config.catch_up)
+        self.host.reserve()
         self.host.strict = self.config.not_finite == "exclude"
         if shelf is None and settings.checkpoints is not None:
             shelf = PlainShelf(folder_of(settings.checkpoints, begins.lineage), settings.position)

@@ -27,7 +27,7 @@ class Rounds:
 
     def __init__(self, rig: DriverParts, chunks: Chunks, sums: ExternalSums | None) -> None:
         self._rig, self._chunks, self._sums = rig, chunks, sums
-        self._bulk_pause = BulkPause(rig.loop, rig.links.pause_bulk)
+        self._bulk_pause = BulkPause(rig.loop, self._pause_bulk, lambda: rig.host.resources()["frozen"] > 0)
         rig.host.reads_in_place = rig.settings.config.ftar.sums == "ftar"
         self.acts: Acts = {
             f.Launch: self.launch,
@@ -45,7 +45,7 @@ class Rounds:
     def launch(self, effect: f.Launch) -> None:
         """Work for the training thread, and the bytes of the round; gradients that are there are told of."""
         plan, task, host = effect.plan, effect.task, self._rig.host
-        self._bulk_pause.end()
+        self._bulk_pause.launched()
         timed = self._rig.settings.config.stragglers != "ignore" and not effect.kept
         ready = partial(self._bucket_timed, set()) if timed else self._bucket_computed
         step = plan.base.step
@@ -64,6 +64,10 @@ class Rounds:
                 self._rig.books.reused(plan.round)
             for bucket in range(host.reported):
                 self._rig.soon(e.BucketReady(plan.round, bucket, host.is_finite(bucket)))
+
+    def _pause_bulk(self, paused: bool) -> None:
+        self._rig.links.pause_bulk(paused)
+        self._rig.host.pause_serving(paused)
 
     def _passes_differ(self, step: int, bucket: int) -> None:
         """From the training thread."""
@@ -91,8 +95,7 @@ class Rounds:
             for part in (*self._rig.host.earlier_parts, work):
                 self._rig.books.computed(part)
             self._rig.host.earlier_parts.clear()
-            if self._rig.host.resources()["frozen"]:
-                self._bulk_pause.begin()
+            self._bulk_pause.computed()
         for ready in fresh:  # behind those that a round which took the gradients over has yet to hear of (!)
             self._rig.soon(e.BucketReady(work.round, ready, self._rig.host.is_finite(ready)))
 

@@ -6,7 +6,8 @@ was checked cannot change any more, whatever still arrives (!).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -14,7 +15,7 @@ from ftruntime.protocol.config import CatchUp
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire.connection import QUEUED
 
-from .memory import Bytes
+from .memory import Bytes, Pool
 
 
 def bounds(size: int, ranges: int, index: int) -> slice:
@@ -32,6 +33,36 @@ def check_ranges(size: int, c: CatchUp) -> None:
             f"catch_up.ranges is {c.ranges}: {c.outstanding} ranges of a state of {size >> 20} MiB are too "
             f"much for a connection, make it {needed} at least"
         )
+
+
+class RangeMemory:
+    """Receive buffers for the ranges of a state of ``size`` bytes.
+
+    The first transfer of each range gets its slice of the block reserved for snapshots, unless a checkpoint
+    holds it. That costs no page faults, no pinning and no further memory. Any other transfer gets a
+    block of its own. The reserved block returns to the pool with its last slice.
+    """
+
+    def __init__(self, pool: Pool, size: int, ranges: int) -> None:
+        self._pool, self._size, self._ranges = pool, size, ranges
+        self._block: Callable[[], Bytes | None] = lambda: None
+        self._unused: set[int] = set()
+
+    def take(self, index: int, size: int) -> Bytes:
+        """``size`` bytes for one transfer of range ``index``. Raises MemoryError."""
+        block = self._block()
+        if block is None and (block := self._pool.take_free(self._size)) is not None:
+            self._block, self._unused = weakref.ref(block), set(range(self._ranges))
+        where = bounds(self._size, self._ranges, index)
+        if block is None or index not in self._unused or size != where.stop - where.start:
+            return self._pool.take(size)
+        self._unused.remove(index)
+        return block[where]
+
+    def block_of(self, staged: Staged) -> Bytes | None:
+        """The state in one piece, if every range of ``staged`` was received into the reserved block."""
+        block = self._block()
+        return block if block is not None and staged.lies_in(block) else None
 
 
 class Staged:
@@ -54,6 +85,9 @@ class Staged:
     @property
     def whole(self) -> bool:
         return len(self._parts) == self._ranges
+
+    def lies_in(self, block: Bytes) -> bool:
+        return all(np.may_share_memory(part, block) for part in self._parts.values() if len(part))
 
     def pour(self, views: Sequence[memoryview]) -> None:
         """Copy the state into ``views``, one after the other."""

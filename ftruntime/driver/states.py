@@ -67,7 +67,7 @@ class States:
         inside = 0 <= message.index < self._rig.settings.config.catch_up.ranges
         if not (wanted and inside):
             return None
-        return self._rig.host.landing_range(size)
+        return self._rig.host.range_memory.take(message.index, size).data
 
     def arrived(self, source: Address, message: m.RangeData, payload: memoryview | None) -> None:
         """The copying thread checks it before the protocol hears of it."""

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ftruntime.driver import background_checks
-from ftruntime.driver.background_checks import checksums, finite, range_check
+from ftruntime.driver.background_checks import checksums, finite, range_check, range_matches
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 61])
@@ -52,3 +52,11 @@ def test_one_number_that_is_not_finite_is_seen_wherever_it_is(dtype):
             gradient[place] = value
             assert not finite(gradient.view(np.uint8), dtype)
     assert finite(np.zeros(0, np.uint8), dtype)
+
+
+def test_a_range_from_a_donor_of_release_0_1_0_is_verified():
+    part = (np.arange(2_500_001, dtype=np.uint32) ** 3).view(np.uint8)
+    checks = (877157172, range_check(part))
+    assert all(range_matches(part, check) for check in checks)
+    part[9 << 20] ^= 1
+    assert not any(range_matches(part, check) for check in (*checks, None))

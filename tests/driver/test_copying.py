@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+
 import numpy as np
+import pytest
 
 from ftruntime.driver import copying
 from ftruntime.driver.copying import Copying
@@ -43,3 +46,17 @@ def test_nobody_waits_for_a_copy_that_was_given_up_before_it_began():
     copy.free(0)
     copy.result()
     assert copy.make() is None
+
+
+@pytest.mark.parametrize("end", [lambda c: c.pause(False), lambda c: c.free(0), Copying.give_up])
+def test_a_pause_holds_only_views_that_no_update_waits_for(end):
+    copy = copy_of(lambda part, into: None)
+    copy.pause(True)
+    thread = threading.Thread(target=copy.make, daemon=True)
+    thread.start()
+    copy.free(1)
+    thread.join(0.05)
+    assert not copy.over
+    end(copy)
+    thread.join(60)
+    assert copy.over

@@ -72,17 +72,18 @@ def test_a_pause_holds_only_the_bulk_lane_and_loses_nothing(by_itself, monkeypat
     meet(a, b)
     turn_until(loop, lambda: a.links.settled)
     loop.now = lambda: clock[0]
-    pause = bulk_pause.BulkPause(loop, a.links.pause_bulk)
+    pause = bulk_pause.BulkPause(loop, a.links.pause_bulk, lambda: True)
     clock[0] = 0.3
-    pause.begin()
+    pause.computed()
     for count in range(3):
         a.links.transfer(b.address, Frame(m.Ack(1, 1, count)), bulk=count < 2)
     turn_until(loop, lambda: b.heard)
     assert not a.links.drained
     if by_itself:
-        clock[0] = 0.401  # a quarter of the time
+        clock[0] = 0.451  # a third of the time
     else:
-        pause.end()
+        pause.launched()
+        clock[0] = 0.302
     turn_until(loop, lambda: len(b.heard) == 3)
     assert [ack.count for _, ack in b.heard] == [2, 0, 1]
 

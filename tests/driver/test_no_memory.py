@@ -41,11 +41,11 @@ def store(tmp_path):
 
 
 def test_a_checkpoint_that_finds_no_memory_is_skipped_and_named(store, tmp_path, capfd):
-    """The reserve, the initial state, and the first checkpoint: later ones are written."""
+    """The initial state and the first checkpoint: later ones are written."""
     alone = {"replicas": 1, "ranks_per_replica": 1, "checkpoint_every": 2}
     config, toy = msgspec.structs.replace(CONFIG, **alone), Toy(0)
     driver = Driver(Settings(config, 0, 0, 0, store.where, TOKEN, checkpoints=tmp_path / "kept"), toy)
-    driver.host.pool = Short(3)
+    driver.host.pool = Short(2)
     train(driver, toy, STEPS)
     driver.keeper._disk.shutdown(wait=True)
     assert toy.updates[0] == STEPS

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 import threading
-import zlib
 
 import numpy as np
 import pytest
@@ -31,21 +30,47 @@ def host():
     made.close()
 
 
-def test_what_arrives_after_a_range_was_checked_cannot_change_it(host):
-    """The donor that was too slow sends on while another one's range is staged already."""
-    donor = Toy(0, seed=8)
-    state = np.concatenate([np.frombuffer(view, np.uint8) for view in donor.state()])
-    for index in range(RANGES):
-        part = state[bounds(len(state), RANGES, index)]
-        slow, quick = host.landing_range(len(part)), host.landing_range(len(part))
-        quick[:] = part
-        host.stage("x", index, quick)
-        slow[:] = bytes(len(part))
+def install(host):
     host.install(1, "x", lambda: None)
     host._worker.put(None)
     with pytest.raises(Stopped):
         host._worker.next()
-    assert [bytes(view) for view in host._trainee.state()] == [bytes(view) for view in donor.state()]
+    return b"".join(host._trainee.state())
+
+
+@pytest.mark.parametrize("near", [True, False], ids=["host", "device"])
+@pytest.mark.parametrize("repeated", [(), (2,), range(RANGES)])
+def test_a_fetch_allocates_only_for_repeated_ranges_and_late_bytes_change_nothing(host, near, repeated):
+    """The donor that was too slow sends on while another one's range is staged already."""
+    donor = Toy(0, seed=8)
+    state = np.concatenate([np.frombuffer(view, np.uint8) for view in donor.state()])
+    host._place.near = near
+    host.reserve()
+    for index in range(RANGES):
+        part = state[bounds(len(state), RANGES, index)]
+        slow = host.range_memory.take(index, len(part)) if index in repeated else part.copy()
+        quick = host.range_memory.take(index, len(part)).data
+        quick[:] = part
+        host.stage("x", index, quick)
+        slow[:] = 0
+    del slow, quick
+    assert install(host) == state.tobytes()
+    assert (host.pool.most > len(state)) == bool(repeated)
+    assert host.pool.used == 0 and host.pool.take_free(len(state)) is not None, "ready for a snapshot"
+
+
+def test_a_stalled_transfer_of_an_abandoned_fetch_shares_no_memory_with_the_next(host):
+    host.reserve()
+    size = bounds(host.state_bytes, RANGES, 0).stop
+    stalled = host.range_memory.take(0, size).data[1:]
+    assert not np.may_share_memory(stalled, host.range_memory.take(0, size))
+    assert not np.may_share_memory(stalled, host.pool.take(host.state_bytes))
+
+
+def test_the_reserve_leaves_room_in_the_pool_for_gradients(host):
+    host.reserve()
+    host.pool.take(64)
+    assert host.pool.take_free(64) is not None
 
 
 def test_a_state_that_is_fetched_no_more_is_copied_no_further(host, monkeypatch):
@@ -69,11 +94,11 @@ def test_a_state_that_is_fetched_no_more_is_copied_no_further(host, monkeypatch)
 def test_a_copy_does_not_wait_for_ranges_on_their_way(host, monkeypatch):
     copied, seen = threading.Event(), queue.SimpleQueue()
 
-    def checksum(data):
+    def checksum(*_):
         seen.put(copied.wait(5))
         return 0
 
-    monkeypatch.setattr(zlib, "crc32", checksum)
+    monkeypatch.setattr("ftruntime.driver.host.range_check", checksum)
     host.freeze("x")
     host.range_data("x", 0, lambda part, data: None)
     host.copied(lambda state, reason: copied.set())
