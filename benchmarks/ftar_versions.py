@@ -25,10 +25,11 @@ ROOT = Path(__file__).resolve().parent.parent
 BOUND_S = 600
 Figures = Iterator[tuple[str, float]]
 FETCH = """
-import json, signal
+import dataclasses, json, signal, sys
 from benchmarks import vs_cases, vs_jobs
 signal.signal(signal.SIGTERM, signal.default_int_handler)
-print(json.dumps(vs_cases.fetch(lambda shape: vs_jobs.Ours(shape, ""), vs_jobs.DEFAULT, 1, 10**9, 3)))
+make = lambda shape: vs_jobs.Ours(dataclasses.replace(shape, **json.loads(sys.argv[1])), "")
+print(json.dumps(vs_cases.fetch(make, vs_jobs.DEFAULT, 1, 10**9, 3)))
 """
 
 
@@ -63,12 +64,20 @@ def recovery(checkout: Path) -> Figures:
 
 
 def fetch(checkout: Path) -> Figures:
-    (stall_s,), (_, spread_s) = output(checkout, "-c", FETCH)
+    (stall_s,), (_, spread_s) = output(checkout, "-c", FETCH, "{}")
     yield "a joiner fetches 1 GB: longest step less the median, ms", 1e3 * stall_s
     yield "the same for 20 steps without a joiner, ms", 1e3 * spread_s
 
 
-PARTS = {"wire": wire, "recovery": recovery, "fetch": fetch}
+def snapshot(checkout: Path) -> Figures:
+    """As ``fetch``, but no part of the state is frozen. Earlier checkouts lack this case."""
+    for compute_s in (0.05, 0.5) if checkout == ROOT else ():
+        changes = json.dumps({"state_is_trained": True, "compute_s": compute_s})
+        (stall_s,), _ = output(checkout, "-c", FETCH, changes)
+        yield f"updates wait for the whole snapshot, steps of {compute_s:g} s: delay, ms", 1e3 * stall_s
+
+
+PARTS = {"wire": wire, "recovery": recovery, "fetch": fetch, "snapshot": snapshot}
 
 
 def cell(values: list[float]) -> str:

@@ -61,6 +61,7 @@ class Shape:
     compute_s: float = 0.05
     elements: int = 1
     state_bytes: int = 4096
+    state_is_trained: bool = False  # an update of ours waits for a snapshot of all of it
     patience: float = DEFAULT
     min_replicas: int = 2
     stop_at: dict[int, int] = field(default_factory=dict)
@@ -77,7 +78,7 @@ class Shape:
             "replica": replica, "life": life, "report": str(report), "die_joining": die_joining,
             "replicas": self.replicas, "compute_s": self.compute_s, "elements": self.elements,
             "state_bytes": self.state_bytes, "min_replicas": self.min_replicas, "tell_at": self.tell_at,
-            "tell_every": self.tell_every,
+            "tell_every": self.tell_every, "state_is_trained": self.state_is_trained,
             "stop_at": self.stop_at.get(replica, NEVER) if first else NEVER,
             "fail_at": self.fail_at.get(replica, NEVER) if first else NEVER,
         }  # fmt: skip

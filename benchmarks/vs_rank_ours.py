@@ -61,13 +61,14 @@ class Counts:
         self.report("commit", step, len(plan.contributors), told)
 
     def turns(self) -> list[int]:
-        """Steps change the parameters, and not the rest."""
-        return [0]
+        """Steps change the parameters, and the rest only if the job says so."""
+        return [0, 1] if self.job["state_is_trained"] else [0]
 
     def apply_in_turn(
         self, sums: Sequence[Bytes], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        free(0)
+        for view in self.turns():
+            free(view)
         self.apply(sums, plan, scalars)
 
     def installed(self) -> None:
