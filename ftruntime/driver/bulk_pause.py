@@ -44,6 +44,8 @@ class BulkPause:
     def computed(self) -> None:
         """The last gradient of the step is ready."""
         self._compute_s = self._loop.now() - self._launched_at
+        if self._begin_timer is not None:
+            self._begin_timer.cancel()
         self._begin()
 
     def _begin(self) -> None:

@@ -432,10 +432,9 @@ class Host:
         """Make the staged state the state."""
         staged = self._staged.pop(lineage)
         assert staged.whole, "a state is installed when all of its ranges are staged"
-        block = self.range_memory.block_of(staged)
 
         def act() -> None:
-            self._put(staged, block)
+            staged.pour(self._trainee.state(), self._place.load)
             self._trainee.installed()
 
         def changed() -> None:
@@ -445,16 +444,6 @@ class Host:
         self._forget_work()
         after: tuple[Awaited, ...] = (*self._unsummed(), *self._unfinished())
         self._change(act, changed, after)
-
-    def _put(self, staged: Staged, block: Bytes | None) -> None:
-        """Overwrite the state. ``block``: the staged ranges in one piece, if they arrived so."""
-        if self._place.near:
-            staged.pour(self._trainee.state())
-            return
-        if block is None:
-            block = self.pool.take(self.state_bytes)
-            staged.pour([block.data])
-        self._place.load(self._trainee.state(), block)
 
     def copied(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
         """Give a copy of the present state to ``done``, on the copying thread, before it can change; in turn,

@@ -94,7 +94,7 @@ class OnHost:
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
         at = 0
         for part in parts:
-            part[:] = state.data[at : at + len(part)]
+            np.asarray(part)[:] = state[at : at + len(part)]  # unlike a memoryview, numpy releases the GIL
             at += len(part)
 
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -59,11 +60,6 @@ class RangeMemory:
         self._unused.remove(index)
         return block[where]
 
-    def block_of(self, staged: Staged) -> Bytes | None:
-        """The state in one piece, if every range of ``staged`` was received into the reserved block."""
-        block = self._block()
-        return block if block is not None and staged.lies_in(block) else None
-
 
 class Staged:
     """A state of ``size`` bytes, in ``ranges`` ranges."""
@@ -86,18 +82,15 @@ class Staged:
     def whole(self) -> bool:
         return len(self._parts) == self._ranges
 
-    def lies_in(self, block: Bytes) -> bool:
-        return all(np.may_share_memory(part, block) for part in self._parts.values() if len(part))
-
-    def pour(self, views: Sequence[memoryview]) -> None:
-        """Copy the state into ``views``, one after the other."""
+    def pour(self, views: Sequence[Any], load: Callable[[Sequence[Any], Bytes], None]) -> None:
+        """Copy the state into ``views``, one after the other, with ``Place.load``."""
         assert self.whole, "a state is installed when all of its ranges are staged"
         rest, view = iter(views), memoryview(b"")
         for index in range(self._ranges):
             part = self._parts[index]
             while len(part):
-                if not len(view):
+                while not len(view):
                     view = next(rest)
                 count = min(len(view), len(part))
-                np.asarray(view)[:count] = part[:count]  # unlike a memoryview, numpy lets other threads run
+                load([view[:count]], part[:count])
                 view, part = view[count:], part[count:]

@@ -43,5 +43,9 @@ def test_a_fetch_keeps_about_two_thirds_of_the_time(compute_ms, commit_ms):
     assert 0 < sum(paused) / len(paused) < 0.4
 
 
+def test_a_step_that_ends_early_has_no_second_pause():
+    assert not any(timeline([200, 100], commit_ms=150)[-1][125:])
+
+
 def test_nothing_is_paused_without_a_fetch():
     assert not any(map(any, timeline([100] * 3, commit_ms=6, serving=False)))

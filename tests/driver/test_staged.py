@@ -38,13 +38,11 @@ def install(host):
     return b"".join(host._trainee.state())
 
 
-@pytest.mark.parametrize("near", [True, False], ids=["host", "device"])
 @pytest.mark.parametrize("repeated", [(), (2,), range(RANGES)])
-def test_a_fetch_allocates_only_for_repeated_ranges_and_late_bytes_change_nothing(host, near, repeated):
+def test_a_fetch_allocates_only_for_repeated_ranges_and_late_bytes_change_nothing(host, repeated):
     """The donor that was too slow sends on while another one's range is staged already."""
     donor = Toy(0, seed=8)
     state = np.concatenate([np.frombuffer(view, np.uint8) for view in donor.state()])
-    host._place.near = near
     host.reserve()
     for index in range(RANGES):
         part = state[bounds(len(state), RANGES, index)]
@@ -55,7 +53,7 @@ def test_a_fetch_allocates_only_for_repeated_ranges_and_late_bytes_change_nothin
         slow[:] = 0
     del slow, quick
     assert install(host) == state.tobytes()
-    assert (host.pool.most > len(state)) == bool(repeated)
+    assert host.pool.most == len(state) + sum(len(state[bounds(len(state), RANGES, i)]) for i in repeated)
     assert host.pool.used == 0 and host.pool.take_free(len(state)) is not None, "ready for a snapshot"
 
 
@@ -112,5 +110,5 @@ def test_ranges_fill_views_of_any_sizes(size):
     assert not staged.whole
     staged.keep_all(state)
     views = [bytearray(size // 3), bytearray(0), bytearray(size - size // 3)]
-    staged.pour([memoryview(view) for view in views])
+    staged.pour([memoryview(view) for view in views], OnHost().load)
     assert staged.whole and b"".join(views) == state.tobytes()
