@@ -216,7 +216,7 @@ class TorchTrainee:
         for group, block in zip(self.groups, sums[: len(self.groups)], strict=True):
             flat = self.place.tensor(block).view(torch.float32)
             for param, start, numel in group.pieces:
-                if param.grad is None or param.grad.is_sparse:
+                if param.grad is None or not _same_layout(param.grad, param):
                     param.grad = torch.zeros_like(param)
                 grad = local(param.grad)
                 torch.div(flat[start : start + numel].view(grad.shape), divisor, out=grad)
@@ -233,6 +233,11 @@ class TorchTrainee:
 
     def warm_up(self) -> None:
         """Nothing is left to do: the optimizer and the body have both run before this process joined."""
+
+
+def _same_layout(grad: torch.Tensor, param: torch.Tensor) -> bool:
+    """Tensor parallelism may leave a gradient replicated, or partial: the optimizer would sum that again."""
+    return not grad.is_sparse and getattr(grad, "placements", None) == getattr(param, "placements", None)
 
 
 def _schedulers(given: Any, hooks: UpdateHooks) -> list[Any]:

@@ -13,7 +13,7 @@ from torch import nn  # noqa: E402
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe  # noqa: E402
-from torch.distributed.tensor import distribute_module  # noqa: E402
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_module  # noqa: E402
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # noqa: E402
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module  # noqa: E402
 from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
@@ -24,6 +24,10 @@ from ftruntime.train import replica_mesh  # noqa: E402
 from ftruntime.train.groups import groups_of, one_module  # noqa: E402
 from ftruntime.train.layout import ReplicaLayout  # noqa: E402
 from ftruntime.train.layout_checks import check_model, check_schedules  # noqa: E402
+from ftruntime.train.trainee import TorchTrainee  # noqa: E402
+from ftruntime.train.update import UpdateHooks  # noqa: E402
+
+from .test_trainee import norm_of, plan, sums_of  # noqa: E402
 
 
 @pytest.fixture
@@ -111,3 +115,20 @@ def test_a_schedule_must_be_in_the_mesh_and_leave_gradients_unscaled(join):
             check_schedules(model, checked(model, mesh))
     schedule._loss_fn = partial(nn.functional.cross_entropy, reduction="sum")
     check_schedules(model, checked(model, mesh))
+
+
+@pytest.mark.parametrize(
+    ("of_param", "of_grad"),
+    [(Shard(0), Replicate()), (Replicate(), Partial())],
+    ids=["embedding split by rows", "norm with sequence parallelism"],
+)
+def test_the_optimizer_gets_gradients_that_are_placed_like_their_parameters(join, of_param, of_grad):
+    join(0, 2)
+    mesh, seen = replica_mesh(tp=2), []
+    param = nn.Parameter(DTensor.from_local(torch.zeros(4), mesh, [of_param]))
+    hooks = UpdateHooks(None, lambda update: seen.append(param.grad.placements), None)
+    trainee = TorchTrainee(nn.ParameterList([param]), torch.optim.SGD([param], lr=1), None, hooks=hooks)
+    param.grad, sums = DTensor.from_local(torch.ones(param.shape), mesh, [of_grad]), sums_of(trainee)
+    trainee.apply(sums, plan(divisor=1), norm_of(sums))
+    assert seen == [(of_param,)]
+    assert param.to_local().tolist() == (-sums[0].view("float32")[:4]).tolist()
