@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -27,7 +28,7 @@ from ftruntime.train.environment import environment  # noqa: E402
 from ftruntime.train.feeds import Share, feed_of  # noqa: E402
 from ftruntime.train.shrink import reshard, rules, whole_layout  # noqa: E402
 from ftruntime.train.shrink.boxes import Axis, Sharding, Split, shardings_of  # noqa: E402
-from ftruntime.train.shrink.equivalence import check_gradients, named_parameters  # noqa: E402
+from ftruntime.train.shrink.equivalence import check_gradients, named_parameters, typical_sizes  # noqa: E402
 from ftruntime.train.shrink.hooks import watched  # noqa: E402
 
 from .test_trainee import ENVIRONMENT  # noqa: E402
@@ -180,10 +181,19 @@ def test_a_hook_may_use_anything_but_parameters():
 
 
 def test_gradients_may_differ_by_rounding_only():
-    check_gradients("ab", [[1.0, 2.0], [0.0, 1e-9]], [[1.01, 1.98], [1e-9, 0.0]])
+    check_gradients("ab", [[1.0, 2.0], [0.0, 1e-9]], [[1.01, 1.98], [1e-9, 0.0]], [1.5, 1e-9])
     for wrong in ([0.75, 1.5], [2.0, 1.0], [torch.nan, 2.0]):
         with pytest.raises(ConfigError, match="gradient of a differs"):
-            check_gradients("a", [[1.0, 2.0]], [wrong])
+            check_gradients("a", [[1.0, 2.0]], [wrong], [1.5])
+
+
+def test_one_small_element_of_a_sparse_gradient_is_compared_with_a_typical_one():
+    embedding = torch.zeros(100, 2).index_fill(0, torch.tensor(7), 2.0)
+    others = [None, torch.zeros(2), torch.tensor([torch.inf])]
+    assert typical_sizes([embedding, *others], SimpleNamespace(ranks=1)) == pytest.approx([2, 0, 0, 0])
+    check_gradients("a", [[0.0, 0.02]], [[0.0, 0.05]], [2.0])
+    with pytest.raises(ConfigError, match="differs by 25%"):
+        check_gradients("a", [[0.0, 2.0]], [[0.0, 1.5]], [1.5])
 
 
 def test_the_stored_layout_is_small_keeps_the_digest_and_has_a_format(tmp_path):

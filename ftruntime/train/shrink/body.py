@@ -25,7 +25,7 @@ from ftruntime.train.step import Step
 from ftruntime.train.totals import bucket_bytes
 from ftruntime.train.trainee import TorchTrainee
 
-from .equivalence import check_gradients, gradient_shards, named_parameters, probed
+from .equivalence import check_gradients, gradient_shards, named_parameters, probed, typical_sizes
 from .model_link import ModelLink
 
 
@@ -95,7 +95,7 @@ class ShrunkBody(Body):
             if param._version != version:
                 raise ConfigError(f"the script changed parameter {name} outside an update: remove that line")
         if work.plan is None and self._whole.probe is not None:
-            found = probed(
-                [computed.get(p) for p in self._params.values()], self._link.shardings, self._layout
-            )
-            check_gradients(self._params, self._whole.probe.gradients, found)
+            shards = [computed.get(param) for param in self._params.values()]
+            found = probed(shards, self._link.shardings, self._layout)
+            typical = typical_sizes(shards, self._layout)
+            check_gradients(self._params, self._whole.probe.gradients, found, typical)

@@ -97,11 +97,28 @@ def probed(
     return values.tolist()
 
 
-def check_gradients(names: Iterable[str], whole: list[list[float]], shrunk: list[list[float]]) -> None:
-    """Of results of ``probed``. Raises ConfigError."""
+def typical_sizes(shards: Sequence[Tensor | None], layout: ReplicaLayout) -> list[float]:
+    """For each gradient, the root mean square of the elements that are not 0. A collective."""
+    sums = next(shard for shard in shards if shard is not None).new_zeros(2, len(shards))
+    for number, shard in enumerate(shards):
+        if shard is not None:
+            sums[0, number], sums[1, number] = torch.linalg.vector_norm(shard) ** 2, shard.count_nonzero()
+    if layout.ranks > 1:
+        dist.all_reduce(sums)
+    return (sums[0] / sums[1]).sqrt().nan_to_num(0, 0).tolist()
+
+
+def check_gradients(
+    names: Iterable[str], whole: list[list[float]], shrunk: list[list[float]], typical: list[float]
+) -> None:
+    """Of results of ``probed`` and ``typical_sizes``. Raises ConfigError.
+
+    The probe of a sparse gradient, such as an embedding's, may hit only one element, and one that is so small
+    that it is mostly rounding. So an error counts relative to at least one typical element.
+    """
     floor = NEGLIGIBLE * max(math.hypot(*row) for row in whole + shrunk)
-    for name, expected, found in zip(names, whole, shrunk, strict=True):
-        error, size = math.dist(expected, found), max(math.hypot(*expected), floor)
+    for name, expected, found, element in zip(names, whole, shrunk, typical, strict=True):
+        error, size = math.dist(expected, found), max(math.hypot(*expected), element, floor)
         if not error <= TOLERANCE * size:
             raise ConfigError(
                 f"the gradient of {name} differs by {error / (size or 1):.0%} with fewer ranks along 'tp': "
