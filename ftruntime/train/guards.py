@@ -22,6 +22,7 @@ from torch.optim.swa_utils import AveragedModel
 from ftruntime.protocol.errors import ConfigError
 
 from .groups import WRAPPERS, Group
+from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep, is_mean
 from .trainee import TorchTrainee
 
@@ -97,7 +98,9 @@ class Guards:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
-            if self._first and not isinstance(step, WeightedStep):
+            if self._first and isinstance(step, WeightedStep):
+                stack.enter_context(pipeline_means_refused(step))
+            elif self._first:
                 stack.enter_context(_means_refused(step))
             yield
         self._step, self._first = None, False

@@ -148,7 +148,7 @@ def check_schedules(model: nn.Module, layout: ReplicaLayout) -> None:
 
 
 def _reduction(loss_fn: Any) -> object:
-    """Of one of torch's loss modules or functions. A script's own function does not say."""
+    """Of one of torch's loss modules or functions. ``pipeline_loss`` examines a script's own function."""
     if isinstance(loss_fn, FunctionType | partial):
         return getattr(inspect.signature(loss_fn).parameters.get("reduction"), "default", None)
     return getattr(loss_fn, "reduction", None)

@@ -117,6 +117,11 @@ class WeightedStep(Step):
             self._split, self._filler = True, not self.batch_samples
         return content
 
+    @property
+    def weight(self) -> Tensor | float:
+        """Of the losses that this rank has reported so far."""
+        return self._tally.weight
+
     def __len__(self) -> int:
         return len(self._batches)
 

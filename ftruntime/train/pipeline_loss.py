@@ -1,0 +1,113 @@
+"""Refuses a pipeline whose own loss function returns a mean, which the weight would divide a second time.
+
+The evidence is the end of each loss's autograd graph, read before the backward pass frees its constants. A
+graph that may be a sum is accepted, and so is that of a compiled function, which shows nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from ftruntime.protocol.errors import ConfigError
+
+from .step import WeightedStep, is_mean
+
+MAX_NODES: Final = 1000
+LINEAR: Final = ("ToCopyBackward0", "NegBackward0", "AddBackward0", "SubBackward0")
+
+
+@contextmanager
+def pipeline_means_refused(step: WeightedStep) -> Iterator[None]:
+    """Around the body of ``step``, which may also make the schedule. Raises ConfigError at the last stage."""
+    pipelining = sys.modules.get("torch.distributed.pipelining.schedules")
+    if pipelining is None:
+        yield
+        return
+    base, losses = pipelining._PipelineSchedule, Losses()
+    compute = base._compute_loss
+
+    def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
+        loss = compute(schedule, output, target, *args, **kwargs)
+        if schedule._has_backward:
+            losses.add(loss, target)
+        return loss
+
+    base._compute_loss = examined
+    try:
+        yield
+    finally:
+        base._compute_loss = compute
+    losses.check(step.weight)
+
+
+class Losses:
+    """The terms of the losses of one step."""
+
+    def __init__(self) -> None:
+        self._means, self._has_other_terms = 0, False
+        self._divisors: list[float] = []  # of sums that are divided by what may be their number of items
+
+    def add(self, loss: Any, target: Any) -> None:
+        """Of one microbatch. A mean that is scaled down or added to other means is still a mean."""
+        nodes, labels = [getattr(loss, "grad_fn", None)], target.numel() if isinstance(target, Tensor) else 0
+        for _ in range(MAX_NODES):
+            if not nodes:
+                return
+            node = nodes.pop()
+            if is_mean(node) and getattr(node, "_saved_self_sym_numel", 0) != 1:  # one element may be a sum
+                self._means += 1
+            elif divisor := _count_divided_by(node, labels):
+                self._divisors.append(divisor)
+            elif abs(_factor(node)) <= 1:
+                nodes += [child for child, _ in node.next_functions if child is not None]
+            else:
+                break
+        self._has_other_terms = True
+
+    def check(self, weight: Tensor | float) -> None:
+        """A mean is right if it counts as one item, and a division if it is not by the recorded items."""
+        terms = self._means + len(self._divisors)
+        if self._has_other_terms or not terms or (items := float(weight)) <= terms:
+            return
+        if not self._divisors or math.isclose(sum(self._divisors), items, rel_tol=1e-5):
+            raise ConfigError(
+                f"the loss_fn of the pipeline returns a mean, which the step's weight of {items:g} would "
+                "divide again: return the sum over the microbatch, as with reduction='sum'"
+            )
+
+
+def _count_divided_by(node: Any, labels: int) -> float:
+    """As in ``/ mask.sum()`` or ``/ target.numel()``; else 0. Half of a squared error is no mean."""
+    if type(node).__name__ != "DivBackward0" or node.next_functions[1][0] is not None:
+        return 0.0
+    divisor = _operand(node)
+    if isinstance(divisor, Tensor):
+        return float(divisor) if divisor.numel() == 1 else 0.0
+    return float(divisor) if divisor == labels > 2 else 0.0
+
+
+def _factor(node: Any) -> float:
+    """The constant by which a node multiplies its inputs; infinite if there is none."""
+    name = type(node).__name__
+    if name in LINEAR:
+        return float(getattr(node, "_saved_alpha", 1))
+    if name.startswith(("MulBackward", "DivBackward")) and isinstance(other := _operand(node), int | float):
+        return other if name.startswith("Mul") or not other else 1 / other
+    return math.inf
+
+
+def _operand(node: Any) -> Any:
+    """The second one. Autograd saves a Python number as a tensor, which differs only in type promotion."""
+    other = getattr(node, "_saved_other", None)
+    if isinstance(other, Tensor) and other.dtype in (torch.int64, torch.float64):
+        narrow = torch.empty((), dtype=torch.float32 if other.is_floating_point() else torch.int32)
+        if torch.result_type(other, narrow) == narrow.dtype:
+            return other.item()
+    return other

@@ -1,0 +1,83 @@
+"""A mean in a pipeline's own loss function is refused, and no loss that fits its weight is."""
+
+from __future__ import annotations
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import torch.distributed as dist  # noqa: E402
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe  # noqa: E402
+from torch.nn.functional import cross_entropy  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
+
+from fthsdp import Trainer  # noqa: E402
+from ftruntime.protocol.errors import ConfigError  # noqa: E402
+from ftruntime.train.pipeline_loss import Losses  # noqa: E402
+
+LABELS = torch.tensor([0, 1, 2, 1])
+
+
+def each(out, y):
+    return cross_entropy(out, y, reduction="none")
+
+
+# With the weight of one microbatch.
+WRONG = {
+    "default reduction": (lambda out, y: cross_entropy(out, y), 4),
+    "cast": (lambda out, y: each(out, y).mean().double(), 4),
+    "label smoothing": (lambda out, y: cross_entropy(out, y, label_smoothing=0.1), 4),
+    "z loss": (lambda out, y: cross_entropy(out, y) + 1e-4 * out.logsumexp(1).square().mean(), 4),
+    "divided by microbatches": (lambda out, y: cross_entropy(out, y) / 2, 4),
+    "divided by labels": (lambda out, y: each(out, y).sum() / y.numel(), 4),
+    "masked": (lambda out, y: (each(out, y) * (y > 0)).sum() / (y > 0).sum(), 3),
+}
+RIGHT = {
+    "sum": (lambda out, y: cross_entropy(out, y, reduction="sum", label_smoothing=0.1), 4),
+    "mean times labels": (lambda out, y: cross_entropy(out, y) * y.numel(), 4),
+    "count times mean": (lambda out, y: (y >= 0).sum() * cross_entropy(out, y), 4),
+    "mean as one item": (lambda out, y: cross_entropy(out, y), 1),
+    "masked mean as one item": (lambda out, y: each(out, y).sum() / (y > 0).sum(), 1),
+    "mean of one sum": (lambda out, y: each(out, y).sum().mean(), 4),
+    "mean within samples": (lambda out, y: out.square().mean(1).sum(), 4),
+    "sum beside a mean": (lambda out, y: each(out, y).sum() + 0.01 * out.mean(), 4),
+    "divided by the length": (lambda out, y: each(out, y).sum() / 2, 2),
+    "divided by one": (lambda out, y: each(out, y).sum() / torch.ones(()), 4),
+    "recomputed": (lambda out, y: checkpoint(lambda: cross_entropy(out, y) * 4, use_reentrant=False), 4),
+}
+
+
+def check(loss_fn, weight):
+    losses = Losses()
+    for _ in range(2):
+        loss = loss_fn(torch.ones(4, 3, requires_grad=True), LABELS)
+        losses.add(loss, LABELS)
+        loss.backward()
+    losses.check(2 * weight)
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_a_mean_is_refused(name):
+    with pytest.raises(ConfigError, match="returns a mean"):
+        check(*WRONG[name])
+
+
+@pytest.mark.parametrize("name", RIGHT)
+def test_a_loss_that_fits_its_weight_is_accepted(name):
+    check(*RIGHT[name])
+
+
+def test_the_trainer_refuses_it_in_the_warm_up(request):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    request.addfinalizer(dist.destroy_process_group)
+    model, data = torch.nn.Linear(3, 3), DataLoader(TensorDataset(torch.ones(4, 3), LABELS), 4)
+    stage = PipelineStage(model, 0, 1, torch.device("cpu"))
+    schedule = ScheduleGPipe(stage, 2, WRONG["default reduction"][0], scale_grads=False)
+    job = Trainer(model, torch.optim.SGD(model.parameters()), data=data)
+    with pytest.raises(ConfigError, match="returns a mean, which the step's weight of 4"):
+        for step in job.steps(until=1):
+            for x, y in step:
+                schedule.step(x, target=y, losses=(losses := []))
+                step.record(sum(losses).item(), weight=y.numel())
+    assert step.warm_up
