@@ -29,8 +29,8 @@ MISSING: Final = "sums by ftar need {}, which is not here: pip install 'fthsdp[c
 
 
 def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[MemberId], AllReduce]:
-    """What makes the back end of a rank whose gradients of ``dtype`` are on ``device``; members find it at
-    the address ``host``. Raises ConfigError, in one line, for what is unknown, missing or unsupported."""
+    """The back-end factory for a rank with ``dtype`` gradients on ``device``, reachable at ``host``. Raises a
+    one-line ConfigError if the back end is unknown, missing or unsupported."""
     factory, options = _factory(config.ftar.sums), AllReduceOptions(dtype, host, device, config)
     if config.ftar.sums == "ftar":
         _check_system(device)

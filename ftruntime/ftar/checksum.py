@@ -1,9 +1,8 @@
-"""A chunk's checksum, as the kernel works it out: this is the reference, and what the tests compare with.
+"""Reference implementation of the kernel's chunk checksum, which tests compare with.
 
-Each word is mixed with its place, and the mixed words are summed, in 32 bits. Mixing is one-to-one for a
-given place, so one word that changes, wherever it is, always changes the sum; words that are swapped nearly
-always do. The parts that thread blocks work out of their own tiles just add up. It finds accidents and not
-attacks.
+Each word is mixed with its index, and the results are summed in 32 bits. Mixing is one-to-one for a given
+index, so a single changed word always changes the sum, and swapped words nearly always do. The partial sums
+of thread blocks add up. It detects accidental damage, not attacks.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ WIDE: Final = {2: np.uint16, 4: np.uint32}
 
 
 def checksum(data: npt.NDArray[Any] | memoryview, item: int) -> int:
-    """Of a chunk of elements of ``item`` bytes (2 or 4)."""
+    """The checksum of a chunk of elements of ``item`` bytes (2 or 4)."""
     words = np.frombuffer(data, WIDE[item]).astype(np.uint32)
     places = np.arange(len(words), dtype=np.uint32) * np.uint32(MIX_INDEX)
     mixed = (words ^ places) * np.uint32(MIX_WORD)

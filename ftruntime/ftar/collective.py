@@ -1,11 +1,11 @@
 """FTAR by a collective library, for clusters that prefer NCCL; called like ``Communicator`` (docs/ftar.md).
 
-What is lost: a collective does not say who stalls, and a group of the library holds just one set of members.
-So members meet before each round (``rendezvous``), which names who is absent and costs a few round trips; and
-a group is aborted and made anew whenever somebody's round has failed or the members have changed.
+A collective cannot identify a member that stalls, and a group has a fixed set of members. So members meet
+before each round (``rendezvous``), which identifies absent ones and costs a few round trips. The group is
+aborted and rebuilt whenever a round fails at any member or the members change.
 
-What is kept: a round ends well at a member only when every member has all sums (!), for a last collective of
-one number begins when the sums are there. One crash after a commit does not lose the step.
+A round succeeds at a member only when every member has all sums (!): a final one-element collective starts
+once the local sums are complete. So one crash after a commit does not lose the step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ DTYPES: Final = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16"
 class Library(Protocol):
     """A collective library whose groups can be made by any set of members, and ended at any time.
 
-    aborts:  once a group was ended, nothing writes into what it was summing
+    aborts:  after ``end``, a group no longer writes to its tensors
     """
 
     aborts: bool
@@ -54,8 +54,8 @@ class Library(Protocol):
 
 
 class Nccl:
-    """On GPUs, one for each member. Its communicators do not block, so that they can be aborted. Torch would
-    end this process when a member dies or is late, and wait half an hour for one that never comes (!)."""
+    """For one GPU per member. Communicators are non-blocking so that they can be aborted. By default torch
+    ends this process when a member dies or is late, and waits half an hour for an absent one (!)."""
 
     aborts = True
 
@@ -137,11 +137,11 @@ class Collective:
 
     @property
     def card(self) -> bytes:
-        """What another member needs to meet this one."""
+        """The data that another member passes to ``meet``."""
         return self._meeting.card
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Know how to reach ``peer``."""
+        """Record how to reach ``peer``."""
         self._meeting.know(peer, card)
 
     def all_reduce(self, wanted: Summing) -> None:
@@ -162,21 +162,21 @@ class Collective:
             catch_up(device)
             whole = True
             if not alone:
-                self._end_well([self._sum(torch.ones(1, device=device))], wanted.given_up)  # all have all (!)
+                self._end_well([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
         except Failure as error:
             error.whole = whole
             self._end_group()
-            catch_up(device)  # or what is still to be copied would be written into memory of others (!)
+            catch_up(device)  # or pending copies would write to memory that has been reused (!)
             raise
         finally:
             self._places = []  # their memory may be used again
 
     def _begin(self, wanted: Summing, alone: bool) -> list[Any]:
-        """A collective for each gradient as it comes."""
+        """Start a collective for each gradient as it becomes ready."""
         works = []
         for bucket in as_they_come(wanted):
             total = wanted.sums[bucket]
-            # A collective that goes on when its round is over must not reach the sums of a later one (!).
+            # A collective that outlives its round must not write to the sums of a later one (!).
             place = total if alone or self._library.aborts else torch.empty_like(total)
             place.zero_() if wanted.grads is None else place.copy_(wanted.grads[bucket])
             self._places.append(place)
@@ -185,7 +185,7 @@ class Collective:
         return works
 
     def _join(self, wanted: Summing, timeout_s: float) -> None:
-        """Have a group of just the members of ``wanted``."""
+        """Keep or create a group of exactly the members of ``wanted``."""
         round, members = wanted.round, wanted.members
         if members != self._met[1]:
             self._end_group()
@@ -198,7 +198,7 @@ class Collective:
         try:
             self._group = self._library.group(store, members.index(self.me), len(members), self._patience)
         except RuntimeError as error:
-            self._meeting.forget(members[0])  # what it was asked may still be answered
+            self._meeting.forget(members[0])  # a late reply may still arrive on this connection
             raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {first_line(error)}") from None
         self._made, self._timeout_s = round, self._patience
         self.made += 1
@@ -230,7 +230,7 @@ class Collective:
         self._group, self._made, self._busy = None, 0, False
 
     def close(self) -> None:
-        """End, and give everything back."""
+        """Release all resources."""
         self._end_group()
         self._meeting.close()
 
@@ -242,7 +242,7 @@ def _set_timeout(group: Group, seconds: float) -> None:
 
 @contextlib.contextmanager
 def _set(name: str, value: str) -> Iterator[None]:
-    """Torch reads it when a group is made; groups of others are to have their own (!)."""
+    """Set a variable temporarily. Torch reads it at group creation; other groups must not see it (!)."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:

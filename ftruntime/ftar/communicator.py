@@ -1,8 +1,8 @@
-"""One rank's FTAR: rounds one after another, with whoever is a member of each (docs/ftar.md).
+"""One rank's FTAR: successive rounds, each with its own members (docs/ftar.md).
 
-Slots stay registered and connections stay up between rounds. Before slots are used again the own kernel has
-ended, and whoever was granted them is quiet or has lost them (``grants.py``). A broken connection is renewed
-between rounds only: within one, bytes of the old connection might land on those of the new one (!).
+Slots stay registered and connections stay up between rounds. Slots are reused only when the local kernel has
+ended and their writer has sent Quiet or lost its grant (``grants.py``). A broken connection is renewed only
+between rounds: within one, late bytes of the old connection could overwrite those of the new one (!).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from .waiting import check_given_up, failure, rest
 from .wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError, encode
 from .wire_errors import error_class, is_dead
 
-EARLY_WORDS: Final = 256  # kept of rounds that this rank has not begun; what is dropped is asked for again
+EARLY_WORDS: Final = 256  # messages kept for future rounds; dropped ones are requested again
 
 
 class LateWrite(NamedTuple):
@@ -90,15 +90,15 @@ class Communicator:
         self._round: Round = 0
         self._begun: Round = 0  # messages of later rounds are kept in ``_early``
         self._late_writes: dict[int, LateWrite] = {}
-        self._late_rounds: dict[Round, MemberId] = {}  # the native loop still writes, and to whom
-        # Own writes that may still land; of those that were cut, when their receiver first asked.
+        self._late_rounds: dict[Round, MemberId] = {}  # rounds with pending native writes, and their target
+        # Outgoing writes that may still land. For cut writes, the time of the receiver's first probe.
         self._unsettled: dict[tuple[MemberId, Round], float | None] = {}
-        self._failed = False  # the round before
+        self._failed = False  # whether the previous round failed
         self.ignored: Counter[str] = Counter()  # of all rounds, as ``Exchange.ignored``
 
     @property
     def card(self) -> bytes:
-        """What another member needs to reach this one."""
+        """The data that another member passes to ``meet``."""
         version, loop = (0, b"") if self.loop is None else (SIGNALS_VERSION, self.loop.card)
         return encode(MemberCard(self.wire.card, Process.this(), self.engine.dtypes, version, loop))
 
@@ -108,7 +108,7 @@ class Communicator:
         return 1 + len(self.grants.spare) + len(self.grants.reserved)
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Know how to reach ``peer``. Its earlier incarnations are forgotten. Raises Failure."""
+        """Connect to ``peer``. Its earlier incarnations are forgotten. Raises Failure."""
         try:
             self._cards[peer] = known = read_card(card)
             if known.dtypes != self.engine.dtypes:
@@ -160,7 +160,7 @@ class Communicator:
         self._windows[exchange.right] = exchange.window
 
     def _alone(self, wanted: Summing) -> None:
-        """There is nobody to sum with: the kernel copies the own gradients."""
+        """A round of one member: the kernel copies the gradients to the sums."""
         self._launcher.begin(wanted, self.engine.ready)
         try:
             for bucket in range(len(wanted.sums)):
@@ -198,8 +198,8 @@ class Communicator:
     # -- a round -------------------------------------------------------------------------------
 
     def _clear_slots(self, retrying: tuple[MemberId, ...], given_up: Callable[[], bool]) -> None:
-        """Receive slots are free when nobody may write into them any more (!). A writer that is not among
-        the members ``retrying`` a failed round is not waited for."""
+        """Wait until no late write can reach the receive slots (!), or replace them. A writer that is not
+        among the members ``retrying`` a failed round is not waited for."""
         until, idle = self._clock() + self._quiet, 0
         while (writer := self.grants.current) is not None:
             for sight in self._poll():
@@ -237,7 +237,7 @@ class Communicator:
             idle = 0 if moved else idle + 1
 
     def _hand_over_late_writes(self, exchange: Exchange) -> None:
-        """Those to the right neighbour keep their send slots. Other receivers are probably lost."""
+        """Writes to the right neighbour keep their send slots. Other receivers are probably lost."""
         kept = {exchange.right} if isinstance(exchange, PythonExchange) else set()
         for peer in {write.peer for write in self._late_writes.values()} - kept:
             self._part(peer)
@@ -245,7 +245,7 @@ class Communicator:
             exchange.held = {number: write.slot for number, write in self._late_writes.items()}
 
     def _connect(self, exchange: Exchange) -> list[Gone]:
-        """Renew broken connections, and ask for reserved slots back. Returns who cannot be reached."""
+        """Renew broken connections, and ask for reserved slots back. Returns unreachable peers."""
         for peer in {writer.peer for writer in self.grants.awaited} & self._cards.keys():
             if peer in self._dead or self._cards[peer].process.has_ended():
                 self._release_dead(peer)
@@ -259,12 +259,12 @@ class Communicator:
                 broken.append(Gone(peer, str(error)))
         for peer, round in self.grants.awaited:
             self.wire.feel(peer)
-            if peer in exchange.members:  # others do not poll, and the questions would pile up there
+            if peer in exchange.members:  # others do not poll, and the probes would pile up there
                 self.wire.tell(peer, Probe(round, self.me.incarnation))
         return broken
 
     def _forget_earlier_incarnations(self, writers: set[MemberId]) -> None:
-        """They will not come again. While one may still write here, its death is worth knowing."""
+        """Drop replaced incarnations, except ``writers``, whose death must still be detected."""
         last = {peer.replica: peer for peer in sorted(self._cards)}
         for peer in self._cards.keys() - set(last.values()) - writers:
             del self._cards[peer]
@@ -277,7 +277,7 @@ class Communicator:
         self._unsettled = {key: at for key, at in self._unsettled.items() if key[0] in self._cards}
 
     def _part(self, peer: MemberId) -> None:
-        """End the connection, which does not end what ``peer`` writes here."""
+        """Disconnect. Writes of ``peer`` to this rank may still land."""
         self._gone.add(peer)
         self.wire.part(peer)
 
@@ -287,14 +287,14 @@ class Communicator:
         if self.loop is not None:
             self.loop.disconnect(peer)
 
-    # -- what belongs to no running round --------------------------------------------------------
+    # -- events outside the running round --------------------------------------------------------
 
     def _poll(self) -> list[Sight]:
         self._settle_late_rounds()
         return self.wire.poll()
 
     def _keep(self, sight: Sight) -> bool:
-        """Handle what is for a later round or for none. False: the present round must see it."""
+        """Handle an event of a later round or of none. False: the current round must handle it."""
         if isinstance(sight, Heard):
             return self._keep_message(sight)
         if not isinstance(sight, Gone):
@@ -323,8 +323,8 @@ class Communicator:
         return True
 
     def _has_drained(self, peer: MemberId, round: Round) -> bool:
-        """The end of a write that was cut is never reported. Time counts from the receiver's first question,
-        which shows that both processes run and that the network delivers again."""
+        """A cut write never reports completion. The drain time counts from the receiver's first probe, which
+        shows that both processes run and that the network delivers again."""
         if round in self._late_rounds or any(write.round == round for write in self._late_writes.values()):
             return False
         if (asked_at := self._unsettled[peer, round]) is None:
@@ -336,7 +336,7 @@ class Communicator:
         self.wire.tell(peer, Quiet(round, self.me.incarnation))
 
     def _settle_late_write(self, end: Done | Failed) -> None:
-        """After the last late write of a round its receiver has its memory back, unless one was cut."""
+        """Send Quiet after the last late write of a round, unless one was cut."""
         if (write := self._late_writes.pop(end.write, None)) is None:
             return
         if is_cut(end):
@@ -356,7 +356,7 @@ class Communicator:
     # -- the end of a round --------------------------------------------------------------------
 
     def _clear_up(self, exchange: Exchange) -> None:
-        """Kernels end. The right neighbour is told when the writes have ended, which may be rounds later."""
+        """End the kernels. The right neighbour gets Quiet when the writes end, maybe rounds later."""
         if isinstance(exchange, PythonExchange):
             self._end_writes(exchange)
         elif exchange.finished:  # each chunk was written once and has arrived, here and at the neighbour
@@ -379,14 +379,14 @@ class Communicator:
         if exchange.writes or exchange.cut:
             self._unsettled[right, round] = None
         if exchange.right_is_lost:
-            self._part(right)  # what is under way may arrive at any time
+            self._part(right)  # writes in flight may land at any time
         elif exchange.writes:
             self._late_writes |= {n: LateWrite(right, round, slot) for n, slot in exchange.writes.items()}
         else:
             self._say_quiet(right, round)
 
     def close(self) -> None:
-        """End, and give everything back."""
+        """Release all resources."""
         if self.loop is not None:
             self.loop.close()
         self._launcher.close()

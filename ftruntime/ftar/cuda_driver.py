@@ -90,7 +90,7 @@ def require_supported(index: int) -> None:
 
 
 def _needs_flush(index: int) -> str:
-    """Why a running kernel may miss an RDMA write of which the host was told; empty if it cannot."""
+    """Why a running kernel may miss an RDMA write that the host saw complete; empty if it cannot."""
     if (major := _attribute(index, CAPABILITY_MAJOR)) < 9:
         return f"has compute capability {major}.x"
     if _attribute(index, USES_HOST_PAGE_TABLES):  # flags and data then reach the GPU by different links

@@ -1,12 +1,12 @@
 """One rank's data plane: slots, the queue of operations, and the kernels that carry them out (docs/ftar.md).
 
-The protocol says which chunk to take and which to give (``Post``), and goes on as if that were done. It is
-not yet: the kernel does it later, and what follows from it (the transfer, the acknowledgement) waits here for
-the kernel. To everyone else this looks like a slower link, which the protocol is made for.
+The protocol decides which chunk to take and which to give (``Post``), and treats that as done. The kernel
+does it later, so the dependent transfer and acknowledgement wait here for the kernel. To other members this
+looks like a slower link, which the protocol tolerates.
 
-A launch serves one bucket and ends with it. Operations of a later bucket may be asked for while the last
-chunks of an earlier one still come; they are kept until the earlier bucket has all of its own, since a launch
-needs numbers without a gap. An earlier bucket never waits for a later one, so this cannot block.
+A launch serves one bucket. Operations of a later bucket may be requested while the last chunks of an earlier
+one are still arriving. They are held until all operations of the earlier bucket are published, since a launch
+needs consecutive numbers. An earlier bucket never waits for a later one, so this cannot deadlock.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ DTYPES: Final = {
     "bfloat16": (torch.bfloat16, 2, tl.uint16),
     "float16": (torch.float16, 2, tl.uint16),
 }
-TILE_BYTES: Final = 32 << 10  # what a block sums at a time, as float32: more would not fit its registers
+TILE_BYTES: Final = 32 << 10  # a block's tile, as float32: more would not fit its registers
 
 
 class Engine:
@@ -86,8 +86,8 @@ class Engine:
         self._warm_up()
 
     def _warm_up(self) -> None:
-        """Launches without an operation. A first one compiles, and loads what it compiled. For that CUDA
-        waits until every kernel has ended (!): so none may be waiting for the host by then."""
+        """Launch each kernel variant without operations. A first launch compiles and loads code, for which
+        CUDA waits until every kernel has ended (!), so none may be waiting for the host then."""
         slots = [self.sent.view(self.dtype)] * 4
         for wire in self._constants:
             self._launch(wire, self.sent, self.sent, (0, 0, 0))
@@ -165,7 +165,7 @@ class Engine:
         return kept, kept
 
     def ready(self, bucket: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Launch the kernel of ``bucket``, after all that this thread has asked the device for. Returns its
+        """Launch the kernel of ``bucket`` after the device work that this thread has queued. Returns its
         ``buffers``."""
         assert bucket == self._launched, "buckets are launched in order"
         self._launched += 1
@@ -177,7 +177,7 @@ class Engine:
         return own, kept
 
     def put(self, take: int, give: int) -> int:
-        """Have chunk ``take`` consumed and chunk ``give`` made (-1: none); returns the operation's number."""
+        """Queue an operation that consumes ``take`` and produces ``give`` (-1: none); return its number."""
         bucket = self._bucket(take, give)
         number = self._asked[bucket]
         self._asked[bucket] = number + 1
@@ -189,7 +189,7 @@ class Engine:
         return number
 
     def publish(self, is_free: Callable[[int], bool]) -> None:
-        """Hand to the kernel what was put, as far as the send slots that it fills are free."""
+        """Publish queued operations to the kernel, up to the first whose send slot is not free."""
         while self._current < len(self._kept):
             waiting = self._kept[self._current]
             while waiting:
@@ -214,11 +214,11 @@ class Engine:
             self.flags.publish((ABSENT, own, ABSENT, 0, size // self.item, 0))
 
     def is_done(self, number: int) -> bool:
-        """What operation ``number`` stores can be seen by all."""
+        """Whether the stores of operation ``number`` are visible system-wide."""
         return number < self.flags.published and number < self.flags.done
 
     def checksum(self, number: int) -> int:
-        """Of the chunk that operation ``number`` gave."""
+        """The checksum of the chunk that operation ``number`` produced."""
         return self.flags.checksum(number)
 
     def complete_up_to(self, bucket: int) -> bool:
@@ -231,22 +231,22 @@ class Engine:
         return self.complete_up_to(len(self.first) - 2)
 
     def more_slots(self) -> torch.Tensor:
-        """Memory for C chunks. The device has done all that it was asked to do there (!): a neighbour writes
-        without a look at that, and zeros that come late would take the place of what has arrived."""
+        """Allocate C slots and wait for queued device work (!). A neighbour's writes are not ordered with
+        that work, so a late device write could overwrite a received chunk."""
         made = allocate(self.slots * self.chunk_bytes, self.device).view(self.slots, -1)
         catch_up(self.device)
         return made
 
     def other_slots(self, spare: torch.Tensor) -> torch.Tensor:
-        """Receive with ``spare`` from the next round on; returns what was in use."""
+        """Receive with ``spare`` from the next round on; returns the previous slots."""
         assert not self._open or self._launched == 0, "kernels read the slots that they were launched with"
         old, self.received = self.received, spare
         return old
 
-    # -- what has arrived -----------------------------------------------------------------------
+    # -- received chunks  -----------------------------------------------------------------------
 
     def check(self, slot: int, size: int) -> int:
-        """Have the checksum of ``size`` bytes in receive slot ``slot`` worked out; returns its number."""
+        """Start checksumming ``size`` bytes of receive slot ``slot``; returns the check's number."""
         source = slot * self._slot_units
         number = self._checks.publish((source, ABSENT, ABSENT, ABSENT, size // self.item, 1))
         received, sent = self.received.view(self.dtype), self.sent.view(self.dtype)
@@ -268,7 +268,7 @@ class Engine:
     # -- the end of a round ---------------------------------------------------------------------
 
     def abort(self) -> None:
-        """The round is over, complete or not. Kernels end by themselves; ``ended`` says when they have."""
+        """End the round, complete or not. Kernels exit asynchronously: poll ``ended``."""
         self.flags.abort(self._epoch)
 
     @property

@@ -31,7 +31,7 @@ POSITION: Final[Position] = 0  # addresses are (replica, position), and a wire c
 class Patience:
     """How long to wait, in seconds, and how often to try.
 
-    chunk:    without progress, before a neighbour is asked, and then accused
+    chunk:    without progress, before a neighbour is probed, and then accused
     kernel:   the host for its kernel, and the kernel for its host
     retries:  fresh attempts with each neighbour in a round
     """
@@ -58,7 +58,7 @@ class Exchange(abc.ABC):
 
     ready:    buckets 0 .. n-1 are launched
     cut:      the connection to the right neighbour broke: bytes that it carried may still arrive
-    ignored:  how often something came that must have no effect: "damaged", "repeated" or "stale"
+    ignored:  counts of discarded messages: "damaged", "repeated" or "stale"
     """
 
     def __init__(self, engine: Engine, wire: Wire, spec: RoundSpec, now: float) -> None:
@@ -85,15 +85,15 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def launch(self, bucket: int) -> None:
-        """The gradient of ``bucket`` is there. The only method that the launcher's thread calls."""
+        """Launch ``bucket``, whose gradient is ready. The only method that the launcher's thread calls."""
 
     @abc.abstractmethod
     def see(self, sight: Sight, now: float) -> None:
-        """Handle what the wire brought."""
+        """Handle an event of the wire."""
 
     @abc.abstractmethod
     def turn(self, now: float) -> bool:
-        """Do what can be done now; returns whether anything moved."""
+        """Make progress without waiting; returns whether anything moved."""
 
     @abc.abstractmethod
     def rest(self, idle: int) -> None:
@@ -106,7 +106,7 @@ class Exchange(abc.ABC):
     @property
     @abc.abstractmethod
     def finished(self) -> bool:
-        """All sums are here and at the right neighbour, and the left one was told that they are here."""
+        """This rank and its right neighbour have all sums, and the last acknowledgement was sent."""
 
     @property
     @abc.abstractmethod

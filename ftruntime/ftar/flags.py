@@ -1,11 +1,11 @@
-"""What the host and the kernel tell each other: a few words of pinned host memory (docs/ftar.md).
+"""Flags shared by the host and the kernel: a few words of pinned host memory (docs/ftar.md).
 
-Each word is written by one side alone and only ever grows, over rounds and launches, so that neither side has
-to put anything back, and what is late can be seen to be late:
+Each word has one writer and only grows, across rounds and launches. So neither side ever resets a word, and a
+stale value is recognisable:
 
     word          written by  means
     ------------  ----------  ---------------------------------------------------------------------
-    TAIL          host        operations 0 .. n-1 stand in the queue, and their data is in place
+    TAIL          host        operations 0 .. n-1 are in the queue, and their data is in place
     ABORT         host        kernels of launches up to epoch n shall end
     PULSE         host        grows while the thread that could abort the round is running
     DEADLINE      host        nanoseconds that a kernel waits while neither TAIL nor PULSE grows; set once
@@ -40,7 +40,7 @@ EXACT_BYTES: Final = 64 << 10  # buckets up to this size, which may hold counts,
 
 RECEIVED, OWN, SENT, KEPT, ELEMENTS, CHECK = range(6)  # the words of an operation
 ABSENT: Final = -1  # an offset that an operation does not have
-ZEROS: Final = -2  # the own share of who contributes nothing: no memory is read for it
+ZEROS: Final = -2  # the share of a member that does not contribute: no memory is read
 
 Words = npt.NDArray[np.int64]
 
@@ -83,7 +83,7 @@ class Flags:
 
     @property
     def addresses(self) -> tuple[int, int]:
-        """Of the flags and of the queue."""
+        """The addresses of the flags and of the queue."""
         return self._flags.ctypes.data, self._queue.ctypes.data
 
     @property
@@ -116,21 +116,21 @@ class Flags:
         return number
 
     def checksum(self, number: int) -> int:
-        """Of operation ``number``, which is done; valid until ``capacity`` more were published."""
+        """The checksum of completed operation ``number``; valid until ``capacity`` more are published."""
         assert number < self.done and self.published - number <= len(self._queue)
         return int(self._sums[number % len(self._queue)].sum()) & 0xFFFFFFFF
 
     def abort(self, epoch: int) -> None:
-        """Have kernels of ``epoch`` and before end: they look between operations and while they wait."""
+        """Abort kernels up to ``epoch``. They check between operations and while they wait."""
         assert epoch >= self._flags[ABORT], "an abort cannot be taken back"
         self._flags[ABORT] = epoch
 
     def skip(self) -> None:
-        """No kernel runs any more: what was published and is not done never will be."""
+        """Discard unfinished operations. No kernel may be running."""
         self._over = self.published
 
     def _order(self) -> None:
-        """What was written before is visible before what is written after, on any processor."""
+        """A memory fence: earlier stores become visible before later ones, on any processor."""
         for _ in range(2):
             with self._fence:
                 pass

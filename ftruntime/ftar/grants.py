@@ -8,7 +8,7 @@ granted        free      the writer has no write of that round under way
 reserved       spare     the writer has no such write under way, or is dead;
                              on another host: has been dead for ``DRAIN_S``
 
-A writer that stands still for good never gives its slots back, and only a new process is safe from it. So a
+A writer that stalls for good never releases its slots, and only a new process is safe from its writes. So a
 rank exits when ``RESERVED_BYTES`` are reserved.
 """
 
@@ -39,9 +39,9 @@ class Writer(NamedTuple):
 
 
 class Grants:
-    """Of the receive slots of ``engine``, and of registered sums.
+    """Tracks write access to the receive slots of ``engine`` and to registered sums.
 
-    current:  who may write to the slots in use
+    current:  the writer of the slots in use
     revoked:  how often slots had to be replaced
     """
 

@@ -1,9 +1,9 @@
-"""Kernels on CPU tensors, several at once: what TRITON_INTERPRET=1 offers, made fit for threads.
+"""A thread-safe way to run kernels on CPU tensors with TRITON_INTERPRET=1.
 
-Triton's own interpreted launch puts its functions in place of the language's and takes them away at the end,
-so of two launches that overlap the first to end breaks the other. And it writes every tensor back at the end.
-Here they are put in place once for all, the kernel's function is called with tensors as they are, and each
-thread plays one thread block. This leans on the inside of the pinned version of Triton, and on nothing else.
+Triton's interpreted launch patches the language's functions and restores them at the end, so of two
+overlapping launches the first to end breaks the other. It also writes every tensor back at the end. Here the
+patch is permanent, the kernel gets the tensors directly, and each thread runs one thread block. This depends
+only on internals of the pinned version of Triton.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def run(kernel: Any, *arguments: Any, **constants: Any) -> None:
 
 
 def _function(kernel: Any) -> Any:
-    """Python that plays the kernel. Raises TypeError if the kernel is not interpreted."""
+    """The kernel as a Python function. Raises TypeError if the kernel is not interpreted."""
     if not isinstance(kernel, interpreter.InterpretedFunction):
         raise TypeError("kernels are compiled: set TRITON_INTERPRET=1 before they are imported")
     with _lock:
@@ -39,7 +39,7 @@ def _function(kernel: Any) -> Any:
         if function not in _ready:
             _rewrite_all(function.__globals__)
         if not _ready:
-            interpreter._patch_lang(function)  # never taken back
+            interpreter._patch_lang(function)  # never undone
             interpreter.interpreter_builder.set_grid_dim(1, 1, 1)
             interpreter.interpreter_builder.set_grid_idx(0, 0, 0)
         _ready.add(function)
@@ -47,8 +47,8 @@ def _function(kernel: Any) -> Any:
 
 
 def _rewrite_all(names: dict[str, Any]) -> None:
-    """Rewrite what a kernel may call, before it does: that puts names into modules, and each call of such a
-    function goes over the names of its module, in any thread."""
+    """Rewrite all functions that a kernel may call, in advance. Rewriting adds names to modules, while each
+    call of such a function, on any thread, iterates over its module's names."""
     for value in [*names.values(), *vars(standard).values()]:
         if isinstance(value, interpreter.InterpretedFunction):
             value.rewrite()

@@ -1,6 +1,6 @@
 """FTAR's data plane on a GPU: a kernel that carries out the operations of a bucket (docs/ftar.md).
 
-Each thread block does its own tiles of every operation, and tells the host how far it is, so blocks never
+Each thread block does its own tiles of every operation, and reports progress to the host, so blocks never
 wait for one another. An operation reads what was received, adds the own share, and stores the result in a
 send slot, among the sums, or both. Sums are made in float32 and rounded once to the type of the slots, as the
 reference (``ftruntime/driver/ring_bytes.py``) does. Slots have the type of the gradients, or bfloat16.
@@ -36,7 +36,7 @@ NAN = tl.constexpr(0x7FC00000)
 INTERPRETED: bool = knobs.runtime.interpret
 REST_S = 0.0001
 
-# What kernels call: compiled into them; or plain Python, since the interpreter is not made for threads.
+# Device functions are compiled into kernels, or are plain Python, as the interpreter is not thread-safe.
 device = (lambda function: function) if INTERPRETED else triton.jit
 
 if INTERPRETED:
@@ -46,7 +46,7 @@ if INTERPRETED:
         time.sleep(REST_S)
 
     def acquire() -> None:
-        """Python's memory is in order."""
+        """Python needs no fence."""
 
     def clock_ns():
         return tl.full([], time.monotonic_ns(), tl.int64)
@@ -68,7 +68,7 @@ else:
 
     @triton.jit
     def acquire():
-        """What was written before the flag that was just read is visible to this thread."""
+        """Make writes that preceded the flag just read visible to this thread."""
         tl.inline_asm_elementwise(
             "fence.acq_rel.sys; mov.u32 $0, 0;", "=r", [], dtype=tl.int32, is_pure=False, pack=1
         )
@@ -122,7 +122,7 @@ def converted(values, TO: tl.constexpr):
 
 @device
 def mixed(result, at, WORD: tl.constexpr):
-    """Each element with its place, as in ``checksum.py``."""
+    """Mix each element with its index, as in ``checksum.py``."""
     word = result.to(WORD, bitcast=True).to(tl.uint32)
     word = (word ^ (at.to(tl.uint32) * MIX_INDEX)) * MIX_WORD
     return word ^ (word >> 15)
@@ -168,7 +168,7 @@ def carry_out(
     return tl.sum(digest, axis=0).to(tl.int64)
 
 
-COUNTERS = ["first", "end", "epoch"]  # grow for ever: no value of theirs may mean another compilation
+COUNTERS = ["first", "end", "epoch"]  # grow without bound: no value may trigger a recompilation
 
 
 @triton.jit(do_not_specialize=COUNTERS, do_not_specialize_on_alignment=COUNTERS)

@@ -24,7 +24,7 @@ WATCH_S: Final = 20e-3  # between checks of the device when all buckets are laun
 
 
 class Launcher:
-    """Of ``engine``. Its kernels must end within ``limit_s`` of an abort."""
+    """Launches the kernels of ``engine``, which must end within ``limit_s`` of an abort."""
 
     def __init__(self, engine: Engine, limit_s: float) -> None:
         self._engine, self._limit_s = engine, limit_s

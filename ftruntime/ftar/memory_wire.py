@@ -1,8 +1,8 @@
-"""A wire between threads of one process, which does to writes what a network may do to them.
+"""A wire between threads of one process that models the delays and faults of a network.
 
-A write is carried out late: when its sender or its receiver next polls, so data is taken from the send slot
-as late as a network card might. What tests do to it (``Net``) is what happens to real ones: damage, doubling,
-delay, a stop, a death.
+A write is carried out when its sender or receiver next polls, so the send slot is read as late as a network
+card might read it. Tests inject faults through ``Net``: damage, duplication, delay, a stopped process, a dead
+process.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class _Write:
 
 @dataclass
 class Net:
-    """Where the wires of a process meet. All methods may be called by any thread.
+    """Connects the wires of a process. All methods may be called by any thread.
 
-    landed:  told of each write that has landed: (source, target, the bytes there, its word); may change them
+    landed:  called with (source, target, bytes, message) after each write; may change the bytes
     """
 
     wires: dict[MemberId, MemoryWire] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class Net:
     stopped: set[MemberId] = field(default_factory=set)
 
     def stop(self, member: MemberId) -> None:
-        """Its process stands still: nothing that it posted moves, and nobody is told."""
+        """Suspend ``member``: its posted writes stall, and no peer is notified."""
         with self.lock:
             self.stopped.add(member)
 
@@ -61,7 +61,7 @@ class Net:
             self.stopped.discard(member)
 
     def kill(self, member: MemberId) -> None:
-        """Its process dies: whoever is connected to it is told."""
+        """Kill ``member``; connected peers get a Gone."""
         with self.lock:
             dead = self.wires.pop(member, None)
             if dead is not None:
@@ -99,7 +99,7 @@ class MemoryWire:
         self._parted.discard(peer)
 
     def tell(self, peer: MemberId, word: Word) -> None:
-        """Words overtake no write that was posted before."""
+        """Messages do not overtake earlier writes."""
         with self._net.lock:
             self._progress()
             wire = self._net.wires.get(peer)
@@ -110,13 +110,13 @@ class MemoryWire:
         self.tell(peer, ack)
 
     def feel(self, peer: MemberId) -> None:
-        """Whoever dies on this net is known to be dead at once, also by who asks later."""
+        """A death is detected at once, also by a member that pings later."""
         with self._net.lock:
             if peer not in self._net.wires:
                 self._inbox.append(Gone(peer, "reset: the process is dead"))
 
     def write(self, peer: MemberId, slot: int, size: int, word: Word) -> int:
-        """Posted; carried out when somebody polls."""
+        """Post a write, which a later poll carries out."""
         number = next(self._numbers)
         data = self._sent[slot, :size]
         with self._net.lock:
@@ -131,7 +131,7 @@ class MemoryWire:
         return number
 
     def poll(self) -> list[Sight]:
-        """Writes of this rank and to it are carried out by now."""
+        """First carries out pending writes from and to this rank."""
         with self._net.lock:
             self._progress()
             for wire in self._net.wires.values():
@@ -142,7 +142,7 @@ class MemoryWire:
         return seen
 
     def part(self, peer: MemberId) -> None:
-        """What was posted to ``peer`` is given up here, and may arrive all the same."""
+        """Writes posted to ``peer`` are reported as failed, but may still land."""
         with self._net.lock:
             self._parted.add(peer)
             left = [write for write in self._posted if write.to == peer]

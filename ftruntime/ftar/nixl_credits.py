@@ -1,8 +1,8 @@
 """Credits by one-sided writes: 8 bytes that a member writes into its left neighbour (docs/ftar.md).
 
-An acknowledgement says how many chunks of a round are used up, so the last says all that earlier ones did,
-and none needs a message of its own. Every member has a *cell* for each replica, which that replica alone
-writes: round and chunks in one word, which is there as a whole or not at all.
+Acknowledgements are cumulative, so the latest supersedes earlier ones and none needs its own message. Every
+member has a *cell* for each replica, which only that replica writes. It holds the round and the count of
+consumed chunks in one word, which is written atomically.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BITS: Final = 32  # of a word, for the chunks
 
 
 class _Link:
-    """A write that is posted again and again. ``wanted`` is what the peer is to see in the end."""
+    """A reusable write. ``wanted`` is the latest value that the peer must get."""
 
     __slots__ = ("busy", "posted", "wanted", "write")
 
@@ -29,7 +29,7 @@ class _Link:
 
 
 class Credits:
-    """Of ``replica``, for which ``agent`` of nixl writes. ``address``: where others write to it."""
+    """The credits of ``replica``, written through nixl's ``agent``. ``address``: of its own cells."""
 
     def __init__(self, agent: Any, replica: int) -> None:
         self._agent, self._replica = agent, replica
@@ -41,7 +41,7 @@ class Credits:
         self._links: dict[MemberId, _Link] = {}
 
     def give(self, peer: MemberId, agent: str, address: int, ack: Ack) -> None:
-        """Have ``peer`` see ``ack``, or a later one. Its cells are at ``address`` of ``agent``."""
+        """Deliver ``ack``, or a later one, to ``peer``, whose cells are at ``address`` of ``agent``."""
         link = self._links.get(peer)
         if link is None:
             link = self._links[peer] = _Link(self._write(peer, agent, address))
@@ -55,11 +55,11 @@ class Credits:
         return self._agent.initialize_xfer("WRITE", *both, agent, b"")
 
     def busy(self) -> list[MemberId]:
-        """To whom a write is under way."""
+        """Peers with a write in flight."""
         return [peer for peer, link in self._links.items() if link.busy]
 
     def go_on(self, peer: MemberId) -> None:
-        """The write to ``peer`` may have ended, and a later credit may wait for that."""
+        """Poll the write to ``peer``, and post a waiting credit if it has completed."""
         link = self._links[peer]
         link.busy = _is_busy(self._agent.check_xfer_state(link.write))
         self._go_on(peer, link)
@@ -70,7 +70,7 @@ class Credits:
             link.busy = _is_busy(self._agent.transfer(link.write))
 
     def got(self, peer: MemberId) -> Ack | None:
-        """What ``peer`` has written since this was asked last."""
+        """The credit that ``peer`` has written since the last call, if any."""
         word = self._own[peer.replica]
         if word == self._seen[peer.replica]:
             return None
@@ -78,7 +78,7 @@ class Credits:
         return Ack(word >> BITS, peer.incarnation, word & (1 << BITS) - 1)
 
     def forget(self, peer: MemberId) -> None:
-        """The connection to ``peer`` is not what it was."""
+        """Release the write to ``peer``, whose connection has ended or changed."""
         link = self._links.pop(peer, None)
         if link is not None:
             link.write.release()
@@ -91,7 +91,7 @@ class Credits:
 
 
 def _is_busy(status: str) -> bool:
-    """Of a write, as nixl says it. Raises RuntimeError when it has failed: so will all later ones."""
+    """Whether a write is in flight. Raises RuntimeError if it failed, as all later ones will."""
     if status not in ("DONE", "PROC"):
         raise RuntimeError(f"a credit could not be written: {status}")
     return status == "PROC"

@@ -1,20 +1,19 @@
 """A wire on NVIDIA's nixl: one-sided writes over RDMA where there is a card, else over shared memory or TCP.
 
-What was seen of it (nixl 1.5.1, its UCX back end), and is taken care of here:
+Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled:
 
-* A peer that was killed is noticed by the next transfer or word to it, not before: hence ``feel``. One that
-  stands still never is. Time-outs are the protocol's.
-* A connection that broke once refuses everything from then on, also when the peer lives. So with the first
-  transfer that fails it is given up, with all that it holds, and ``meet`` makes another one.
-* Between processes of one machine a write goes on being possible after its target was deregistered. So slots
-  that are taken away are other memory (``revoke``), and the old one is used for nothing until nobody can
-  write there.
-* A card that has another key for memory that is known already is refused. So memory is registered once.
-* Notifications come in any order: one of a later transfer may overtake one of an earlier. Words are numbered
-  here, and put in order again (``_Stream``).
-* Letting a transfer go while it is under way does not undo it. So of a write that was cut it is never said
-  that it has ended well, and no Quiet follows it.
-* At the interpreter's exit it crashes unless everything was given back in order: ``close``.
+* A killed peer is detected only by the next transfer or message to it: hence ``feel``. A stopped peer is
+  never detected. Timeouts are left to the protocol.
+* A connection that broke once refuses everything afterwards, even if the peer is alive. So the first failed
+  transfer closes it, with all its transfers, and ``meet`` opens a new one.
+* Between processes of one machine, writes still succeed after their target is deregistered. So ``revoke``
+  switches to other memory, and the old slots stay unused until no write can reach them.
+* A card with a different key for known memory is refused. So memory is registered once.
+* Notifications arrive in any order, also across transfers. Messages are therefore numbered and put back in
+  order (``_Stream``).
+* Releasing a transfer in flight does not cancel it. So a cut write is never reported as Done, and no Quiet
+  follows it.
+* nixl crashes at interpreter exit unless its resources were released in order: see ``close``.
 """
 
 from __future__ import annotations
@@ -41,8 +40,8 @@ from .wire import Done, Failed, Gone, Heard, Sight, WireError, Word, decode, enc
 from .wire_errors import UNREACHABLE, error_class
 
 VERSION: Final = 2
-NUMBER: Final = struct.Struct("<II")  # in front of each word: epoch of the connection, number of the word
-EARLY: Final = 4096  # words that wait for an earlier one; slots and probes are far fewer
+NUMBER: Final = struct.Struct("<II")  # message prefix: connection epoch, sequence number
+EARLY: Final = 4096  # messages that wait for an earlier one; slots and probes are far fewer
 SIGN_OF_LIFE: Final = b"\0"
 STATUS: Final = {
     "nixlRemoteDisconnectError": "NIXL_ERR_REMOTE_DISCONNECT",
@@ -74,7 +73,7 @@ class Card(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Peer:
-    """A peer that was met: its card, descriptors of its slots, and the words to it."""
+    """A connected peer: its card, descriptors of its slots, and the count of messages sent to it."""
 
     __slots__ = ("agent", "card", "descriptors", "encoded", "epoch", "said")
 
@@ -83,24 +82,24 @@ class _Peer:
         self.epoch, self.said = epoch, 0
 
     def number(self) -> bytes:
-        """Of the next word."""
+        """The prefix of the next message."""
         self.said += 1
         return NUMBER.pack(self.epoch, self.said - 1)
 
 
 class _Stream:
-    """Words from one peer, in order again. A connection that is made anew begins a new epoch."""
+    """Restores the order of one peer's messages. Each new connection begins a new epoch."""
 
     def __init__(self) -> None:
         self._epoch = self._next = 0
         self._early: dict[int, bytes] = {}
 
     def take(self, data: bytes) -> list[bytes]:
-        """What may be heard now that ``data`` has come. What comes twice is heard once."""
+        """The messages that become deliverable with ``data``. Duplicates are dropped."""
         epoch, number = NUMBER.unpack_from(data)
         if epoch > self._epoch:
             self._epoch, self._next, self._early = epoch, 0, {}
-        full = len(self._early) >= EARLY and number != self._next  # the one that is due makes room (!)
+        full = len(self._early) >= EARLY and number != self._next  # always accept the next message (!)
         if epoch < self._epoch or number < self._next or full:
             return []
         self._early[number] = data[NUMBER.size :]
@@ -114,7 +113,7 @@ class _Stream:
 class NixlWire:
     """The wire of ``me``. sent, received: the slots, bytes [C, S], in host or device memory.
 
-    Raises WireError when nixl is not there, or cannot register the slots.
+    Raises WireError when nixl is missing, or cannot register the slots.
     """
 
     def __init__(
@@ -129,10 +128,10 @@ class NixlWire:
         self._numbers = itertools.count()
         self._epochs: dict[MemberId, int] = {}
         self._streams: dict[MemberId, _Stream] = {}
-        self._under_way: dict[int, tuple[MemberId, Any, bytes]] = {}  # to whom, transfer, its word's number
+        self._under_way: dict[int, tuple[MemberId, Any, bytes]] = {}  # peer, transfer, message prefix
         self._sights: deque[Sight] = deque()
-        self._strangers: dict[str, deque[bytes]] = {}  # words of those whose card has not come yet
-        self._written: MemberId | None = None  # who was written to last, and gives credits for it
+        self._strangers: dict[str, deque[bytes]] = {}  # messages of agents whose card is not known yet
+        self._written: MemberId | None = None  # target of the last write, whose credits are polled
         self._registered: dict[int, tuple[torch.Tensor, Any]] = {}  # slots, by their address
         try:
             self._credits = Credits(self._agent, me.replica)
@@ -166,7 +165,7 @@ class NixlWire:
         return self._card
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Words that came before the card are heard now. Raises WireError."""
+        """Also delivers messages that arrived before the card. Raises WireError."""
         known = self._peers.get(peer)
         if known is not None and known.encoded == card:
             return
@@ -189,7 +188,7 @@ class NixlWire:
         except Exception as error:
             if known is not None:
                 self._give_up(peer, _status(error))
-            # Whatever nixl makes of a neighbour that cannot be reached: it is no fault of this rank (!).
+            # An unreachable neighbour is never a local fault, whichever error nixl reports (!).
             raise WireError(f"{UNREACHABLE}: the card of {peer} leads nowhere ({_status(error)})") from None
         if known is None:
             self._forget_before(peer)
@@ -200,7 +199,7 @@ class NixlWire:
         self._hear(agent, list(self._strangers.pop(agent, ())))
 
     def _forget_before(self, peer: MemberId) -> None:
-        """What is known of earlier lives of its replica, but for connections."""
+        """Forget earlier incarnations of ``peer``'s replica, unless they are still connected."""
 
         def stays(other: MemberId) -> bool:
             return other.replica != peer.replica or other >= peer or other in self._peers
@@ -210,14 +209,14 @@ class NixlWire:
         self._epochs = {other: epoch for other, epoch in self._epochs.items() if stays(other)}
 
     def part(self, peer: MemberId) -> None:
-        """Disconnect. What nixl makes of transfers that are under way is not known."""
+        """Disconnect. The outcome of transfers in flight is unknown."""
         self._give_up(peer, "closed: by this rank")
 
     def _give_up(self, peer: MemberId, status: str) -> None:
         known = self._peers.pop(peer, None)
         for number in [number for number, (to, _, _) in self._under_way.items() if to == peer]:
             self._end(number, Failed(number, status))
-        if known is not None:  # its words are heard all the same: it may not have noticed anything
+        if known is not None:  # its messages are still delivered: it may not have noticed the failure
             self._release(peer, known)
             with suppress(Exception):
                 self._agent.remove_remote_agent(known.agent)
@@ -229,7 +228,7 @@ class NixlWire:
         with suppress(Exception):
             known.descriptors.release()
 
-    # -- words and writes ----------------------------------------------------------------------
+    # -- messages and writes -------------------------------------------------------------------
 
     def tell(self, peer: MemberId, word: Word) -> None:
         """A notification that belongs to no transfer."""
@@ -245,7 +244,7 @@ class NixlWire:
             self._give_up(peer, _status(error))
 
     def credit(self, peer: MemberId, ack: Ack) -> None:
-        """A one-sided write without a word."""
+        """A one-sided write without a notification."""
         known = self._peers.get(peer)
         if known is None:
             return
@@ -265,8 +264,8 @@ class NixlWire:
             self._sights.append(Heard(self._written, ack))
 
     def feel(self, peer: MemberId) -> None:
-        """Nothing is said, and that fails if ``peer`` was killed. It has no number (!): many are sent to who
-        may not listen for long, and there they must take no room from words."""
+        """Send a ping, which fails if ``peer`` was killed. Pings are not numbered (!): many go to a peer that
+        may not poll for long, and they must not displace messages there."""
         known = self._peers.get(peer)
         if known is not None:
             self._notify(peer, known, SIGN_OF_LIFE)
@@ -292,7 +291,7 @@ class NixlWire:
         return number
 
     def _fill(self, peer: MemberId, place: bytes) -> None:
-        """The word of a write that failed will not come: later ones must not wait for it."""
+        """Send an empty message in place of a failed write's, so that later ones are not blocked."""
         known = self._peers.get(peer)
         if known is not None:
             with suppress(Exception):
@@ -304,8 +303,8 @@ class NixlWire:
             return self._agent.make_prepped_xfer(
                 "WRITE", self._local, [slot], known.descriptors, [slot], word
             )
-        # A short chunk, at the end of a bucket. An empty one writes a byte, so that its word comes all the
-        # same.
+        # A short chunk, at the end of a bucket. An empty one writes a byte, so that its notification is
+        # still delivered.
         size = max(1, size)
         mine = [(self._sent.data_ptr() + slot * whole, size, _device(self._sent))]
         theirs = [(known.card.address + slot * whole, size, known.card.device)]
@@ -314,7 +313,7 @@ class NixlWire:
         return self._agent.initialize_xfer("WRITE", local, remote, known.agent, word)
 
     def poll(self) -> list[Sight]:
-        """How transfers stand, then what was heard."""
+        """Completed transfers first, then received messages."""
         for number, (_, handle, _) in list(self._under_way.items()):
             if number not in self._under_way:
                 continue  # given up with its connection
@@ -330,7 +329,7 @@ class NixlWire:
         return seen
 
     def _disconnect_if_lost(self, peer: MemberId, status: str) -> None:
-        """A write has failed: so has its connection, if that is why."""
+        """Close the connection if a failed write's status means that it broke."""
         if error_class(status) is ErrorClass.PEER_LOST and peer in self._peers:
             self._give_up(peer, status)
 
@@ -367,19 +366,19 @@ class NixlWire:
     # -- slots ---------------------------------------------------------------------------------
 
     def revoke(self, received: Any) -> None:
-        """Only what the card says changes. Whoever knows the old slots can write there as before."""
+        """Only the card changes. A peer that knows the old slots can still write to them."""
         self._register(received)
         self._show(received)
 
     def _register(self, slots: torch.Tensor) -> None:
-        """Once, and until the end (!): slots that were taken away are used again, and a neighbour that knows
-        them refuses a card that has another key for the same memory."""
+        """Register once, until ``close`` (!). Revoked slots are reused later, and a neighbour that knows them
+        refuses a card with a different key for the same memory."""
         at = slots.data_ptr()
         if at not in self._registered:
             self._registered[at] = slots, self._agent.register_memory(slots)
 
     def close(self) -> None:
-        """In the order that nixl needs."""
+        """Release resources in the order that nixl requires."""
         for peer in list(self._peers):
             self.part(peer)
         self._sights.clear()
@@ -401,7 +400,7 @@ def agent_name(me: MemberId) -> str:
 def _nixl() -> Any:
     """The ``nixl`` package loads its build for the CUDA version of the installed torch."""
     for library in ("NIXL", "UCX"):
-        os.environ.setdefault(f"{library}_LOG_LEVEL", "FATAL")  # what goes wrong is reported here
+        os.environ.setdefault(f"{library}_LOG_LEVEL", "FATAL")  # errors are reported by this module
     # A blocking connect to a host that has vanished would hang every member for minutes (!).
     os.environ.setdefault("UCX_TCP_CONN_NB", "y")
     try:
@@ -424,7 +423,7 @@ def _agent(name: str, backend: str) -> Any:
 
 
 def _status(error: Exception) -> str:
-    """nixl names what went wrong by the class of its exception."""
+    """The status name for an exception class of nixl."""
     return STATUS.get(type(error).__name__, f"NIXL_ERR_UNKNOWN: {type(error).__name__}: {error}")
 
 

@@ -1,4 +1,4 @@
-"""What the kernel does, done by a thread of the processor with torch: the data plane where there is no GPU.
+"""The data plane without a GPU: a CPU thread carries out the kernel's operations with torch.
 
 It reads the same queue and the same flags as ``kernels.reduce_bucket``, and gives the same bits.
 """
@@ -16,7 +16,7 @@ import torch
 from . import flags as f
 from .checksum import checksum
 
-SPIN: Final = 200  # looks at TAIL before the thread begins to sleep between them
+SPIN: Final = 200  # polls of TAIL before the thread begins to sleep between them
 NAP_S: Final = 20e-6
 
 
@@ -36,14 +36,14 @@ class Processor:
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
     ) -> None:
-        """``kernel`` is not looked at: this thread does what it would do."""
+        """``kernel`` is ignored: the thread implements its operations."""
         assert blocks == 1, "one thread is one block"
         with self._lock:
             self._running += 1
         self._inbox.put((arguments, constants))
 
     def follow(self) -> None:
-        """On the processor a gradient that is there is there."""
+        """CPU work is synchronous, so there is nothing to wait for."""
 
     @property
     def idle(self) -> bool:

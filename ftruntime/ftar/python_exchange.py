@@ -5,12 +5,12 @@ The protocol's effects are carried out in their order, but no sooner than the ke
     effect                     waits for
     -------------------------  ------------------------------------------------------------------------
     transfer of a given chunk  the kernel has made it, and the slot's earlier write is done (!)
-    Ack                        the kernel has used up what it acknowledges: its slot may be written anew
-    Join                       the slots are free: no kernel reads them, whoever had them is quiet (!)
+    Ack                        the kernel has consumed the chunk, so its slot may be overwritten
+    Join                       the slots are free: no kernel reads them, their writer sent Quiet (!)
     anything else              nothing
 
-Checked chunks are looked at before the protocol hears of them. A damaged one is a transient failure of the
-link: the neighbour is asked to send again from there, and nothing was summed that was not right.
+Checksums are verified before a chunk reaches the protocol, so damaged data is never summed. Damage is a
+transient link failure: the neighbour is asked to resend from that chunk on.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ class PythonExchange(Exchange):
         geometry, table = spec.geometry, layout(spec.geometry, self._index)
         self._sizes = [(s.end - s.start) // engine.item * engine.wire_item(s.bucket) for s in table.sent]
         self._incoming = [spot.end - spot.start for spot in table.received]
-        self._given = [0] * geometry.slots  # the operation that made what is in a send slot
-        self._taken = -1  # the operation that used up the last chunk
+        self._given = [0] * geometry.slots  # the operation that filled each send slot
+        self._taken = -1  # the operation that consumed the last chunk
         self._acks: deque[tuple[int, m.Ack]] = deque()
-        self._credited = 0  # chunks that the left neighbour was told of
+        self._credited = 0  # chunks acknowledged to the left neighbour
         self._writes: deque[tuple[int, int, bool]] = deque()  # (operation, chunk, push)
         self._busy: dict[int, int] = {}  # slot -> the write that is under way from it
         self._slot_of: dict[int, tuple[int, int]] = {}  # write -> (slot, chunk)
         self._unchecked: deque[tuple[m.Chunk, int]] = deque()
-        self._resuming = False  # what comes before the chunk that was asked for again was sent before that
+        self._resuming = False  # a resend was requested: chunks that arrive before it are stale
         self.held: dict[int, int] = {}
 
     # -- this rank ---------------------------------------------------------------------------
@@ -76,12 +76,12 @@ class PythonExchange(Exchange):
 
     @property
     def writes(self) -> dict[int, int]:
-        """Of this round, that are under way: from which send slot."""
+        """This round's writes in flight, and their send slots."""
         return {write: slot for write, (slot, _) in self._slot_of.items()}
 
     @property
     def right_is_lost(self) -> bool:
-        """Writes that are under way will not end soon: the right neighbour is lost, or stands still."""
+        """Writes that are under way will not end soon: the right neighbour is lost, or stalled."""
         return self.cut or (self.failure is not None and self.right.replica in self.failure.accused)
 
     def forget(self, end: Done | Failed) -> None:
@@ -104,7 +104,7 @@ class PythonExchange(Exchange):
     # -- the wire ----------------------------------------------------------------------------
 
     def see(self, sight: Sight, now: float) -> None:
-        """What the wire brought."""
+        """Handle an event of the wire."""
         if isinstance(sight, Done | Failed):
             self.held.pop(sight.write, None)
         if isinstance(sight, Heard):
@@ -173,7 +173,7 @@ class PythonExchange(Exchange):
     # -- received chunks -----------------------------------------------------------------------
 
     def _check(self, peer: MemberId, chunk: m.Chunk, now: float) -> None:
-        """Have it checked if it is the one that is due: of another one nothing will be used."""
+        """Start verifying the chunk if it is the next expected one. Data of any other is never used."""
         due = self.ring.received + len(self._unchecked)
         if not self.ring.is_left(peer.replica, chunk.round, chunk.incarnation):
             self.ignored["stale"] += 1
@@ -236,7 +236,7 @@ class PythonExchange(Exchange):
             self._wire.tell(self.left, Grant(message, self._wire.card))
 
     def _release_acks(self) -> bool:
-        """Of several that may go, the last says it all."""
+        """Send only the latest eligible acknowledgement, since they are cumulative."""
         last = None
         while self._acks and (self._acks[0][0] < 0 or self._engine.is_done(self._acks[0][0])):
             last = self._acks.popleft()[1]
@@ -245,8 +245,8 @@ class PythonExchange(Exchange):
         return last is not None
 
     def _acknowledge(self, ack: m.Ack) -> None:
-        """A credit may be under way until this rank polls again. So what nothing comes after is a word: the
-        last one of the round (!), and one that the neighbour has missed."""
+        """A credit may stay in flight until this rank polls again. So an acknowledgement without a successor
+        is sent as a message: the last of the round (!), and one that the neighbour has missed."""
         again, self._credited = ack.count == self._credited, ack.count
         say = self._wire.tell if again or ack.count == self.ring.total else self._wire.credit
         say(self.left, ack)
@@ -261,7 +261,7 @@ class PythonExchange(Exchange):
                     return moved
                 self._write(slot, give, push, made_by)
                 moved = True
-            # else: it was to be sent once more, but is acknowledged, and the slot is for another one
+            # else: a resend of a chunk that has been acknowledged since, and whose slot is reused
             self._writes.popleft()
         return moved
 

@@ -1,8 +1,8 @@
 """Members of a round meet before a collective, which would hang if one of them did not come (docs/ftar.md).
 
-Every member keeps a small store, which serves the rounds of which it is the first member. There all say that
-they are here, and of which round their group is (0: they have none). All read the same words, so all decide
-alike: to go on with the group that everybody has, or to make one. Who does not come is known by name.
+Every member runs a small store for the rounds in which it is the first member. Each member writes there the
+round in which its group was created (0: it has none). All read the same values, so all make the same
+decision: keep the common group, or create one. A missing key identifies an absent member.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from ftruntime.wire.gate import Sponsor
 
 from .waiting import check_given_up, failure, first_line, rest
 
-REACH_S = 5.0  # for a word with the store of a member that is there
-GROUPS = "group/"  # before what a library writes for the group of a round
-WORDS = re.compile(rf"({GROUPS})?(\d+)/")  # of a round, or of its group
+REACH_S = 5.0  # timeout of a request to a member's store
+GROUPS = "group/"  # prefix of the keys that a library writes for a round's group
+WORDS = re.compile(rf"({GROUPS})?(\d+)/")  # keys of a round, or of its group
 
 
 class Rendezvous:
-    """Where this member and the ones that it knows meet. ``card`` tells others how to come here."""
+    """This member's store and its connections to the others' stores. ``card``: how to reach it."""
 
     def __init__(self, me: MemberId, host: str) -> None:
         self._me = me
@@ -84,8 +84,8 @@ class Rendezvous:
         patience: float,
         given_up: Callable[[], bool],
     ) -> bool:
-        """Wait for all ``members`` of ``round``, ``patience`` seconds at most. Whether all have the group
-        that was made in round ``group``. Raises Failure; who has not come is accused."""
+        """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all have the
+        group created in round ``group``. Raises Failure, which accuses absent members."""
         store, first = self.store(members[0]), members[0]
         if first == self._me:
             self._tidy(round, group)
@@ -118,9 +118,9 @@ class Rendezvous:
             idle = rest(idle)
 
     def _tidy(self, round: Round, group: Round) -> None:
-        """Forget what was said here before the round that met here last, whether that went well or not (!):
-        who is late for that one may still read its words. A library may look into the store of a group while
-        it lives: of what groups wrote, all before ``group`` goes."""
+        """Delete keys older than the last round that met here, successful or not (!): a member that is late
+        for that round may still read its keys. A library may read a group's keys for as long as the group
+        exists, so only those older than ``group`` are deleted."""
         for key in self._own.list_keys():
             said = WORDS.match(key)
             if said is not None and int(said[2]) < (group if said[1] and group else self._last):

@@ -1,4 +1,4 @@
-"""Where kernels run: a stream of a GPU, or threads that play the thread blocks of interpreted kernels."""
+"""Where kernels run: a stream of a GPU, or threads that run the thread blocks of interpreted kernels."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 
 from .cuda_driver import ignore_graph_captures
 
-LOOKS_EVERY_S: Final = 5e-3  # for whether the device has failed
+LOOKS_EVERY_S: Final = 5e-3  # between checks for a device failure
 
 
 class Stream(Protocol):
@@ -30,7 +30,7 @@ class Stream(Protocol):
         """Returns at once. ``kernel`` takes the number of its first block as its last argument."""
 
     def follow(self) -> None:
-        """Launches from now on wait for all that this thread has asked the device for."""
+        """Make later launches wait for the device work that this thread has queued."""
 
     @property
     def idle(self) -> bool:
@@ -67,7 +67,7 @@ class Threads:
             inbox.put((kernel, arguments, constants))
 
     def follow(self) -> None:
-        """On the processor a gradient that is there is there."""
+        """CPU work is synchronous, so there is nothing to wait for."""
 
     def _run(self, block: int) -> None:
         from .interpreted import run
@@ -121,7 +121,7 @@ class Cuda:
 
     @property
     def failure(self) -> BaseException | None:
-        """A launch that went wrong is seen only when the device is asked, which is done now and then."""
+        """A failed launch shows only in a device query, which is rate-limited."""
         now = time.monotonic()
         if now >= self._look_at:
             self._look_at = now + LOOKS_EVERY_S
@@ -144,7 +144,7 @@ class Cuda:
 
 
 def catch_up(device: Any) -> None:
-    """Return when ``device`` has done all that this thread has asked for."""
+    """Wait for the work that this thread has queued on ``device``."""
     if device.type != "cpu":
         torch.accelerator.current_stream(device).synchronize()
 

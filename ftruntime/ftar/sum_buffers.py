@@ -27,7 +27,7 @@ def offsets(sizes: Sequence[int]) -> list[int]:
 
 
 def allocate(size: int, device: torch.device) -> torch.Tensor:
-    """``size`` bytes of anything; on the host in huge pages where the system has them."""
+    """``size`` uninitialised bytes; on the host in huge pages where the system has them."""
     if device.type == "cpu":
         return torch.frombuffer(mapped(size), dtype=torch.uint8)
     return torch.empty(size, dtype=torch.uint8, device=device)

@@ -1,14 +1,14 @@
 """What FTAR needs of a network with one-sided writes (docs/ftar.md).
 
-A member writes into the receive slots of its right neighbour, which takes no part in that but to find a word
-that says so. Three rules make this safe, whoever aborts, dies or stands still in between:
+A member writes into the receive slots of its right neighbour, which only gets a notification. Three rules
+keep this safe when any member aborts, dies or stalls:
 
 * A send slot, and the receive slot behind it, are written again only when every earlier write of them is
-  ``Done`` (!). So a copy that was sent twice cannot land on what came later.
-* Who has been granted slots for a round says ``Quiet`` when all its writes of the round are done or will
-  never be. Slots are granted again only then (!).
-* From whom no ``Quiet`` is to be had, the slots are taken: ``revoke`` puts other memory in their place. The
-  old memory is not used for anything while it might still be written to.
+  ``Done`` (!). So a resent chunk cannot overwrite a later one.
+* A member that was granted slots for a round sends ``Quiet`` when none of its writes of that round can land
+  any more. Only then are the slots granted again (!).
+* If no ``Quiet`` arrives, ``revoke`` replaces the slots with other memory. The old memory stays unused while
+  a write might still reach it.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ftruntime.protocol.messages import Ack, Chunk, Join, Probe, Waiting
 
 
 class Quiet(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """To the right neighbour of ``round``: no write of it will touch your slots any more."""
+    """To the right neighbour of ``round``: no write of it will touch the granted slots any more."""
 
     round: Round
     incarnation: Incarnation
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """To the left neighbour, with a Join: where my receive slots are now (``Wire.card``)."""
+    """To the left neighbour, with a Join: where the sender's receive slots are now (``Wire.card``)."""
 
     join: Join
     card: bytes
@@ -41,14 +41,14 @@ decode = msgspec.msgpack.Decoder(Word).decode
 
 
 class Heard(NamedTuple):
-    """``word`` came from ``peer``; what was written before it can be seen."""
+    """Message ``word`` arrived from ``peer``; data written before it is visible."""
 
     peer: MemberId
     word: Word
 
 
 class Done(NamedTuple):
-    """Write number ``write`` has left its send slot, and is where it should be."""
+    """Write number ``write`` has left its send slot, and has reached its target."""
 
     write: int
 
@@ -61,7 +61,7 @@ class Failed(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """The connection to ``peer`` has ended. ``status`` says how, as the transport names it."""
+    """The connection to ``peer`` has ended. ``status`` as the transport names it."""
 
     peer: MemberId
     status: str
@@ -78,24 +78,24 @@ class Wire(Protocol):
         """What another rank needs to reach this one, and its receive slots as they are now."""
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Know ``peer``, or its slots, by its card. Raises WireError for one that does not fit."""
+        """Connect to ``peer``, or update its slots. Raises WireError for an incompatible card."""
 
     def tell(self, peer: MemberId, word: Word) -> None:
-        """Send a small word, in order after other words to ``peer``. To a peer that is gone: nowhere."""
+        """Send a small message, in order with others to ``peer``. It is dropped if the peer is gone."""
 
     def credit(self, peer: MemberId, ack: Ack) -> None:
-        """As ``tell``, but of several in a row only the last need be heard, and none twice; and it may take
-        until this rank polls again."""
+        """As ``tell``, but of consecutive credits only the last must be delivered, and none twice. Delivery
+        may wait until this rank polls again."""
 
     def feel(self, peer: MemberId) -> None:
-        """Have it noticed soon if ``peer`` is dead, also by a rank that writes nothing to it."""
+        """Ping ``peer``, so that its death is detected soon even without writes to it."""
 
     def write(self, peer: MemberId, slot: int, size: int, word: Word) -> int:
         """From the send slot to ``peer``'s receive slot of this number, then ``word``. Returns the write's
         number, which a Done or Failed will name."""
 
     def poll(self) -> list[Sight]:
-        """What has happened since, in order for each peer."""
+        """Events since the last call, in order for each peer."""
 
     def part(self, peer: MemberId) -> None:
         """End the connection to ``peer``: writes to it are Failed, then it is Gone. Bytes of such a write may
@@ -105,7 +105,7 @@ class Wire(Protocol):
         """``received`` takes the place of the receive slots. ``card`` changes."""
 
     def close(self) -> None:
-        """Give everything back."""
+        """Release all resources."""
 
 
 class WireError(Exception):

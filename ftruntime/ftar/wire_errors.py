@@ -1,7 +1,6 @@
-"""What a transport says went wrong, and which of the four classes of error that is (design 3.4).
+"""Maps a transport's status to one of the four error classes (design 3.4).
 
-A status that is not known here counts as the peer lost: the round fails, the vote says no, and nothing is
-believed that might not be so.
+An unknown status counts as a lost peer: the round fails and the rank votes no, so no doubtful result is used.
 """
 
 from __future__ import annotations
