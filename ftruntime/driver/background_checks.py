@@ -1,6 +1,6 @@
-"""What is looked into beside the training: checksums of a state, and whether gradients are finite.
+"""Checks that run in parallel with training: state checksums, and whether gradients are finite.
 
-It has threads of its own: neither the training thread, nor a vote's norm, nor a donor's snapshot waits for it
+They have their own threads, so they do not delay the training thread, a vote's norm or a donor's snapshot
 (design 3.10, 3.11).
 """
 
@@ -24,15 +24,15 @@ ROWS: Final = 256  # of a piece, in the earlier checksum of ranges
 
 
 class BackgroundChecks:
-    """``failed``: called with a future that is done, to see whether it failed. A long look leaves room for a
-    short one."""
+    """``failed`` is called with each completed future, to check it for an error. With two threads, a long
+    check does not block a short one."""
 
     def __init__(self, failed: Callable[[Future[Any]], None]) -> None:
         self._failed = failed
         self._threads = ThreadPoolExecutor(2, "ft-look")
 
     def __call__(self, act: Callable[[], None]) -> Future[Any]:
-        """Do ``act`` soon."""
+        """Run ``act`` in the background."""
         future = self._threads.submit(act)
         future.add_done_callback(self._failed)
         return future
@@ -85,6 +85,6 @@ def _fold(word: int) -> int:
 
 
 def finite(block: Bytes, dtype: str) -> bool:
-    """Whether no number of a gradient is infinite or not a number. Reads it twice and copies nothing."""
+    """Whether a gradient has no infinity or NaN. Reads it twice; only bfloat16 is copied."""
     values = as_floats(block, dtype)
     return not len(values) or (math.isfinite(values.min()) and math.isfinite(values.max()))

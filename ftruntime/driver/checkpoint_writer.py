@@ -1,7 +1,7 @@
-"""A rank's checkpoints: copied beside the training, written beside the copying.
+"""Copies and writes a rank's checkpoints in the background.
 
-A step waits for the copy at most, which the copying thread makes; never for the disk, which has a thread of
-its own. What it brings comes back to the control thread.
+A step waits at most for the copying thread, never for the disk, which has its own thread. Results are
+delivered on the control thread.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from .host import Host
 from .memory import Bytes
 
 TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being written"
-WAITING: Final = 2  # copies that may wait for the disk; more would fill the memory of who has a slow one
-LATER_S: Final = 10.0  # in which whoever wrote a checkpoint marks it as recorded, if it lives
+WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when the disk is slow
+LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as recorded
 
 
 class CheckpointWriter:
-    """Puts states of ``host`` on ``shelf`` and takes them from there; None: this process has no place.
+    """Saves states of ``host`` to ``shelf`` and restores them; None: this process has no storage.
 
     Called on the control thread, and calls back there.
     """
@@ -33,8 +33,8 @@ class CheckpointWriter:
         self._disk = ThreadPoolExecutor(1, "ft-disk")
         self._waiting = 0
         self._recorded: tuple[Checkpoint, ...] = ()
-        self._unmarked = False  # whether what is on record may not be marked yet
-        self._last = ""  # what was written here last
+        self._unmarked = False  # whether a recorded checkpoint may lack its mark
+        self._last = ""  # name of the last checkpoint written here
 
     @property
     def keeps(self) -> bool:
@@ -75,8 +75,8 @@ class CheckpointWriter:
         self._disk.submit(read)
 
     def seen(self, head: Head) -> None:
-        """Who has written what comes on record marks it and tidies up. It may die just then: so the others
-        look after it a little later, and before they end."""
+        """The writer of a newly recorded checkpoint marks it and deletes old ones. In case it dies first, the
+        others do the same a little later, and before they exit."""
         if self._shelf is None or head.checkpoints == self._recorded:
             return
         first, self._recorded = not self._recorded, head.checkpoints
@@ -93,18 +93,18 @@ class CheckpointWriter:
             self._disk.submit(lambda: _failure(lambda: shelf.settle(found, self._kept)))
 
     def flush(self, seconds: float) -> None:
-        """Mark what is on record before a sudden exit, so that another job can begin with it."""
+        """Mark recorded checkpoints before a sudden exit, so that another job can start from them."""
         self._settle()
         wait([self._disk.submit(lambda: None)], seconds)
 
     def close(self) -> None:
-        """What was asked for is done all the same before the process ends."""
+        """Queued disk work still completes before the process ends."""
         self._settle()
         self._disk.shutdown(wait=False)
 
 
 def _failure(act: Callable[[], None]) -> str:
-    """What went wrong in ``act``, in words: nothing about a checkpoint may end the training."""
+    """The error message of ``act``, or "". No checkpoint error may end the training."""
     try:
         act()
     except (OSError, BadCheckpoint) as error:

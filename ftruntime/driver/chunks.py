@@ -1,4 +1,4 @@
-"""Chunks of gradients on their way: where they land, what is summed, and what is sent on (docs/driver.md)."""
+"""Receives, sums and forwards gradient chunks (docs/driver.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Chunks:
     def __init__(self, rig: DriverParts) -> None:
         self._rig = rig
         self._slots: dict[Round, list[memoryview]] = {}
-        # What sums beside the protocol finishes a round at once, and a learner is sent all of it at once (!).
+        # An external all-reduce finishes all chunks of a round at once, and a learner is sent them all (!).
         rig.links.room = max(rig.links.room, 2 * sum(rig.settings.config.ftar.buckets))
         self.acts: Acts = {f.Post: self.post, f.PostTap: self.post_tap, f.StoreTap: self.store_tap}
 
@@ -42,16 +42,16 @@ class Chunks:
         return round in self._slots
 
     def reconnected(self, peer: Address, reason: str) -> None:
-        """The connection is a fresh one, and what was on its way is lost: the rings are told both."""
+        """Report to the rings that the connection was replaced and that frames in flight are lost."""
         for round in list(self._slots):
             self._rig.handle(e.Transient(round, peer[0], reason))
-        if not self._slots:  # checksums of states are said again, too
+        if not self._slots:  # state checksums must be resent too
             self._rig.handle(e.Reconnected(peer[0]))
 
     # -- in ------------------------------------------------------------------------------------
 
     def landing(self, source: Replica, message: m.Message, size: int) -> memoryview | None:
-        """Memory for a payload: its place, if it is the one that is due; else memory to be thrown away."""
+        """Memory for a payload: its final location if it is expected, otherwise a scratch buffer."""
         place = self._place(source, message)
         if place is not None and len(place) == size:
             return memoryview(place)
@@ -102,14 +102,14 @@ class Chunks:
         return lambda: self._rig.soon(e.Sent(round, number + 1))
 
     def post_tap(self, effect: f.PostTap) -> None:
-        """A finished chunk for a learner, beside the ring."""
+        """Send a finished chunk to a learner, outside the ring."""
         message = m.Tap(effect.round, self._rig.me.incarnation, effect.index)
 
         def there(chunk: Bytes) -> None:
-            # Not the round's tag: what a learner was promised reaches it although the round is over here.
+            # Untagged, so that the chunk still reaches the learner when the round ends here.
             self._rig.links.transfer(effect.to, Frame(message, (chunk.data,)), bulk=True)
 
         self._rig.host.finished(effect.round, effect.index, there)
 
     def store_tap(self, effect: f.StoreTap) -> None:
-        """It landed where it belongs."""
+        """Nothing to do: the chunk was received in place."""

@@ -1,4 +1,4 @@
-"""A copy of the state that a step need not wait for: it is made view by view, ahead of who changes them."""
+"""Copies the state view by view, ahead of the update, so that a step need not wait for all of it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from .memory import Bytes, Pool
 
-PIECE: Final = 16 << 20  # bytes between two looks at whether the copy is still wanted: some milliseconds
+PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few milliseconds
 
 
 class Copying:
@@ -35,7 +35,7 @@ class Copying:
         self._news = threading.Condition()
 
     def make(self) -> Bytes | None:
-        """None: it was given up. Raises MemoryError; then nobody waits for this copy any more."""
+        """Returns None if the copy was cancelled. Raises MemoryError, which also releases all waiters."""
         with self._news:
             self._begun = self._wanted
         try:
@@ -69,7 +69,7 @@ class Copying:
             self._news.wait_for(lambda: not self._paused or self._all_awaited or not self._wanted)
 
     def give_up(self) -> None:
-        """Nobody wants it any more, and nobody who changes the state is to wait for it."""
+        """Cancel the copy, so that no state change waits for the rest of it."""
         with self._news:
             self._wanted = False
             self.over = self.over or not self._begun
@@ -89,7 +89,7 @@ class Copying:
             self._news.wait_for(lambda: self.over or self._copied > turn)
 
     def result(self) -> None:
-        """Wait until all of it may be."""
+        """Wait until the whole state may be changed."""
         with self._news:
             self._all_awaited = True
             self._news.notify_all()

@@ -20,7 +20,7 @@ Acts = Mapping[type[f.Effect], Callable[[Any], None]]  # which effects a part ca
 
 
 class DriverParts(NamedTuple):
-    """``handle`` has the protocol take an event in at once; only on the control thread."""
+    """``handle`` passes an event to the protocol at once; only on the control thread."""
 
     settings: Settings
     loop: Loop
@@ -35,5 +35,5 @@ class DriverParts(NamedTuple):
         return self.rank.member.me
 
     def soon(self, event: e.Event) -> None:
-        """An event that an effect leads to; the effects before it are carried out first."""
+        """Queue an event that results from an effect; pending effects are carried out first."""
         self.loop.soon(lambda: self.handle(event))

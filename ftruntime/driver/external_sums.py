@@ -1,4 +1,4 @@
-"""Sums that an all-reduce makes beside the protocol, one round after another (docs/driver.md).
+"""Runs an all-reduce back end outside the protocol, one round after another (docs/driver.md).
 
 A thread of its own calls the back end. So neither the control thread nor the training thread waits for it,
 and a round is summed while its later gradients are still computed.
@@ -18,8 +18,8 @@ from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import AllReduce, Failure, OffersSumBuffers, Summing
 from ftruntime.wire import Loop
 
-LOOK_S: Final = 1e-3  # between looks for something that another thread brings
-LAST_S: Final = 5.0  # for the back end to give everything back when the rank ends
+LOOK_S: Final = 1e-3  # between polls for a peer's card
+LAST_S: Final = 5.0  # for the back end to release its resources when the rank ends
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 
 
@@ -33,10 +33,10 @@ class SumCallbacks(NamedTuple):
 
 
 class ExternalSums:
-    """``make`` gives the back end of a rank, once it is known as whom that has registered.
+    """``make`` creates a rank's back end, once the rank has registered and has a member id.
 
-    card_of:   how another member is reached, as it has said itself; None: it has not
-    patience:  seconds for that; after twice as long, a back end that ignores ``give_up`` ends the rank
+    card_of:   the card that another member has published; None: none yet
+    patience:  seconds to wait for it; after twice as long, a back end that ignores ``give_up`` ends the rank
     card:      how this rank is reached; empty until there is a back end
     Called on the control thread.
     """
@@ -97,7 +97,7 @@ class ExternalSums:
         self._lost = {other for other in self._lost if other.replica != peer.replica} | {peer}
 
     def close(self) -> None:
-        """Have everything given back: some libraries crash at exit where it is not."""
+        """Close the back end: some libraries crash at exit otherwise."""
         self._over = 1 << 62
         self._inbox.put(None)
         if self._thread is not None:
@@ -148,7 +148,7 @@ class ExternalSums:
         return Summed(wanted.round, True)
 
     def _meet(self, me: MemberId, back_end: AllReduce, wanted: Summing) -> None:
-        """Members say how they are reached when they register, long before a plan names them."""
+        """Members publish their cards when they register, long before a plan names them."""
         until = time.monotonic() + self._patience
         self._met = {peer: card for peer, card in self._met.items() if peer in wanted.members}
         for peer in (member for member in wanted.members if member != me):
@@ -164,7 +164,7 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """A back end that does not notice a death does not know whom to accuse either."""
+        """Accuse the lost members, which a back end that cannot detect deaths cannot do itself."""
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
             return report

@@ -1,7 +1,7 @@
 """One rank's device and host, for the driver: gradients, rounds, frozen and staged states.
 
-All of it is called on the control thread. What takes long goes to the training thread (whatever changes the
-state) or to a copying thread (snapshots, checksums, norms), and reports back through the loop.
+All methods are called on the control thread. Long work runs on the training thread (state changes) or a
+background thread (snapshots, checksums, norms), and reports back through the loop.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ class Host:
     """Holds the state (step, lineage) of ``trainee``, which the training thread of ``worker`` trains.
 
     place:   the memory in which it trains
-    begins:  what the trainee holds at the start
-    audit:   digests of states and gradients are worked out for the event log; for small models
-    failed:  told, on the loop, when something failed on the copying thread
-    strict:  whether each gradient is looked into before anybody sums it
+    begins:  the trainee's initial state
+    audit:   digests of states and gradients are computed for the event log; for small models
+    failed:  called, on the loop, when something failed on the copying thread
+    strict:  whether each gradient is checked to be finite before it is summed
     reads_in_place:  the all-reduce looks a gradient up when it is ready, and takes it at any address
     """
 
@@ -83,14 +83,14 @@ class Host:
         self._checks = BackgroundChecks(self._look)
         self.strict = self.reads_in_place = False
         self._copies: list[Copying] = []  # of the present state, that may be under way
-        self._sums: list[Future[Any]] = []  # checksums of it, too
+        self._sums: list[Future[Any]] = []  # its checksums in progress
         self.work: Work | None = None
         self.launched: Ranges = ()  # all samples in its gradients, those of earlier parts too
         self.earlier_parts: list[Work] = []  # that it adds to, and that the journal does not have yet
         self._total: Accumulation | None = None
         self._blocks: list[Any] = []  # the gradients of the present work, in whole units
-        self._there: dict[int, Any] = {}  # events of those gradients that came
-        self.reported = 0  # buckets of the present work that are there, in order
+        self._there: dict[int, Any] = {}  # events of the gradients reported so far
+        self.reported = 0  # buckets of the present work that are ready, in order
         self.rounds: dict[Round, RingBytes | HeldBytes | SummedBytes] = {}
         self.kept_sums: dict[Round, list[Any]] = {}  # finished chunks of applied rounds, for learners
         self._frozen: dict[Lineage, Frozen] = {}
@@ -112,10 +112,10 @@ class Host:
         kept: int = 0,
         differs: Callable[[int], object] | None = None,
     ) -> bool:
-        """Have gradients computed, or take over those of the last launch (True): those that are there, and
-        work that still goes on. Those of the first ``kept`` ranges are taken over and added to.
+        """Start computing gradients, or reuse those of the last launch, finished or not (returns True).
+        Gradients of the first ``kept`` ranges are reused and added to.
 
-        differs:  if given, they are computed twice, and it is told of a bucket whose results differ
+        differs:  if given, they are computed twice, and it is called with a bucket whose results differ
         """
         work = self.work
         if reuse and work is not None and (work.base, self.launched) == (self.lineage, task.ranges):
@@ -161,12 +161,12 @@ class Host:
         blocks = [self._place.take(whole_units(size)) for size in self._buckets]
         for block, size in zip(blocks, self._buckets, strict=True):
             if size < len(block):
-                block[size:] = 0  # it is summed along
+                block[size:] = 0  # the padding is summed too
         return blocks
 
     def examine(self, work: Work, bucket: int, event: Any, done: Callable[[], object]) -> None:
-        """From the training thread: a gradient is there, or will be after ``event``. ``done`` hears of it on
-        the loop, when it is known whether it is finite, if anybody wants to know."""
+        """From the training thread: a gradient is ready, or will be after ``event``. ``done`` is called on
+        the loop; if ``strict``, after the gradient was checked to be finite."""
         if not self.strict:
             self._loop.call(done)
             return
@@ -181,7 +181,7 @@ class Host:
         self._checks(look)
 
     def time_of(self, event: Any, done: Callable[[float], object]) -> None:
-        """From the training thread: ``done`` hears on the loop when ``event`` happened; None: now."""
+        """From the training thread: call ``done`` on the loop with the time of ``event``; None: now."""
 
         def report() -> None:
             if event is not None:
@@ -195,7 +195,7 @@ class Host:
             self._checks(report)
 
     def bucket_ready(self, work: Work, bucket: int, event: Any) -> range:
-        """Which buckets the protocol may be told of now, since it wants them in order."""
+        """The buckets that can be reported now: the protocol needs them in order."""
         if work is not self.work or bucket in self._there:
             return range(0)
         self._there[bucket] = event
@@ -206,12 +206,12 @@ class Host:
         return range(first, self.reported)
 
     def is_finite(self, bucket: int) -> bool:
-        """Of the present work, as far as it was looked into."""
+        """False if a check found this bucket of the current work not finite."""
         return self.work is None or bucket not in self.work.spoilt
 
     @property
     def computed(self) -> bool:
-        """Every gradient of the present work is there."""
+        """Every gradient of the present work is ready."""
         return self.work is not None and self.reported == len(self._buckets)
 
     def warm_up(self, done: Callable[[], object]) -> None:
@@ -229,25 +229,25 @@ class Host:
         return opened
 
     def open_external(self, plan: Plan, geometry: Geometry, buffers: Sequence[Any] | None = None) -> Summing:
-        """The round as an all-reduce beside the protocol has it; ``buffers``: its memory for the sums."""
+        """Open a round for an external all-reduce; ``buffers``: its memory for the sums."""
         assert plan.round not in self.rounds, f"round {plan.round} is open already"
         assert self.work is not None, "what is summed was launched"
         blocks = [b.numpy() if self._place.near else b for b in buffers] if buffers else self._take()
         self.rounds[plan.round] = SummedBytes(self.work.grads, blocks, geometry)
         grads = self.work.grads if self.work.replaceable else [self._place.tensor(b) for b in self._blocks]
         sums = buffers or [self._place.tensor(block) for block in blocks]
-        # A backward pass may still read what this memory was before, as the device has not come so far (!).
+        # The device runs behind the host, so a backward pass may still read this memory's old content (!).
         begins, events = self._place.mark(), self.work.events
         return Summing(plan.round, plan.ring(), self._buckets, grads, sums, events=events, begins=begins)
 
     def finished(self, round: Round, index: int, done: Callable[[Bytes], object]) -> None:
-        """Give finished chunk ``index`` of ``round`` to ``done``: at once, or when a device gave it."""
+        """Give finished chunk ``index`` of ``round`` to ``done``: at once, or after a device copy."""
         chunk = self.kept_sums[round][index] if round in self.kept_sums else self._chunk(round, index)
         if self._place.near:
             done(chunk)
             return
 
-        changed = self._changed  # long through: what is computed by now is not to be waited for (!)
+        changed = self._changed  # long past: the copy must not wait for the current computation (!)
 
         def fetch() -> None:
             data = self._place.fetch(chunk, changed)
@@ -273,7 +273,7 @@ class Host:
         return self.rounds.pop(round, None) is not None
 
     def measure(self, round: Round, done: Callable[[tuple[float, ...], bool], object]) -> None:
-        """The square norm of this rank's sums; and if it is not finite, whether that comes from here."""
+        """The squared norm of this rank's sums and, if it is not finite, whether this rank caused that."""
         kept, dtype, place = self.rounds[round], self._trainee.dtype, self._place
 
         def measured() -> Callable[[], object]:
@@ -322,7 +322,7 @@ class Host:
         self._worker.put(Order(act, done, tuple(after), changes_state=True))
 
     def _forget_work(self) -> None:
-        """Gradients of a base that this rank no longer has."""
+        """Drop the gradients of a base that this rank no longer has."""
         self.work, self._blocks, self._total, self.earlier_parts = None, [], None, []
 
     # -- states --------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ class Host:
         _if_there_is_memory(lambda: self.pool.reserve(self.state_bytes))
 
     def freeze(self, lineage: Lineage) -> None:
-        """Copy the state beside whatever goes on; nothing changes it before that is done."""
+        """Snapshot the state in the background; no part changes before it is copied."""
         if lineage not in self._frozen:
             copying = self._copying()
             copy = self._beside(self._copier, lambda: _if_there_is_memory(copying.make))
@@ -349,7 +349,7 @@ class Host:
             frozen.copying.pause(paused and len(self._unfinished()) == 1)
 
     def _beside(self, thread: ThreadPoolExecutor, act: Callable[[], Any]) -> Future[Any]:
-        """Do ``act`` on ``thread``, in order. What fails there fails the rank."""
+        """Run ``act`` on ``thread``, in order. An exception there fails the rank."""
         future = thread.submit(act)
         future.add_done_callback(self._look)
         return future
@@ -360,7 +360,7 @@ class Host:
             self._loop.call(lambda: self._failed(error))
 
     def _copying(self) -> Copying:
-        """A copy of the present state, which nothing overtakes."""
+        """A copy of the current state, which later state changes wait for."""
         order = () if self._in_turn is None else self._in_turn.turns()
         changed = self._changed
         copy = Copying(
@@ -378,7 +378,7 @@ class Host:
         return tuple(self._sums)
 
     def release(self, lineage: Lineage) -> None:
-        """Nobody fetches it any more: a copy that goes on would hold up the next one, and the step."""
+        """Drop a snapshot and cancel its copy, which would delay the next copy and the step."""
         frozen = self._frozen.pop(lineage, None)
         if frozen is not None:
             frozen.copying.give_up()
@@ -386,8 +386,8 @@ class Host:
     def range_data(
         self, lineage: Lineage, index: int, done: Callable[[RangePart, memoryview | None], object]
     ) -> None:
-        """Range ``index`` of a frozen copy, when that is complete, with what it is to be checked by; None if
-        there was no memory for the copy."""
+        """Call ``done`` with range ``index`` of a snapshot and its ``RangePart`` once the copy is complete;
+        with None if there was no memory for the copy."""
         frozen = self._frozen.get(lineage)
         if frozen is None:
             return
@@ -404,7 +404,7 @@ class Host:
         self._beside(self._ranger, cut)
 
     def check_range(self, index: int, part: object, data: memoryview, done: Callable[[bool], object]) -> None:
-        """Whether range ``index`` has arrived as the ``RangePart`` that came with it says."""
+        """Check range ``index`` against the ``RangePart`` that came with it."""
         where = bounds(self.state_bytes, self._ranges, index)
 
         def check() -> None:
@@ -446,8 +446,8 @@ class Host:
         self._change(act, changed, after)
 
     def copied(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
-        """Give a copy of the present state to ``done``, on the copying thread, before it can change; in turn,
-        but None and a reason, if there is one not to copy, or no memory for it."""
+        """Copy the current state before it can change, and pass it to ``done`` on the copying thread. With
+        ``why_not``, or without memory, ``done`` gets None and the reason, still in call order."""
 
         make = None if why_not else self._copying().make
 
@@ -462,9 +462,9 @@ class Host:
         self._beside(self._copier, copy)
 
     def sum_up(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
-        """Checksums of the present state, and what its parts are called. Nothing changes it before they are
-        there; the vote on the round needs them, so no update waits."""
-        changed = self._changed  # not behind what is computed meanwhile, and not before the last update (!)
+        """Checksums of the current state, and the names of its parts. The state does not change until they
+        are complete; the round's vote needs them, so no update waits."""
+        changed = self._changed  # wait for the last update, but not for later computation (!)
 
         def look() -> None:
             names, parts = zip(*compared_parts(self._trainee), strict=True)
@@ -476,7 +476,7 @@ class Host:
     # -- audit ---------------------------------------------------------------------------------
 
     def _state_changed(self) -> None:
-        """On the thread that has changed it. An audit has 64 bits, equal exactly when the state is."""
+        """Called on the thread that changed the state. An audit identifies it by a 64-bit digest."""
         self._changed = self._place.mark()
         if self._audit:
             digest = hashlib.blake2b(digest_size=8)
@@ -485,7 +485,7 @@ class Host:
             self.digest = int.from_bytes(digest.digest(), "little")
 
     def in_lists(self, buffers: Sequence[Any]) -> list[list[float]]:
-        """What an audit writes down of gradients or sums."""
+        """Gradients or sums as an audit records them."""
         for event in filter(None, self.work.events if self.work else ()):  # their streams may still write
             event.synchronize()
         return as_lists([self._place.fetch(block) for block in buffers], self._trainee.dtype)
@@ -520,8 +520,8 @@ class Host:
 
 
 def _if_there_is_memory(act: Callable[[], Any]) -> Any:
-    """What ``act`` returns; None, and a word on standard error, if it cannot be had: a rank that is short of
-    memory for others trains on."""
+    """The result of ``act``, or None and a warning on MemoryError: a rank that lacks the memory to serve
+    others keeps training."""
     try:
         return act()
     except MemoryError as error:

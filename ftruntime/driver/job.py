@@ -1,4 +1,4 @@
-"""What a process of a job is told: who it is, where the store is, and how the job is configured."""
+"""The settings of one process: its identity, the store's address, and the job's configuration."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ class Settings(msgspec.Struct, frozen=True):
 
     life:         how often its launcher has started this replica before
     interface:    what it listens at and dials from (``wire.local_address``); "": towards the store
-    bulk_bps:     bytes a second that catch-up may take at most; 0: as many as there are
+    bulk_bps:     bytes a second that catch-up may take at most; 0: no limit
     journal:      file for the event log of this process; None: none is written
     audit:        write digests, gradients and sums into the journal, for the checker; for small models
     checkpoints:  folder of checkpoints; None: none are written
-    observe:      what people may see of it while it runs
+    observe:      its logs, metrics and status reports
     positions:    of a folded replica, those that run; empty: all
     layout:       of its replica, if that lacks GPUs
     """

@@ -1,20 +1,20 @@
-"""One rank's connections to others: who owns them, when they are made, and what their end means.
+"""One rank's outgoing connections: when they are made, and how their loss is reported.
 
 Each direction is a connection of its own, owned by the sender: it dials, notices the end, and dials again.
 
     state     leaves to  when
     --------  ---------  ------------------------------------------------------------------------
-    UNKNOWN   DIALLING   the peer's seat is known
-    DIALLING  UP         it has proved who it is
-              AWAY       refused, or another life answers: what was queued is lost
+    UNKNOWN   DIALLING   the peer's endpoint is known
+    DIALLING  UP         the handshake succeeded
+              AWAY       refused, or another life answers: queued frames are lost
     UP        REDIALLING the connection broke, but the process may live: it is dialled again at once
               AWAY       ... within the own replica, where nothing may be lost
-    REDIALLING UP        the same life answered: what was on its way is lost, a transient error
-              AWAY       nobody listens any more: the peer is lost
-    AWAY      DIALLING   a later life has a seat; or after a rest, since a stopped process may go on
+    REDIALLING UP        the same life answered: frames in flight are lost, a transient error
+              AWAY       the redial failed: the peer is lost
+    AWAY      DIALLING   a later life has an endpoint; or after a delay, as a stopped process may resume
 
-So the death of a process is reported as ``lost`` in the time of two packets, and a connection that was merely
-reset as ``reconnected``. A rank of another replica that is unknown or away refuses what is sent to it.
+So a dead process is reported as ``lost`` within one round trip, and a mere reset as ``reconnected``. Frames
+to a rank of another replica that is unknown or away are refused.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
 class Registration(msgspec.Struct, frozen=True, array_like=True, tag="Named"):
-    """From who was dialled: it has registered as this incarnation; an all-reduce reaches it by ``card``."""
+    """Sent by the accepting rank: its incarnation, and the ``card`` of its all-reduce back end."""
 
     incarnation: Incarnation
     card: bytes = b""
@@ -60,7 +60,7 @@ _decode = decoder(Registration)
 
 
 class LinkCallbacks(NamedTuple):
-    """What a link tells its rank. All are called from the loop, never from within ``send``."""
+    """A link's reports to its rank. All are called from the loop, never from within ``send``."""
 
     lost: Callable[[Address, Incarnation, str], object]
     reconnected: Callable[[Address, str], object]
@@ -69,8 +69,7 @@ class LinkCallbacks(NamedTuple):
 
 
 class Lives:
-    """Which incarnation each life of each replica has registered as, and how an all-reduce reaches it; the
-    last few of them."""
+    """The incarnation and the all-reduce card of the last few lives of each replica."""
 
     KEPT: Final = 8
 
@@ -88,7 +87,7 @@ class Lives:
                 self._cards.pop(MemberId(replica, lives.pop(min(lives))), None)
 
     def card(self, member: MemberId) -> bytes | None:
-        """What ``member`` has said of itself; None: nothing yet. On any thread."""
+        """The card that ``member`` has published; None: none yet. Any thread may call."""
         return self._cards.get(member)
 
     def of(self, replica: Replica, life: int) -> Incarnation:
@@ -97,7 +96,7 @@ class Lives:
 
 
 class Link:
-    """The way to the rank at ``address``, in one lane. ``turn``, ``room``: as of a connection."""
+    """The link to the rank at ``address``, in one lane. ``turn``, ``room``: as of a connection."""
 
     def __init__(
         self,
@@ -129,7 +128,7 @@ class Link:
         return self._connection is not None and self._connection.open and self._connection.queued > 0
 
     def aim(self, seat: RankEndpoint, source: str) -> None:
-        """The peer sits at ``seat``; a later life replaces an earlier one."""
+        """Connect to the peer at ``seat``; a later life replaces an earlier one."""
         if self._seat is not None and (seat == self._seat or seat.life < self._seat.life):
             return
         former, was = self._seat, self.state
@@ -141,7 +140,7 @@ class Link:
         self._dial()
 
     def send(self, frame: Frame) -> None:
-        """Send, keep until the connection is up, or report that nobody is there."""
+        """Send, keep until the connection is up, or report that the peer is away."""
         if self.state is LinkState.UP and self._connection is not None:
             self._connection.send(frame)
         elif self.state is LinkState.AWAY or (self.state is LinkState.UNKNOWN and not self.mate):
@@ -167,7 +166,7 @@ class Link:
             self._connection.pause(paused)
 
     def renew(self) -> None:
-        """A fresh connection in place of this one; ``reconnected`` or ``lost`` tells what became of it."""
+        """Replace the connection; ``reconnected`` or ``lost`` reports the result."""
         if self.state is LinkState.UP:
             self._close()
             self._broke("a fresh connection is wanted")
@@ -187,7 +186,7 @@ class Link:
         met: Callable[[Connection, PeerIdentity], None],
         failed: Callable[[str], None],
     ) -> None:
-        """Dial ``seat``; what comes of it counts only while the link still aims there."""
+        """Dial ``seat``; the result is ignored if the link's endpoint has changed meanwhile."""
 
         def arrived(connection: Connection, who: PeerIdentity) -> None:
             if seat is not self._seat:
@@ -214,19 +213,19 @@ class Link:
         connection.on_message = lambda said, _: lives.name(who.replica, who.life, said.incarnation, said.card)
         connection.on_lost = lambda reason: self._ended(connection, reason)
         if reconnected:
-            self._waiting.clear()  # the protocol says again what was lost, in order
+            self._waiting.clear()  # the protocol resends what was lost, in order
             self._callbacks.reconnected(self.address, "the connection was reset")
         while self._waiting:
             connection.send(self._waiting.popleft())
         self._callbacks.settled()
 
     def _ended(self, connection: Connection, reason: str) -> None:
-        """It may have been replaced since."""
+        """Ignores a connection that has been replaced."""
         if connection is self._connection:
             self._broke(reason)
 
     def _broke(self, reason: str) -> None:
-        """The process may be alive: who listens at its seat tells."""
+        """Redial to find out whether the process is still alive."""
         self._connection = None
         if self.mate:
             return self._away(reason)
@@ -252,7 +251,7 @@ class Link:
             self._dial()
 
     def _refuse(self) -> None:
-        """Somebody sends to a peer that is not there: it is told once for each time that it went away."""
+        """Report a send to an absent peer, once for each absence."""
         if self.state is LinkState.AWAY and not self._reported and self._seat is not None:
             self._report(self._seat, "connection refused")
         elif self.state is LinkState.UNKNOWN:

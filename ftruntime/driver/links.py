@@ -1,7 +1,7 @@
 """All connections of one rank: those that it owns, one for each peer and lane, and those that others own.
 
-Lanes keep what is large and can wait (``bulk``: ranges of a fetch, finished chunks for learners) from
-standing before what cannot (``ring``: everything else). Within a lane everything is in order.
+Lanes keep large transfers (``bulk``: ranges of a fetch, finished chunks for learners) from delaying urgent
+ones (``ring``: everything else). Within a lane, frames stay in order.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ class Links:
     """The connections of the rank ``who()``; it listens at ``host``, and dials from there.
 
     landing, heard:  as of a connection, with the address of the sender
-    lost, reconnected: of a peer: the process is gone; or it lives, and what was on its way is lost
-    on_guest:        gets connections of anybody else than ranks, and who it is
+    lost, reconnected: of a peer: the process is gone; or it lives, and frames in flight are lost
+    on_guest:        gets each connection that is not from a rank, with the peer's identity
     room:            bytes that may wait for one peer in one lane, of connections yet to be made
-    card:            how an all-reduce beside the protocol reaches this rank; empty: not yet, or never
+    card:            how an external all-reduce reaches this rank; empty: not yet, or never
     Raises OSError if ``host`` cannot be listened at.
     """
 
@@ -110,11 +110,11 @@ class Links:
 
     @property
     def drained(self) -> bool:
-        """Nothing waits to be sent to anybody."""
+        """No open connection has queued frames."""
         return not any(link.queued for link in self._links.values())
 
     def seated(self, seats: Iterable[RankEndpoint]) -> None:
-        """Where ranks listen, as far as it has changed."""
+        """Record new or changed endpoints of ranks."""
         for seat in seats:
             address = (seat.replica, seat.position)
             self._seats[address] = seat
@@ -165,20 +165,20 @@ class Links:
             connection.send(Frame(Registration(me.incarnation, self.card)))
 
     def _supplant(self, who: PeerIdentity) -> None:
-        """The sender has given its earlier connection up. What is still on its way there would land on what
-        has come since, and been summed (!). Of a mate it is told, as nothing of a mate's may be lost."""
+        """Close the sender's earlier connection: its late bytes would overwrite newer chunks that are summed
+        already (!). Within a replica this is reported as a loss, since no message may be lost there."""
         for connection, former in self._incoming.values():
             if _sender(former) == _sender(who):
                 connection.lose("a fresh connection has taken its place")
 
     def _left(self, number: int, reason: str) -> None:
-        """Who owned the connection may dial again. A mate that ends takes its replica with it."""
+        """The connection's owner may redial. Losing a rank of the same replica ends the replica."""
         _, who = self._incoming.pop(number)
         if who.replica == self._who().replica:
             self._lost((who.replica, who.position), self._who().incarnation, reason)
 
     def name(self, incarnation: Incarnation) -> None:
-        """Tell everybody as whom this rank has registered, and its card."""
+        """Send this rank's incarnation and card on all incoming connections."""
         for connection, _ in self._incoming.values():
             connection.send(Frame(Registration(incarnation, self.card)))
 
@@ -191,7 +191,7 @@ class Links:
 
 
 def _sender(who: PeerIdentity) -> tuple[object, ...]:
-    """Whose connections there is one of at a time. A former life that wakes up takes no later one's."""
+    """Each sender has one connection at a time. An earlier life that resumes cannot displace a later one."""
     return who.replica, who.position, who.life, who.lane
 
 
@@ -200,4 +200,4 @@ def _turn(lane: str) -> int:
 
 
 def _mended_aside(peer: Address, reason: str) -> None:
-    """What was lost beside the ring is asked for again, or makes a gap that a newer fetch closes."""
+    """Nothing to do: lost bulk data is requested again, or leaves a gap that a newer fetch closes."""

@@ -1,8 +1,8 @@
-"""Host memory that is used again: what was touched once need not be touched by the kernel again.
+"""A pool of host memory: reused blocks cause no further page faults.
 
-A block goes back to the pool when the last view of it is gone, wherever that view is: in a frame that
-waits to be sent, in a copy that another thread makes. So nothing can be overwritten that somebody still
-reads, and in particular no chunk of a round that was given up can change while it is on its way (!).
+A block returns to the pool when its last view is gone, including views in queued frames and in other threads.
+So memory is never overwritten while it is read. In particular, a chunk of an abandoned round cannot change
+while it is being sent (!).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Pool:
         self.used = self.most = self.free = self._reserved = 0
 
     def take(self, size: int) -> Bytes:
-        """``size`` bytes of anything, as uint8. Raises MemoryError."""
+        """``size`` uninitialised bytes, as uint8. Raises MemoryError."""
         with self._lock:
             blocks = self._free.get(size)
             block = blocks.pop() if blocks else None
@@ -75,8 +75,8 @@ class Pool:
 
 
 def _fresh(size: int) -> Block:
-    """A bytearray is zeroed with the interpreter held, a gigabyte in most of a second (!); pages that are
-    mapped come one by one, to who writes them."""
+    """A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!). Mapped pages are
+    faulted in one by one, by the thread that writes them."""
     return bytearray(size) if size < MAPPED else mapped(size)
 
 

@@ -1,8 +1,8 @@
-"""What an operator tells a leader, over a connection that knows the job's token (``fthsdp tell``).
+"""An operator's commands to a leader, over a connection authenticated by the token (``fthsdp tell``).
 
 leave     the replica leaves as soon as a round is planned without it, and is started anew by its launcher
 grow      a shrunk replica ends between two steps, so that its launcher starts it with more ranks
-rebuild   the store lost what the job agreed on, and some replica will never say what it knew: go on without
+rebuild   the store lost its data, and some replica will never report its head: continue without it
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class OperatorRequest(msgspec.Struct, frozen=True, array_like=True, tag="Tell"):
 
 
 class OperatorReply(msgspec.Struct, frozen=True, array_like=True, tag="Told"):
-    """``refusal``: why nothing comes of it; "" where the leader acts on it."""
+    """``refusal``: why the command is refused; "" if the leader acts on it."""
 
     refusal: str
 
@@ -37,11 +37,11 @@ _decode_tell = decoder(OperatorRequest)
 
 
 def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], object]) -> None:
-    """Hear the operator who is at the other end of ``connection``."""
+    """Serve an operator's requests on ``connection``."""
 
     def heard(message: OperatorRequest, payload: object) -> None:
         refusal = refused(rank, message.word)
-        connection.send(Frame(OperatorReply(refusal)))  # first: who leaves may be gone at once
+        connection.send(Frame(OperatorReply(refusal)))  # first: a leaving rank may exit at once
         if not refusal:
             handle(EVENTS[message.word]())
 

@@ -19,7 +19,7 @@ from .ring_bytes import square_norm
 
 
 class Place(Protocol):
-    """Called on any thread but by ``save`` and ``load``, which one thread calls at a time.
+    """Any thread may call, but only one at a time calls ``save`` and ``load``.
 
     device:  as torch names it
     pool:    memory of the host, fit for copies from here and to here
@@ -31,27 +31,27 @@ class Place(Protocol):
     near: bool
 
     def take(self, size: int) -> Any:
-        """A block of ``size`` bytes of anything."""
+        """A block of ``size`` uninitialised bytes."""
 
     def tensor(self, block: Any) -> Any:
         """``block`` as a tensor of bytes, for an all-reduce."""
 
     def mark(self) -> Any:
-        """An event after all that this thread has asked of the device; None where that is done."""
+        """An event after the device work that this thread has queued; None if work is synchronous."""
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """The square norm of ``blocks``, some of which may be on the host. Equal bytes give equal bits."""
 
     def finite(self, block: Any, dtype: str) -> bool:
-        """Whether no number in ``block`` is infinite or not a number."""
+        """Whether ``block`` has no infinity or NaN."""
 
     def fetch(self, block: Any, after: Any = None) -> Bytes:
-        """``block`` on the host, as it is after the mark ``after``; None: after all that this thread asked
-        of the device."""
+        """``block`` on the host, as it is after the mark ``after``; None: after the device work that this
+        thread has queued."""
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
-        """Copy a live part of a state to the host, beside whatever is computed. ``after``: a mark behind the
-        last change of it. Waits until it is done."""
+        """Copy a live part of the state to the host, concurrently with computation, and wait for the copy.
+        ``after``: a mark that follows the part's last change."""
 
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
         """Make ``state`` the content of all ``parts``, one behind the other."""
@@ -72,7 +72,7 @@ class OnHost:
         return self.pool.take(size)
 
     def tensor(self, block: Bytes) -> Any:
-        import torch  # only an all-reduce beside the protocol wants tensors
+        import torch  # only an external all-reduce needs tensors
 
         return torch.from_numpy(block)
 

@@ -1,8 +1,8 @@
-"""One rank as a real process: the protocol on a control thread, and what it asks for done.
+"""One rank as a real process: runs the protocol on a control thread and carries out its effects.
 
 The control thread runs a loop: messages, answers of the store, timers and reports of the device become
 events of the protocol, and its effects are carried out in order. It never waits for the device, and the
-training thread never waits for it but in ``Worker.next``. Who carries an effect out says so in its ``acts``:
+training thread waits for it only in ``Worker.next``. Each part lists the effects it handles in ``acts``:
 
     ``chunks``      gradients on their way round the ring
     ``rounds``      the device: gradients, sums, the optimizer's step
@@ -123,10 +123,10 @@ class Driver:
         self._divide()
 
     def _beside(self, dtype: str, place: Place) -> ExternalSums | None:
-        """What sums beside the protocol, if something does. Raises ConfigError if that is not here."""
+        """The external all-reduce, if one is configured. Raises ConfigError if it is unavailable."""
         if self.config.ftar.sums == "ring":
             return None
-        from ftruntime.ftar.backends import chosen  # it needs torch, and some of it more
+        from ftruntime.ftar.backends import chosen  # needs torch, and some back ends need more
 
         confine_libraries(self._at)
         make, patience = chosen(self.config, dtype, self._at, place.device), 2 * self.config.timeouts.chunk
@@ -136,7 +136,7 @@ class Driver:
         )
 
     def _divide(self) -> None:
-        """Who carries out what."""
+        """Create the parts, and map each effect to its handler."""
         rig = DriverParts(
             self.settings, self.loop, self.rank, self.host, self.links, self.books,
             lambda event: self.handle(event),
@@ -171,9 +171,9 @@ class Driver:
         self._thread.start()
 
     def stop(self, seconds: float = 5.0) -> None:
-        """End in good order, from the training thread, when what was sent is on its way."""
+        """Shut down cleanly, from the training thread, once queued frames are sent."""
         self.loop.call(lambda: self._drain(self.loop.now() + seconds))
-        self._thread.join()  # the process must not end under it (!)
+        self._thread.join()  # the process must not exit before this thread (!)
         if self._notice is not None:
             self._notice.close()
 
@@ -193,7 +193,7 @@ class Driver:
             self.loop.after(DRAIN_S, lambda: self._drain(latest))
 
     def _observed(self) -> Observer | None:
-        """None where nobody would hear of it."""
+        """None if there is no sink and this rank publishes no reports."""
         leads = self.address[1] == 0 and self.settings.observe.publish_s > 0
         if not (leads or self._sinks.all):
             return None
@@ -224,7 +224,7 @@ class Driver:
     def _end(self, status: int) -> None:
         """Fail by stopping: no other thread may do anything after this."""
         for said in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):  # a full disk, or nobody who reads (!)
+            with contextlib.suppress(OSError, ValueError):  # a full disk, or a closed pipe (!)
                 said.flush()
         os._exit(status)
 
@@ -262,7 +262,7 @@ class Driver:
         return self.chunks.landing(source[0], message, size)
 
     def _visited(self, connection: Connection, who: PeerIdentity) -> None:
-        """Somebody who is no peer."""
+        """Handle a connection that is not a link between ranks."""
         if who.kind == OPERATOR:
             attend(connection, self.rank, self._ordered)
         elif who.kind == CHILD and (who.replica, who.life) == (self.address[0], self.settings.life):
@@ -271,14 +271,14 @@ class Driver:
             connection.close()
 
     def _ordered(self, event: e.Event) -> None:
-        """By an operator."""
+        """Handle an operator's command."""
         if isinstance(event, e.Leave):
             self.books.drained()
         self.handle(event)
 
     def _noticed(self) -> None:
-        """This process will be ended: its replica leaves the job before, and saves its state if it is the
-        last."""
+        """On a termination notice the replica leaves the job, and saves its state if it is the last
+        replica."""
         if self._leaving:
             return
         self._leaving = True
@@ -320,7 +320,7 @@ class Driver:
         self.links.send(effect.to, effect.message)
 
     def reconnect(self, effect: f.Reconnect) -> None:
-        """After a connection was mended there is a fresh one already."""
+        """A link that is up has been reconnected already."""
         if self.links.up((effect.peer, self.address[1])):
             self._soon(e.Reconnected(effect.peer))
         else:
@@ -333,7 +333,7 @@ class Driver:
             self.sums.begin(self.rank.member.me)
 
     def _reachable(self) -> None:
-        """What sums beside the protocol is there: others may know how it is reached."""
+        """The external all-reduce is ready: publish its card."""
         assert self.sums is not None
         self.links.card = self.sums.card
         self.links.name(self.rank.member.me.incarnation)
@@ -382,12 +382,12 @@ class Driver:
         self._end(AGAIN if effect.restart else FOR_GOOD)
 
     def finish(self, effect: f.Finish) -> None:
-        """The training thread learns that there is nothing more to train; it ends the process."""
+        """Signal the end of training to the training thread, which ends the process."""
         self.books.over(effect.step, effect.lineage)
         self.worker.put(None)
 
     def note(self, effect: f.Note) -> None:
-        """What went wrong without ending anything is said aloud."""
+        """Record a note, and print those about non-fatal problems."""
         self.books.note(effect)
         if effect.what in NOTICES:
             say(f"replica {self.address[0]}: {effect.detail}")

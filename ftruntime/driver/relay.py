@@ -1,9 +1,8 @@
-"""Where ranks listen, told along the tree of a replica: only its first rank keeps a connection to the store.
+"""Relays endpoints along a replica's tree, so that only its first rank stays connected to the store.
 
-Upwards, a rank asks the store once where its parent in the tree listens, and hangs up. From then on it tells
-its parent where it listens itself, and hears from it where others do. Downwards, a parent passes on what its
-children say, and tells each of them of the seats that its subtree needs: those of its positions, in all
-replicas.
+A rank looks up its parent's endpoint in the store once, and disconnects. It then announces its own endpoint
+to the parent, and gets those of other ranks from it. A parent forwards its children's announcements, and
+sends each child the endpoints that its subtree needs: those of the same positions in all replicas.
 """
 
 from __future__ import annotations
@@ -22,15 +21,13 @@ from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, decoder
 CHILD: Final = "child"  # the kind of a connection to the parent
 REST_S: Final = 0.2  # before a parent that hung up is dialled again
 _decode_up, _decode_down = decoder(Announce, Publish), decoder(RankEndpoints)
-Lookup = Callable[
-    [StoreCallbacks, Address], Client
-]  # a client of the store that hears where one rank listens
+Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store that watches one rank's endpoint
 
 
 class Upwards:
     """The store's side of a rank that is not the first of its replica; see ``stores.Client``.
 
-    me:      who dials, of the kind ``CHILD``
+    me:      this rank's identity, of the kind ``CHILD``
     source:  the address to dial from
     lookup:  the connection to the store, until the parent is found
     """
@@ -56,7 +53,7 @@ class Upwards:
         )
 
     def _found(self, seats: tuple[RankEndpoint, ...]) -> None:
-        """The seat of the parent that began with this rank, not with an earlier or later one."""
+        """Accept the parent's endpoint only if it is of the same life as this rank."""
         for seat in seats:
             if (seat.replica, seat.position, seat.life) == (*self._above, self._me.life):
                 if self._parent is None:
@@ -85,7 +82,7 @@ class Upwards:
             connection.send(Frame(Announce(seat)))
 
     def _lost(self, reason: str) -> None:
-        """If the parent is dead its replica is, and others tell; if it lives, it is there again at once."""
+        """Redial. A live parent accepts at once; a dead one ends the replica, as the links report."""
         self._connection, self.up, self.reason = None, False, reason
         self._loop.after(REST_S, self._dial)
 
@@ -103,7 +100,7 @@ class Upwards:
             self._connection.send(Frame(Publish(report)))
 
     def drain(self, seconds: float) -> None:
-        """What was said has been given to the socket already."""
+        """Nothing to do: messages have been passed to the socket already."""
 
     def close(self) -> None:
         self._hang_up()
@@ -145,7 +142,7 @@ class Downwards:
             del self._children[child]
 
     def seated(self, seats: Iterable[RankEndpoint]) -> None:
-        """Tell each child what its subtree needs of ``seats``."""
+        """Send each child the endpoints that its subtree needs."""
         below: dict[Position, list[RankEndpoint]] = {}
         for seat in seats:
             child = self._towards(seat.position)

@@ -1,7 +1,7 @@
-"""Before a replica registers, all of its ranks are there.
+"""Delays a replica's registration until all of its ranks have started.
 
-Processes of one replica come up at different times: minutes apart, where thousands read the same files. A
-leader that registered alone would take those who are still starting for hung, and end its replica for it.
+Processes of one replica start at different times: minutes apart when thousands read the same files. A leader
+that registered alone would treat ranks that are still starting as hung, and end its replica.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ REPORT_S = 30.0  # until missing ranks count as a failure; doubled after each re
 
 
 class ReplicaAssembly:
-    """Calls ``begin`` once the ranks at ``awaited`` of the replica have said where they listen, in ``life``.
+    """Calls ``begin`` once the replica's ranks at ``awaited`` have announced endpoints in ``life``.
 
     over:    ``begin`` was called
     absent:  called now and then with the positions that are ``missing``, and the seconds waited
@@ -45,8 +45,8 @@ class ReplicaAssembly:
         self._begin()
 
     def seated(self, seats: Iterable[RankEndpoint]) -> None:
-        """Where ranks listen, as far as it has changed. If a later life has been there, the store takes no
-        seats of this one, and nobody need be waited for: registering will tell, and end it (!)."""
+        """Record new endpoints. If a later life has announced any, the store accepts none of this life, so
+        the wait ends: registration then detects the later life and ends this one (!)."""
         lives = [(s.life, s.position) for s in seats if s.replica == self._replica]
         here = {position for life, position in lives if life == self._life}
         if any(life > self._life for life, _ in lives):

@@ -38,11 +38,11 @@ def adder(dtype: str) -> Add:
 
 
 def _bfloat16_adder() -> Add:
-    import torch  # only who trains in bfloat16 has such gradients, and torch already
+    import torch  # a job with bfloat16 gradients has torch already
 
     def add(received: Bytes, own: Bytes, out: Bytes) -> None:
         if not len(out):
-            return  # torch cannot see bytes as something wider where there are none
+            return  # torch cannot view an empty byte tensor as a wider type
         one, other, total = (torch.from_numpy(x).view(torch.bfloat16) for x in (received, own, out))
         torch.add(one, other, out=total)
 
@@ -113,12 +113,12 @@ class HeldBytes:
 
 
 def whole_units(size: int) -> int:
-    """``size`` bytes as an all-reduce beside the protocol has them: it moves units of 16."""
+    """``size`` rounded up to the 16-byte units that an external all-reduce moves."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
 class SummedBytes:
-    """The sums of ``grads`` that are made beside the protocol, in ``blocks`` of whole units."""
+    """The sums of ``grads`` from an external all-reduce, in ``blocks`` of whole units."""
 
     learned = False
 
@@ -151,12 +151,12 @@ def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
 
 
 def as_floats(block: Bytes, dtype: str) -> npt.NDArray[Any]:
-    """The numbers of a gradient; no copy, but of bfloat16."""
+    """A gradient as floats; only bfloat16 is copied."""
     if dtype == "bfloat16":
         return (block.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
     return block.view(np.dtype(dtype))
 
 
 def as_lists(blocks_of_floats: Sequence[Bytes], dtype: str) -> list[list[float]]:
-    """What an audit writes down of gradients or sums."""
+    """Gradients or sums as an audit records them."""
     return [as_floats(block, dtype).tolist() for block in blocks_of_floats]

@@ -20,9 +20,9 @@ from .worker import Work
 
 
 class Rounds:
-    """Has the training thread compute and apply, and tells the protocol how far it is.
+    """Queues computation and updates for the training thread, and reports progress to the protocol.
 
-    sums:  what sums gradients beside the protocol; None: its ring does, by ``chunks``
+    sums:  the external all-reduce; None: the protocol's ring sums, through ``chunks``
     """
 
     def __init__(self, rig: DriverParts, chunks: Chunks, sums: ExternalSums | None) -> None:
@@ -43,7 +43,7 @@ class Rounds:
         }
 
     def launch(self, effect: f.Launch) -> None:
-        """Work for the training thread, and the bytes of the round; gradients that are there are told of."""
+        """Queue work for the training thread, open the round, and report gradients that are reused."""
         plan, task, host = effect.plan, effect.task, self._rig.host
         self._bulk_pause.launched()
         timed = self._rig.settings.config.stragglers != "ignore" and not effect.kept
@@ -75,7 +75,7 @@ class Rounds:
         self._rig.loop.call(lambda: self._rig.handle(error))
 
     def _bucket_timed(self, done: set[int], work: Work, bucket: int, event: Any) -> None:
-        """As ``_bucket_computed``. With the last bucket the protocol hears how long all of them took."""
+        """As ``_bucket_computed``. The last bucket also reports the total compute time."""
         done.add(bucket)
         if len(done) == len(work.grads):
             samples, handle = sample_count(work.ranges), self._rig.handle
@@ -86,7 +86,7 @@ class Rounds:
         self._bucket_computed(work, bucket, event)
 
     def _bucket_computed(self, work: Work, bucket: int, event: Any) -> None:
-        """The training thread says that a gradient is there, or will be after ``event``."""
+        """From the training thread: a gradient is ready, or will be after ``event``."""
         self._rig.host.examine(work, bucket, event, lambda: self._bucket_ready(work, bucket, event))
 
     def _bucket_ready(self, work: Work, bucket: int, event: Any) -> None:
@@ -96,7 +96,7 @@ class Rounds:
                 self._rig.books.computed(part)
             self._rig.host.earlier_parts.clear()
             self._bulk_pause.computed()
-        for ready in fresh:  # behind those that a round which took the gradients over has yet to hear of (!)
+        for ready in fresh:  # queued, so that they follow the pending reports of reused buckets (!)
             self._rig.soon(e.BucketReady(work.round, ready, self._rig.host.is_finite(ready)))
 
     def _open(self, round: Round, task: Task, zeros: bool) -> None:
@@ -119,7 +119,7 @@ class Rounds:
         self._rig.host.measure(round, lambda *found: handle(e.Measured(round, *found)))
 
     def checksum(self, effect: f.Checksum) -> None:
-        """Of the state that the round trains from, which stays as it is until the round is committed."""
+        """Checksum the round's base state, which does not change until the round is committed."""
         lineage, handle = effect.lineage, self._rig.handle
         self._rig.host.sum_up(lambda *found: handle(e.Checksummed(lineage, *found)))
 
@@ -137,7 +137,7 @@ class Rounds:
         del self._rig.host.kept_sums[effect.round]
 
     def apply(self, effect: f.Apply) -> None:
-        """The optimizer step, on the training thread; written down as the device did it."""
+        """The optimizer step, on the training thread; the journal records what the device did."""
         plan, host = effect.plan, self._rig.host
 
         def changed() -> None:

@@ -69,7 +69,7 @@ class Staged:
         self._parts: dict[int, Bytes] = {}
 
     def keep(self, index: int, data: memoryview | Bytes) -> None:
-        """Range ``index`` is there. Nobody writes to ``data`` any more."""
+        """Store range ``index``. ``data`` must not be written any more."""
         where = bounds(self._size, self._ranges, index)
         assert len(data) == where.stop - where.start, f"range {index} has {len(data)} bytes"
         self._parts[index] = np.frombuffer(data, np.uint8)

@@ -1,4 +1,4 @@
-"""Whole states of a rank: handed to who catches up, fetched, read from checkpoints, and written to them."""
+"""Transfers of a rank's whole state: serving catchers, fetching, reading and writing checkpoints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .memory import Bytes
 
 
 class States:
-    """Ranges come and go beside the ring, not faster than ``settings.bulk_bps``."""
+    """Ranges are transferred outside the ring, at no more than ``settings.bulk_bps``."""
 
     def __init__(self, rig: DriverParts, keeper: CheckpointWriter) -> None:
         self._rig, self._keeper = rig, keeper
@@ -41,7 +41,7 @@ class States:
         self._rig.host.release(effect.lineage)
 
     def send_range(self, effect: f.SendRange) -> None:
-        """Not faster than catch-up may be."""
+        """Send a range, within the rate limit of catch-up."""
         loop, links, rate = self._rig.loop, self._rig.links, self._rig.settings.bulk_bps
 
         def cut(part: RangePart, data: memoryview | None) -> None:
@@ -70,7 +70,7 @@ class States:
         return self._rig.host.range_memory.take(message.index, size).data
 
     def arrived(self, source: Address, message: m.RangeData, payload: memoryview | None) -> None:
-        """The copying thread checks it before the protocol hears of it."""
+        """Verify a range in the background, then pass it to the protocol."""
         data = memoryview(b"") if payload is None else payload
 
         def checked(intact: bool) -> None:
@@ -115,7 +115,7 @@ class States:
         self._keeper.restore(effect.name, read)
 
     def save_shard(self, effect: f.SaveShard) -> None:
-        """Write beside the training; what cannot be written is said to be so."""
+        """Write in the background, and report success or failure to the protocol."""
         entry = self._rig.books.shard(effect.name, effect.step, effect.lineage)
 
         def written(reason: str) -> None:

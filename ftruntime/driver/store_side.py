@@ -1,6 +1,6 @@
-"""A rank's side of the consensus store: when it registers, what it hears, and what it tells people who look.
+"""A rank's use of the consensus store: registration, answers and watches, and status reports.
 
-Leaders alone keep a connection to it. Where ranks listen is told along the tree (``relay``).
+Only leaders stay connected to it. Endpoints of ranks are relayed along the tree (``relay``).
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from .replica_assembly import ReplicaAssembly
 
 DRAIN_S: Final = 0.5
 NAMED: Final = 8  # missing ranks in one message
-LAST_CALL: Final = -1  # whose answer nobody waits for
+LAST_CALL: Final = -1  # id of the last call before an exit, whose answer is not used
 
 
 class Access(NamedTuple):
-    """What it takes to be let in: the job's token as a key, who this is, and the address to dial from."""
+    """Credentials: the job's token as a key, this rank's identity, and the address to dial from."""
 
     token: bytes
     who: Callable[[], PeerIdentity]
@@ -39,7 +39,7 @@ class Access(NamedTuple):
 
 
 class StoreSide:
-    """``observer``: who knows how this replica fares, if anyone does. ``below``: the rank's children."""
+    """``observer``: tracks this replica's status, if enabled. ``below``: the rank's children."""
 
     def __init__(
         self, rig: DriverParts, keeper: CheckpointWriter, observer: Observer | None, access: Access
@@ -56,11 +56,11 @@ class StoreSide:
         self.acts: Acts = {f.StoreCall: self.store_call}
 
     def open(self, until: Step) -> None:
-        """Say where this rank listens, and begin when all of its replica are there."""
+        """Announce this rank's endpoint, and start the protocol once the replica is assembled."""
         rig, settings = self._rig, self._rig.settings
         address = (settings.replica, settings.position)
         running = settings.positions or range(settings.config.ranks_per_replica)
-        # Who does not lead hears of its parent alone for sure.
+        # A rank other than the leader can only rely on getting its parent's endpoint.
         awaited = running[1:] if self._above is None else (self._above,)
         self._assembly = ReplicaAssembly(
             rig.loop, self._replica, settings.life, awaited,
@@ -93,8 +93,8 @@ class StoreSide:
         self._client.ask(effect.call, effect.request)
 
     def give_lease_up(self) -> None:
-        """The replica ends with this rank. Others need not wait for its lease: torchrun ends none. It may
-        be the leader that is gone: so its children say it, too."""
+        """Expire the lease of the replica, which ends with this rank, so that others need not wait for it:
+        torchrun expires none. The leader may be dead, so its children send the request too."""
         if self._client is None or not self._rig.me.incarnation:
             return
         if self._above is None:
@@ -106,7 +106,7 @@ class StoreSide:
             self._say_once(s.Expire(self._rig.me))
 
     def _say_once(self, request: s.Request) -> None:
-        """Over a connection of its own, in a loop of its own: this process hears nothing else any more."""
+        """Send on a separate connection and loop, so that this process handles no other event."""
         loop = Loop()
         callbacks = StoreCallbacks(lambda call, answer: loop.stop(), None, lambda seats: None)
         client = self._dialled(loop, callbacks, (self._replica, self._rig.settings.position))
@@ -120,16 +120,16 @@ class StoreSide:
             self._client.drain(DRAIN_S)
             self._client.close()
 
-    # -- what it says --------------------------------------------------------------------------
+    # -- store events --------------------------------------------------------------------------
 
     def _answered(self, call: int, answer: s.Answer) -> None:
         if isinstance(answer, s.CasDone) and answer.head is not None:
-            self._keeper.seen(answer.head)  # of a last checkpoint the watch may tell too late
+            self._keeper.seen(answer.head)  # the watch may report the last checkpoint too late
         self._rig.handle(e.StoreAnswer(call, answer))
 
     def _watched(self, change: s.Change) -> None:
-        """Who asked for a head knows it from the answer: then the watch has nothing new to say. Before the
-        replica is assembled it has nothing to say at all; what stands is read then."""
+        """Skips a head that is known from an answer already. Before the replica is assembled it skips all
+        changes: the current values are read afterwards."""
         if isinstance(change, s.HeadChanged):
             self._keeper.seen(change.head)
         leader = self._rig.rank.leader
@@ -142,7 +142,7 @@ class StoreSide:
         self._assembly.seated(seats)
         self.below.seated(seats)
 
-    # -- what people hear ----------------------------------------------------------------------
+    # -- status reports -----------------------------------------------------------------------
 
     def problem(self) -> str:
         """Why the store or the other ranks of the replica cannot be used; "" if they can."""
@@ -168,7 +168,7 @@ class StoreSide:
         return "rank " + ", ".join(f"{self._replica}/{position}" for position in positions[:NAMED]) + more
 
     def _publish(self) -> None:
-        """Tell the store how this replica fares, if that has changed."""
+        """Publish this replica's status if it has changed."""
         assert self._observer is not None and self._client is not None
         if self._observer.changed:
             self._client.publish(self._observer.report())

@@ -1,4 +1,4 @@
-"""Says why a rank makes no progress, and ends waits that cannot succeed (docs/operate.md).
+"""Reports why a rank makes no progress, and ends waits that cannot succeed (docs/operate.md).
 
 A registered rank waits for its store without a limit, because it may hold the only copy of the state.
 """

@@ -30,13 +30,13 @@ class Trainee(Protocol):
         ``Place`` copies them."""
 
     def names(self) -> Sequence[str]:
-        """What people call each part of ``state``."""
+        """A readable name for each part of ``state``."""
 
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
         """The optimizer step: ``sums`` (read-only) over ``plan.divisor``, with ``plan.lr_factor``."""
 
     def installed(self) -> None:
-        """The bytes of ``state`` were replaced: whatever is derived from them is of no use any more."""
+        """The bytes of ``state`` were replaced: anything derived from them is stale."""
 
     def warm_up(self) -> None:
         """A throw-away step, which leaves the state as it is."""
@@ -44,9 +44,9 @@ class Trainee(Protocol):
 
 @runtime_checkable
 class UpdatesInParts(Protocol):
-    """What a trainee may have beside: it changes its state part by part, each as soon as that may be changed.
+    """An optional interface of a trainee: it updates its state part by part, each as soon as allowed.
 
-    So a step does not wait for a whole copy of the state, which a joiner is to get, but runs behind it.
+    A step then runs behind the snapshot for a joiner, and does not wait for all of it.
     """
 
     def turns(self) -> Sequence[int]:
@@ -75,7 +75,7 @@ class Work:
     """Forward and backward of ``ranges`` on the state ``base``.
 
     grads:  memory for each bucket's raw sum over the own samples, a block of the rank's ``Place``
-    events: of the device, after which gradients are there; of the first buckets, as they come
+    events: of the device, after which gradients are ready; one for each bucket reported so far
     round:  for which it is wanted now: a round that is tried again takes it over
     plan:   that asked for it; None in a warm-up
     spoilt: buckets that are known not to be finite
@@ -83,7 +83,7 @@ class Work:
     repeated: it is discarded, and the next work must give the same gradients
     replaceable: until a bucket is ready, its entry of ``grads`` may be replaced by other memory
     began_s: when the training thread took it up, on the monotonic clock
-    waited_s: tells how long it waited for other ranks of the replica, once its gradients are there
+    waited_s: returns how long it waited for other ranks of the replica, once its gradients are ready
     """
 
     def __init__(
@@ -159,8 +159,7 @@ class Worker:
     def next(self) -> Work:
         """Carry out orders until there is work. Raises Stopped.
 
-        Work that nobody wants any more is done all the same: the ranks of a replica compute together, and
-        one of them may have begun.
+        Obsolete work is still done: the ranks of a replica compute together, and one of them may have begun.
         """
         while True:
             item = self._inbox.get()
