@@ -2,8 +2,8 @@
 
 state   leaves to  when
 ------  ---------  ---------------------------------------------------------------
-OPEN    CLOSED     ``close``: nothing more is told
-        LOST       the peer is gone, the bytes make no sense, or too much is queued
+OPEN    CLOSED     ``close``: no further callbacks
+        LOST       the peer is gone, a frame is invalid, or too much is queued
 LOST    -          ``on_lost`` was called once, with the reason
 CLOSED  -
 """
@@ -24,14 +24,14 @@ from .loop import READ, WRITE, Loop
 
 GATHERED: Final = 32  # views that one system call takes
 BUFFER: Final = 64 << 10
-TURN: Final = 16 << 20  # bytes of one connection before others get their turn, if it is not told otherwise
+TURN: Final = 16 << 20  # default bytes of one connection before others get their turn
 QUEUED: Final = 4 << 30  # bytes: credits and windows keep queues far below this
 SOCKET_BUFFER: Final = 4 << 20
-# A host that vanishes resets nothing. Who has nothing to say to it asks whether it is there, and knows a
-# minute later; a process that is merely stopped has a kernel that answers.
+# A host that vanishes sends no reset. On an idle connection, keepalive probes detect that in a minute.
+# A process that is merely stopped is not affected, since its kernel answers them.
 KEEPALIVE: Final = {
-    socket.TCP_KEEPIDLE: 30,  # seconds without a word
-    socket.TCP_KEEPINTVL: 10,  # seconds between questions
+    socket.TCP_KEEPIDLE: 30,  # idle seconds
+    socket.TCP_KEEPINTVL: 10,  # seconds between probes
     socket.TCP_KEEPCNT: 3,
 }
 
@@ -40,7 +40,7 @@ Landing = Callable[[Any, int], memoryview | None]
 
 
 def tune(sock: socket.socket) -> None:
-    """As every socket of the runtime is set: no waiting for more to send, room for a chunk in flight."""
+    """Set the options of all runtime sockets: no send delay, and buffers for a chunk in flight."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -57,8 +57,8 @@ def tune(sock: socket.socket) -> None:
 
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
-    """Bytes that a socket may ask for. Where that is little (208 KiB by default), who asks for more gets the
-    little for good, and who does not ask gets what the kernel finds useful, up to megabytes (!)."""
+    """The largest buffer that a socket may request. If that is small (208 KiB by default), a request fixes
+    the buffer at the limit, whereas without one the kernel tunes it up to megabytes (!)."""
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):
@@ -72,10 +72,10 @@ class Connection:
     landing:     called with (message, size): memory of that size to read a payload into, or None to have it
                  thrown away, message and all
     on_lost:     called with the reason, once, at the end of the loop's turn: never from within ``send``
-    limit:       the longest body that is taken in; short until the peer has shown who it is
+    limit:       the longest body accepted; short until the peer is authenticated
     payloads:    the longest payload; none until then
-    turn:        bytes that it takes in, or sends, before other connections get their turn
-    room:        bytes that may be queued; with more the peer is taken to read none, and it is lost
+    turn:        bytes that it receives, or sends, before other connections get their turn
+    room:        bytes that may be queued; beyond that the peer counts as stalled and the connection as lost
     """
 
     def __init__(self, loop: Loop, sock: socket.socket, decode: Decode, limit: int = MAX_BODY) -> None:
@@ -133,12 +133,12 @@ class Connection:
         self._wait_to_write(bool(self._queue) and not paused)
 
     def lose_after(self, seconds: float) -> None:
-        """Lose a peer that has acknowledged nothing for ``seconds``. The kernel itself tries for a quarter of
-        an hour, as suits peers for which something else loses patience."""
+        """Lose a peer that has acknowledged nothing for ``seconds``. The kernel's default of a quarter of an
+        hour suits only peers that another timeout covers."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
 
     def _flush(self) -> None:
-        """Who is told that a frame is done may send the next one: that waits until this is through."""
+        """A frame's ``done`` callback may call ``send``, which then only queues."""
         self._flushing = True
         self._wait_to_write(not self._paused and not self._flushed())
         self._flushing = False
@@ -159,7 +159,7 @@ class Connection:
         return not self._queue
 
     def _gather(self, most: int) -> list[memoryview]:
-        """What one system call is to take: ``most`` bytes, and a few views."""
+        """The views for one system call: at most ``most`` bytes and ``GATHERED`` views."""
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:
@@ -214,7 +214,7 @@ class Connection:
             except FrameError as error:
                 return self.lose(str(error))
             if got < len(room) and not self._left:
-                return  # that was all; if more has come since, the loop will say so
+                return  # drained; the selector reports any further data
 
     def _room(self) -> memoryview:
         """Where the next bytes go."""
@@ -283,13 +283,13 @@ class Connection:
     # -- the end -------------------------------------------------------------------------------
 
     def lose(self, reason: str) -> None:
-        """The connection is of no use any more."""
+        """Close, and call ``on_lost`` at the end of the loop's turn."""
         if self.open:
             self.close()
             self.loop.soon(lambda: self.on_lost(reason))
 
     def close(self) -> None:
-        """Close at once; what is queued is not sent, and nobody is told."""
+        """Close at once, dropping queued frames, without a callback."""
         self.open = False
         self.loop.forget(self.sock)
         self.sock.close()
@@ -298,7 +298,7 @@ class Connection:
 
 
 def _unheard(*_: object) -> None:
-    """Nobody has said yet who wants to know."""
+    """The default callback."""
 
 
 def _nowhere(message: Any, size: int) -> memoryview | None:

@@ -44,7 +44,7 @@ def owns_connection(source: SocketAddress, port: int, descendants: bool) -> bool
 
 
 def _is_descendant(pid: int) -> bool:
-    """Asked upwards: a list of children needs to read all processes, which ``hidepid`` forbids."""
+    """Follows parents: a list of children needs to read all processes, which ``hidepid`` forbids."""
     try:
         while pid not in (0, os.getpid()):
             pid = psutil.Process(pid).ppid()

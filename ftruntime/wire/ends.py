@@ -1,4 +1,4 @@
-"""Listening and dialling: how authenticated connections come to be."""
+"""Listening for and dialling authenticated connections."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from .loop import READ, WRITE, Loop
 from .names import is_numeric, look_up
 
 BACKLOG: Final = 2048
-UNPROVED: Final = 256  # connections at a time that have not shown who they are
-TAKEN: Final = 32  # connections taken in before those that are there get their turn
+UNPROVED: Final = 256  # unauthenticated connections at a time
+TAKEN: Final = 32  # connections accepted before established ones get their turn
 FULL: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-REST_S: Final = 0.5  # before the next connection is taken in, when there was no descriptor for one
+REST_S: Final = 0.5  # before the next accept, after running out of descriptors
 DIAL_S: Final = 5.0
 
 
 class Endpoint(msgspec.Struct, frozen=True, array_like=True):
-    """Where somebody listens: an address, IPv4 or IPv6, or a name, and a port."""
+    """A listening endpoint: an IPv4 or IPv6 address or a name, and a port."""
 
     host: str
     port: int
@@ -40,10 +40,10 @@ def family(host: str) -> socket.AddressFamily:
 
 
 class Listener:
-    """Takes in connections at ``host`` and gives those that prove themselves to ``met``.
+    """Accepts connections at ``host`` and passes authenticated ones to ``met``.
 
-    port 0: any free one; ``endpoint`` says which. ``who`` is asked at each connection, as it may change.
-    Raises OSError if the address cannot be had.
+    port 0: any free one; see ``endpoint``. ``who`` is called for each connection, as it may change.
+    Raises OSError if the address cannot be bound.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class Listener:
             except OSError as error:
                 if error.errno in FULL:
                     self._rest()
-                return  # nobody more, or one that has gone already
+                return  # none is pending, or it was closed already
             self._accepted(sock, source[:2])
 
     def _accepted(self, sock: socket.socket, source: tuple[str, int]) -> None:
         self._admit(Connection(self._loop, sock, decode_handshake))
 
     def _rest(self) -> None:
-        """Who waits keeps waiting: the loop would hear of nothing else."""
+        """Stop accepting for a while: pending connections would make the loop spin."""
         self._loop.forget(self._sock)
         self._loop.after(REST_S, self._go_on)
 
@@ -89,7 +89,7 @@ class Listener:
             self._loop.watch(self._sock, READ, self._accept)
 
     def _admit(self, connection: Connection) -> None:
-        """The oldest makes room: members prove themselves in the time of a packet, strangers stay (!)."""
+        """Evict the oldest handshake if full: members finish in a round trip, while others linger (!)."""
         if len(self._unproved) >= UNPROVED:
             next(iter(self._unproved.values())).give_up()
         handshake = Handshake(
@@ -111,7 +111,7 @@ class Listener:
 class Dial:
     """One attempt to reach ``endpoint``: ``met`` gets the connection, or ``failed`` the reason.
 
-    A name is looked up now, and each of its addresses is tried until somebody there proves who it is.
+    A name is looked up now, and each of its addresses is tried until a handshake succeeds.
     source: the local address to dial from, which chooses the interface; "" lets the system choose
     preamble: sent before the handshake, where a port serves two protocols
     """
@@ -185,7 +185,7 @@ class Dial:
         self._fail(f"no connection within {self._share:g} s")
 
     def _fail(self, reason: str) -> None:
-        """Of one address. What several say is told once."""
+        """One address has failed. Equal reasons of several addresses are reported once."""
         self._timer.cancel()
         if self._sock is not None:
             self._loop.forget(self._sock)

@@ -4,7 +4,7 @@ A child inherits every socket of a rank: a worker of a DataLoader, or whatever e
 rank dies, its connections would stay open for as long as the child lives, and its port would go on taking
 connections: the other replicas would wait for time-outs. So a child closes them first of all.
 
-Gloo and UCX do not tell which sockets are theirs. Those lack close-on-exec, which Python and
+Gloo and UCX do not expose which sockets are theirs. Those lack close-on-exec, which Python and
 most client libraries set, so a rank's children are disconnected from all internet sockets without it.
 """
 

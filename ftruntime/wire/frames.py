@@ -22,19 +22,19 @@ MAX_PAYLOAD: Final = (1 << 32) - 1
 
 _encode = msgspec.msgpack.Encoder().encode
 Buffer = bytes | bytearray | memoryview
-# What a decoder raises: also for nesting without end, and the oldest msgspec allowed here for bad text.
+# Decoder errors, including excessive nesting and, with the oldest supported msgspec, invalid text.
 SENSELESS: Final = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
 
 
 class FrameError(ValueError):
-    """Bytes that no writer of frames made. The message says what was wrong with them."""
+    """An invalid frame. The message names the defect."""
 
 
 class Frame:
     """One frame on its way out.
 
     views:  what is left to send
-    tag:    what ``Connection.withdraw`` knows it by
+    tag:    identifies it for ``Connection.withdraw``
     done:   called when the socket has taken all of it
     begun:  some of it is out already: it cannot be withdrawn any more
     """
@@ -58,7 +58,7 @@ class Frame:
         self.tag, self.done, self.begun = tag, done, False
 
     def again(self) -> Frame:
-        """The same for another connection, without encoding it anew; before any of it was sent."""
+        """A copy for another connection, without encoding again. Call before any of it is sent."""
         other = copy.copy(self)
         other.views = list(self.views)
         return other

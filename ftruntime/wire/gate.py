@@ -1,6 +1,6 @@
 """Access control for a server whose clients cannot prove a token, such as torch's TCPStore.
 
-Clients connect unchanged and speak first. The gate lets a connection through if its socket belongs to
+Clients connect unchanged and send first. The gate lets a connection through if its socket belongs to
 
 - the gate's own process, or optionally a descendant of it; or
 - a process on any host that has proved the token (a ``Sponsor``), or optionally a descendant of that.

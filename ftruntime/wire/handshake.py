@@ -1,14 +1,14 @@
-"""Who is at the other end of a connection: both ends prove that they know the job's token.
+"""Mutual authentication: both ends prove that they know the job's token.
 
     acceptor                     dialer
     Challenge(nonce)    ---->
                         <----    Hello(who it is, nonce, proof)
     Welcome(who, proof) ---->                                      then messages, both ways
 
-A proof is an HMAC-SHA256, keyed with the token, of the role, both nonces and everything that the end says of
-itself: it cannot be replayed, reflected, or used for another identity. A dialer whose proof does not fit, or
-who names another job, gets a Refusal that says which; any other message closes the connection. Before its
-proof a peer can occupy 64 KiB for five seconds. The token authenticates connections; it does not encrypt.
+A proof is an HMAC-SHA256, keyed with the token, of the role, both nonces and the sender's whole identity: it
+cannot be replayed, reflected, or used for another identity. A dialer with a wrong proof or job name gets a
+Refusal that distinguishes the two; any other message closes the connection. Before its proof a peer can
+occupy 64 KiB for five seconds. The token authenticates connections; it does not encrypt.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .connection import Connection, Decode
 from .frames import MAX_BODY, MAX_PAYLOAD, Frame, decoder
 
 VERSION: Final = 1
-LIMIT: Final = 4 << 10  # bytes of a body before the peer has shown who it is
+LIMIT: Final = 4 << 10  # bytes of a body before the peer is authenticated
 PATIENCE_S: Final = 5.0
 NONCE: Final = 16
 SHORTEST_TOKEN: Final = 16
@@ -68,7 +68,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """job: what is served there, told to who knows its token; "": the dialer's token is another"""
+    """job: the acceptor's job, sent only to a dialer that knows the token; "": the token is wrong"""
 
     job: str = ""
 
@@ -178,14 +178,14 @@ class Handshake:
         self._met(self._connection, who)
 
     def give_up(self) -> None:
-        """Others wait for the place that this one takes."""
+        """Abort, to make room for newer connections."""
         self._refuse("others came after it")
 
     def _late(self) -> None:
         self._refuse(f"no handshake within {PATIENCE_S:g} s")
 
     def _refuse(self, reason: str) -> None:
-        self._connection.on_lost = _early  # it may be lost already, and about to say so
+        self._connection.on_lost = _early  # its ``on_lost`` call may be queued already
         self._connection.close()
         self._fail(reason)
 
@@ -195,4 +195,4 @@ class Handshake:
 
 
 def _early(*_: object) -> None:
-    """Nobody is to hear: ``met`` replaces this before anything can arrive, and who is refused has failed."""
+    """A placeholder: ``met`` replaces it before any message, and a refusal is reported by ``failed``."""

@@ -1,4 +1,4 @@
-"""Which of a machine's addresses to use: traffic that takes the slow interface trains at its speed."""
+"""Chooses the local address. Using a slow interface would limit training to its speed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def local_address(wanted: str, towards: Endpoint | None = None) -> str:
 
     wanted:   an interface ("eth1"), a network ("10.1.0.0/16", "fd00::/8"), an address, or "": the one from
               which the system would reach ``towards``
-    Raises ConfigError, naming what there is, if nothing fits; UnknownHost while ``towards`` has no address.
+    Raises ConfigError, listing the interfaces, if nothing fits; UnknownHost while ``towards`` has no address.
     """
     if not wanted:
         return _towards(towards)

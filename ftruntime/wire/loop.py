@@ -1,10 +1,10 @@
 """The loop of one control thread: sockets, timers, and work that other threads hand over.
 
-It sleeps in the kernel until something happens, and lets go of the interpreter while it does. Nothing in it
-may block: a socket that is not ready is watched, work that takes long goes to another thread.
+It sleeps in the kernel, without the GIL, until an event occurs. Callbacks must not block: a socket that is
+not ready is watched, and long work goes to another thread.
 
-Timers count the time for which the process has run. One that was stopped, and goes on, would else lose
-patience with everybody at once, before it has heard what they said meanwhile.
+Timers count the time for which the process has run. Otherwise a stopped process that resumes would time out
+on all peers at once, before reading the messages that they sent meanwhile.
 """
 
 from __future__ import annotations
@@ -53,23 +53,23 @@ class Loop:
             closed_in_children(end).setblocking(False)
         self._selector.register(self._wake_in, READ, self._woken)
         self._running, self._sleeps = True, False
-        self._mark = (self.now(), 0.0)  # when timers last fired, and what the thread had worked by then
+        self._mark = (self.now(), 0.0)  # when timers last fired, and the thread's CPU time then
         self._was_late = False
-        self.on_pause: Act = _nothing  # the process was stopped for a while, and goes on
+        self.on_pause: Act = _nothing  # called when the process resumes after being stopped
 
     now = staticmethod(time.monotonic)
 
     # -- from any thread -----------------------------------------------------------------------
 
     def call(self, act: Act) -> None:
-        """Have ``act`` called on the loop's thread. What is handed over is called in its order."""
+        """Queue ``act`` for the loop's thread. Calls run in the order in which they were queued."""
         self._handed.append(act)
         if not self._sleeps:
-            return  # it looks at what was handed over before it sleeps (!)
+            return  # the loop checks the queue before it sleeps (!)
         try:
             self._wake_out.send(b"\0")
         except (BlockingIOError, OSError):
-            return  # so many wait already that the pipe is full, or the loop is over
+            return  # the pipe is full of wake-ups, or the loop has ended
 
     def _woken(self, mask: int) -> None:
         try:
@@ -119,8 +119,8 @@ class Loop:
         self._running = False
 
     def turn(self) -> None:
-        """Wait for what is next and do all of it."""
-        self._sleeps = True  # before it looks whether it may: see ``call``
+        """Wait for the next events and handle all of them."""
+        self._sleeps = True  # before the queue is checked: see ``call``
         patience, begin = self._patience(), self.now()
         ready = self._selector.select(patience)
         self._sleeps = False
@@ -143,10 +143,10 @@ class Loop:
         return max(0.0, self._timers[0][0] - self.now()) if self._timers else None
 
     def _notice_pause(self, slept: float) -> None:
-        """Of the time since timers last fired, what was neither worked nor slept on purpose was a pause.
+        """Detect a pause: time since timers last fired that was neither CPU time nor intended sleep.
 
-        It may have begun when the sleep did, so that is not counted either. Never twice in a row: a machine
-        that is always late must not keep timers from firing for ever.
+        The pause may have begun with the sleep, so timers are postponed by that too. Never twice in a row: a
+        machine that is always late must not keep timers from firing for ever.
         """
         mark = (self.now(), time.thread_time())
         passed, worked = mark[0] - self._mark[0], mark[1] - self._mark[1]
@@ -171,4 +171,4 @@ class Loop:
 
 
 def _nothing() -> None:
-    """Nobody wants to know."""
+    """The default callback."""
