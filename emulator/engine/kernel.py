@@ -466,20 +466,21 @@ def _parted(lanes: list[Lane], numbers: Container[int]) -> tuple[list[Lane], lis
 def settled_heap(ranks: int = 0) -> Iterator[None]:
     """Run the body, an emulation of ``ranks``, with existing objects excluded from garbage collection.
 
-    A job of 98,304 ranks has some ten million long-lived objects and no dying cycles; traversing them costs
-    more than the run. They are frozen. Young collections become rare but stay on, to catch stray cycles in
-    long runs. The threshold grows with the ranks, because each creates objects that live for a step: with a
-    million ranks, collection took a tenth of the time. Does nothing if the caller has disabled the collector.
+    A job of 98,304 ranks is some ten million long-lived objects without a cycle that dies; walking
+    them costs more than the run. One collection moves them to the oldest generation, which these thresholds
+    leave alone. Young collections are rare, not off, so a stray cycle of a long run is still found. How rare
+    depends on the ranks: with a million, collections took a tenth of the time.
+
+    Nothing is frozen here: ``gc.unfreeze`` would also release what the caller has frozen, and each later run
+    would walk all of that. A caller that has disabled the collector manages it alone.
     """
     if not gc.isenabled():
         yield
         return
     thresholds = gc.get_threshold()
     gc.collect()
-    gc.freeze()
     gc.set_threshold(max(5_000_000, OBJECTS_A_RANK * ranks), 20, 1_000)
     try:
         yield
     finally:
         gc.set_threshold(*thresholds)
-        gc.unfreeze()

@@ -133,11 +133,14 @@ def test_an_instant_that_never_ends_is_an_error():
 
 
 def test_the_collector_is_as_before_after_a_run():
-    gc.unfreeze()  # what the suite keeps from the collector
-    before = gc.get_threshold(), gc.get_freeze_count()
+    frozen = []
+    gc.freeze()
+    existing, before = [], gc.get_threshold()
     with settled_heap():
-        assert gc.get_freeze_count() > 0 and gc.isenabled()
-    assert (gc.get_threshold(), gc.get_freeze_count()) == before
+        assert gc.isenabled() and gc.get_threshold()[0] > 1000 * before[0]
+        assert any(found is existing for found in gc.get_objects(generation=2))
+    assert gc.get_threshold() == before
+    assert not any(found is frozen for found in gc.get_objects())
 
 
 def test_what_was_due_while_a_process_stood_still_happens_in_its_order_when_it_goes_on():

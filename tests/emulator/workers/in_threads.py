@@ -8,6 +8,7 @@ from typing import Any
 
 from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
+from emulator.engine.kernel import settled_heap
 from emulator.workers import split
 from emulator.workers.errors import WorkersError
 from emulator.workers.windows import Windows
@@ -59,10 +60,11 @@ def run_in(settings: RunSettings, faults: Any, workers: int) -> tuple[Any, list[
     pairs = [(a, b) for a in range(workers) for b in range(workers)]
     ways: dict[tuple[int, int], queue.Queue[Any]] = {pair: queue.Queue() for pair in pairs}
     crew = [Worker(settings, faults, ThreadWire(rank, workers, ways)) for rank in range(workers)]
-    for worker in crew:
-        worker.start()
-    for worker in crew:
-        worker.join()
+    with settled_heap():  # the workers restore the collector's thresholds in any order
+        for worker in crew:
+            worker.start()
+        for worker in crew:
+            worker.join()
     for worker in crew:
         if worker.error is not None and not isinstance(worker.error, WorkersError):
             raise worker.error
