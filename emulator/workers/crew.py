@@ -174,7 +174,7 @@ def crew(
     finally:
         if wire is not None:
             wire.close()
-        _see_off(others)
+        _see_off(others, 0.0 if wire is None else LEAVES_S)  # without a meeting they would wait for one
 
 
 def _check_cores(workers: int) -> None:
@@ -236,10 +236,10 @@ def last_line(error: Path) -> str:
     return lines[-1] if lines else ""
 
 
-def _see_off(others: list[Any]) -> None:
+def _see_off(others: list[Any], grace_s: float) -> None:
     for process in others:
         if process.pid is not None:
-            process.join(LEAVES_S)
+            process.join(grace_s)
             if process.is_alive():
                 process.kill()
                 process.join()
