@@ -95,17 +95,17 @@ def test_content_that_is_damaged_or_newer_is_refused():
 
 @pytest.mark.slow
 def test_a_job_survives_a_kill_on_a_store_and_an_all_reduce_from_outside(site, tmp_path, monkeypatch):
-    from tests.train.running import SMALL, await_line, end_equal, rank_of
+    from tests.train.running import SMALL, await_line, end_equal, held, rank_of
 
     monkeypatch.setenv("FTHSDP_SUMS", "acme.all_reduce:FileAllReduce")
     monkeypatch.setenv("FTHSDP_TOKEN", "a token of the tests, long enough")
     store, out = f"sqlite://{tmp_path}/job.db", tmp_path / "out"
     command = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--rest", "0.2", "--store", store]
-    command += ["--folder", "run", "--", str(ROOT / "examples/train_lm.py"), *SMALL]
+    command += ["--folder", "run", "--", *held(1, 2), str(ROOT / "examples/train_lm.py"), *SMALL]
     command += ["--samples", "2", "--steps", "30", "--save", "p"]
     with out.open("wb") as file, subprocess.Popen(command, cwd=tmp_path, stdout=file, stderr=file) as job:
         try:
-            await_line(out, r"replica 1 step 0 ", 150)
+            await_line(out, "replica 1 is held", 150)
             rank_of(psutil.Process(job.pid), 1, 0).kill()
             assert job.wait(300) == 0, out.read_text()
         finally:

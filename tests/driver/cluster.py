@@ -52,9 +52,11 @@ def summed_by(sums, **more):
 
 class Cluster:
     """Runs ``config`` in ``folder`` until the test has seen enough. ``pause``: seconds a gradient takes;
-    ``until``: the last step that ranks are asked for, 0: none; its update
-    takes ``slow_s`` seconds. ``more``: what a replica's settings have besides. ``host`` serves the store.
-    ``traps``: a folder of ``trapped.Trap``."""
+    ``until``: the last step that ranks are asked for, 0: none. ``more``: what a replica's settings have
+    besides. ``host`` serves the store. ``traps``: a folder of ``trapped.Trap``.
+
+    The job does not wait for the test, and many heads may arrive in one turn: look for a transient state in
+    ``heads``, or stop the ranks with ``rank.hold``."""
 
     patience = 90.0  # seconds for anything that a test waits for
 
@@ -65,13 +67,12 @@ class Cluster:
         pause=0.02,
         rest_s=0.2,
         until=0,
-        slow_s=0.0,
         more=lambda replica: {},
         host=EmbeddedHost,
         traps=None,
     ):
-        self.more, self.traps = more, traps
-        self.folder, self.config, self.pause, self.asked = Path(folder), config, pause, (until, slow_s)
+        self.more, self.traps, self.heads = more, traps, []
+        self.folder, self.config, self.pause, self.last_step = Path(folder), config, pause, until
         self.journals = self.folder / "journals"
         self.journals.mkdir()
         self.loop, self.head, self.leased, self.began = Loop(), None, set(), time.monotonic()
@@ -92,6 +93,7 @@ class Cluster:
     def _watched(self, change):
         if isinstance(change, s.HeadChanged):
             self.head = change.head
+            self.heads.append(change.head)
         elif isinstance(change, s.LeaseChanged):
             self.leased.discard(change.member.replica)
             self.leased.update([change.member.replica] if change.live else [])
@@ -104,7 +106,7 @@ class Cluster:
         )  # fmt: skip
         file = self.folder / f"{name}.json"
         file.write_bytes(msgspec.json.encode(settings, enc_hook=str))
-        return self._forks.start(self.folder / f"{name}.err", file, self.pause, *self.asked, self.traps)
+        return self._forks.start(self.folder / f"{name}.err", file, self.pause, self.last_step, self.traps)
 
     # -- what tests do -------------------------------------------------------------------------
 
@@ -138,6 +140,10 @@ class Cluster:
     def contributors(self):
         """Replicas that are to train in the open round."""
         return {member.replica for member in self.head.plan.contributors}
+
+    def rebuilt_with(self, before, lineage):
+        """Whether a later epoch than that of ``before`` had ``lineage``. A chain drops old commits."""
+        return any(head.epoch > before.epoch and head.on_chain(lineage) for head in self.heads)
 
     def fault(self, kind, replica, position=0, **more):
         """Note what is about to be done, so that the checker knows whose fault the rest is."""

@@ -24,8 +24,10 @@ SCRIPT = ["--", "-m", "tests.driver.launched_rank"]
 
 def listening(process):
     """The address of each listening socket of ``process`` and its descendants, whatever library opened it."""
-    top = psutil.Process(process.pid)
-    sockets = [found for one in (top, *top.children(recursive=True)) for found in one.net_connections("inet")]
+    top, sockets = psutil.Process(process.pid), []
+    for one in (top, *top.children(recursive=True)):
+        with contextlib.suppress(psutil.NoSuchProcess):  # libraries run short commands on import
+            sockets += one.net_connections("inet")
     return without_private(found.laddr.ip for found in sockets if found.status == psutil.CONN_LISTEN)
 
 

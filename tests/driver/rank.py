@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from pathlib import Path
 
@@ -21,9 +22,17 @@ def trapped(settings, toy, folder):
     return Trapped(settings, toy, folder)
 
 
-def main(file, pause, until, slow_s, traps=None):
+def hold(folder, where):
+    """Wait until the test deletes its file ``hold-WHERE``, if there is one."""
+    while (folder / f"hold-{where}").exists():
+        time.sleep(0.01)
+
+
+def main(file, pause, until, traps=None):
     settings = msgspec.json.decode(Path(file).read_bytes(), type=Settings, dec_hook=lambda kind, x: kind(x))
-    toy = Toy(settings.position, len(settings.config.ftar.buckets), slow_step=until, slow_s=slow_s)
+    toy = Toy(settings.position, len(settings.config.ftar.buckets))
+    toy.before_update = lambda number: hold(Path(file).parent, f"update-{number}")
+    hold(Path(file).parent, f"life-{settings.life}")
     driver = Driver(settings, toy) if traps is None else trapped(settings, toy, Path(traps))
     train(driver, toy, until, pause)
 
@@ -35,6 +44,8 @@ def train(driver, toy, until, pause=0.0, each_step=lambda driver: None):
     for work in driver.worker.works():
         each_step(driver)
         time.sleep(pause + (4.0 if asked(driver, "slow", once=False) else 0.0))
+        if asked(driver, "crash"):
+            signal.raise_signal(signal.SIGKILL)
         tokens = b"".join(corpus.tokens(*sample) for sample in sample_ids(work.ranges))
         work.corpus_digest = corpus_digest(corpus, work.ranges)
         overflows = asked(driver, "overflow")

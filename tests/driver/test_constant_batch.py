@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-
 import msgspec
 import numpy as np
 import pytest
@@ -21,7 +19,8 @@ def config():
 
 def test_the_sums_are_those_of_one_process_that_trains_all_samples(cluster):
     cluster.everyone(3)
-    cluster.kill(1, 0, signal.SIGKILL)
+    cluster.fault("crash", 1)
+    (cluster.folder / "crash-1-0").touch()  # before its gradient: between rounds nothing would be added
     cluster.until(lambda: cluster.launcher.life(1) == 1)
     cluster.everyone(3)
     result, log = cluster.verdict()

@@ -81,18 +81,23 @@ def test_nobody_need_read_what_the_launcher_says(tmp_path):
 def test_a_replica_that_has_trained_for_a_while_is_not_given_up_for_trouble_that_may_pass(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(launcher, "QUICK_S", 0.5)
+    monkeypatch.setattr(launcher, "QUICK_S", 3600)
     monkeypatch.setattr(Launcher, "incarnation", lambda self, replica: 1)
     loop, where = Loop(), Where((Endpoint("127.0.0.1", 1),))
 
     def spawn(replica, position, life):
-        lasts = 0.6 if (replica, life) == (0, 0) else 0.0
-        return subprocess.Popen(["sh", "-c", f"sleep {lasts}; exit 1"])
+        return first if (replica, life) == (0, 0) else subprocess.Popen(["false"])
 
+    first = subprocess.Popen(["sh", "-c", "read line; exit 1"], stdin=subprocess.PIPE)
     made = Launcher(
         loop, [0, 1], 1, spawn, where, TOKEN.encode(), "job", tmp_path, 0.01, 0.01, tries=2
     )  # fmt: skip
     try:
+        turn_until(loop, lambda: made.state(1) is ProcessState.AWAY, 30)
+        with monkeypatch.context() as long_life:
+            long_life.setattr(launcher, "QUICK_S", 0)
+            first.stdin.close()
+            turn_until(loop, lambda: made.life(0) == 1, 30)
         turn_until(loop, lambda: made.life(0) == 5, 30)
         assert made.state(1) is ProcessState.AWAY and made.life(1) == 1
     finally:

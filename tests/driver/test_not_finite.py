@@ -18,8 +18,9 @@ def config():
 def test_its_source_is_named_and_left_out_and_its_samples_wait_for_it(cluster):
     cluster.everyone(3)
     cluster.fault("inf_gradient", 1, 1)
+    cluster.heads.clear()
     (cluster.folder / "overflow-1-1").touch()
-    cluster.until(lambda: cluster.contributors() == {0, 2})
+    cluster.until(lambda: {0, 2} in ({m.replica for m in head.plan.contributors} for head in cluster.heads))
     cluster.everyone(3)
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 0, 0], cluster.story()
     cluster.well()

@@ -29,7 +29,7 @@ def test_members_fill_the_store_that_takes_the_place_of_a_dead_one(tmp_path):
         cluster.restart_store(1.0)
         cluster.until(lambda: cluster.head.epoch > before.epoch and cluster.head.end.step >= before.end.step)
         cluster.everyone(3)
-        assert cluster.head.on_chain(before.end.lineage) and cluster.head.rollback is None
+        assert cluster.rebuilt_with(before, before.end.lineage) and cluster.head.rollback is None
         assert [cluster.launcher.life(r) for r in range(2)] == [0, 0], cluster.story()
         reported = CliRunner().invoke(status, [str(cluster.where), "--json"], env={"FTHSDP_TOKEN": TOKEN})
         assert json.loads(reported.output)["step"] >= before.end.step + 3, reported.output

@@ -41,16 +41,19 @@ def rollback(cluster):
 def test_all_replicas_die_and_the_newest_sound_checkpoint_is_what_they_go_on_from(cluster, tmp_path):
     cluster.until(lambda: len(recorded(cluster)) == 2 and cluster.step % EVERY == 2)
     (folder,) = (tmp_path / "kept").iterdir()
+    (tmp_path / "hold-life-1").touch()
     kill_all(cluster)
+    cluster.until(lambda: not cluster.leased)  # their last head has arrived before this
     older, newest = recorded(cluster)
     (shard,) = (folder / newest.name).glob("rank-00001.shard")
     shard.write_bytes(shard.read_bytes()[:-1])  # torn: it must never be taken for whole
+    (tmp_path / "hold-life-1").unlink()
     back = rollback(cluster)
     cluster.until(lambda: cluster.head.rollback.source == older.name)
     assert back.from_step >= newest.step
     cluster.everyone(EVERY)
     cluster.until(lambda: not (folder / older.name).exists())  # newer ones are on record
-    assert all((folder / c.name / "recorded.json").exists() for c in recorded(cluster)[:-1])
+    cluster.until(lambda: all((folder / c.name / "recorded.json").exists() for c in recorded(cluster)[:-1]))
     result, log = cluster.verdict()
     assert result.ok, "\n".join([*result.failures, *[str(r.first) for r in result.invariants.values()]])
     assert {e[8] for e in log if e[0] == "installed"} >= {"checkpoint"}

@@ -60,7 +60,7 @@ def test_an_empty_store_is_filled_without_a_replica_that_says_nothing(cluster, t
 
     cluster.until(accepted)
     cluster.until(lambda: cluster.head.epoch > before.epoch and cluster.head.end.step > before.end.step)
-    assert cluster.head.on_chain(before.chain[-2].lineage), refused  # the last one may be news to the two
+    assert cluster.rebuilt_with(before, before.chain[-2].lineage), refused  # the two may lack the last
     os.kill(cluster.launcher.pid(2, 0), signal.SIGCONT)
     cluster.everyone(2)
 

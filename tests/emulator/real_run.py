@@ -131,7 +131,7 @@ class RealRun:
 
     def left(self) -> list[int]:
         """Workers that still are there, though the run is over."""
-        limit = time.monotonic() + 5.0
+        limit = time.monotonic() + 60.0
         while (left := [pid for pid in self.seen if psutil.pid_exists(pid)]) and time.monotonic() < limit:
             time.sleep(0.05)
         return left

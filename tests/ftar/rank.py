@@ -84,6 +84,10 @@ def run(one, job, round, members, folder):
     sizes = tuple(job["sizes"])
     every = [gradients(sizes, job["dtype"], 1000 * round + member.replica) for member in members]
     sums = zeros(sizes)
+    if job["library"] == "gloo":  # one survivor may have its sums while the other waits out its timeout
+        put(folder / f"{one.me.replica}-{round}.ready", b"")
+        for member in members:
+            wait_for(folder / f"{member.replica}-{round}.ready")
     say(begins=round)
     began = time.monotonic()
     try:

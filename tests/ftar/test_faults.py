@@ -154,12 +154,20 @@ def at_chunk(members, victim, number, act):
     one.wire.poll = watched
 
 
+def time_out(members):
+    """Round 1 with a short timeout. Later rounds must succeed however slow the machine is."""
+    with pytest.MonkeyPatch.context() as patch:
+        for one in members.all.values():
+            patch.setattr(one, "_patience", IMPATIENT)
+        return members.reduce(1, SIZES)
+
+
 @pytest.mark.parametrize("phase", [0, 8, 20])
 def test_a_member_that_dies_costs_its_round_and_no_more(ring, phase):
-    members = ring(4, chunk_bytes=128, patience=IMPATIENT)
+    members = ring(4, chunk_bytes=128)
     victim = MemberId(2, 1)
     at_chunk(members, victim, phase, lambda: members.net.kill(victim))
-    found = members.reduce(1, SIZES)
+    found = time_out(members)
     survivors = tuple(me for me in members.ids if me != victim)
     accused = {a for me in survivors for a in getattr(getattr(found[me], "report", None), "accused", ())}
     assert accused == {victim.replica}, "whoever noticed names the dead"
@@ -168,10 +176,10 @@ def test_a_member_that_dies_costs_its_round_and_no_more(ring, phase):
 
 @pytest.mark.parametrize("phase", [0, 8, 20])
 def test_who_stands_still_is_left_behind_and_changes_nothing_when_it_goes_on(ring, phase):
-    members = ring(3, chunk_bytes=128, patience=IMPATIENT)
+    members = ring(3, chunk_bytes=128)
     victim, right = MemberId(1, 1), MemberId(2, 1)
     at_chunk(members, victim, phase, lambda: members.net.stop(victim))
-    found = members.reduce(1, SIZES)
+    found = time_out(members)
     assert all(isinstance(outcome, Failure) for outcome in found.values())
     survivors = tuple(me for me in members.ids if me != victim)
     others = [members.all[me] for me in survivors]
@@ -185,10 +193,10 @@ def test_who_stands_still_is_left_behind_and_changes_nothing_when_it_goes_on(rin
 
 
 def test_slots_that_were_taken_away_are_used_again_when_they_are_given_back(ring):
-    members = ring(3, chunk_bytes=128, patience=IMPATIENT)
+    members = ring(3, chunk_bytes=128)
     victim, right = MemberId(1, 1), members.all[MemberId(2, 1)]
     at_chunk(members, victim, 8, lambda: members.net.stop(victim))
-    members.reduce(1, SIZES)
+    time_out(members)
     survivors = (MemberId(0, 1), MemberId(2, 1))
     members.check(members.reduce(2, SIZES, members=survivors, seed=2))
     if right.grants.revoked:
@@ -216,14 +224,14 @@ def test_who_cannot_be_reached_may_write_until_it_has_a_successor(ring, status):
 @pytest.mark.parametrize("kept", [True, False])
 def test_the_rule_of_quiet_is_what_keeps_late_writes_out(ring, monkeypatch, kept):
     """Without it, a write of a round that was given up lands in the slots of the next one (wire.py)."""
-    members = ring(3, chunk_bytes=128, patience=IMPATIENT)
+    members = ring(3, chunk_bytes=128)
     victim, survivors = MemberId(1, 1), (MemberId(0, 1), MemberId(2, 1))
     wire = members.all[victim].wire
     if not kept:
         forget = lambda self, chosen, given_up: setattr(self.grants, "current", None)  # noqa: E731
         monkeypatch.setattr(communicators.Communicator, "_clear_slots", forget)
     at_chunk(members, victim, 0, lambda: members.net.stop(victim))
-    members.reduce(1, SIZES)
+    time_out(members)
     assert wire._posted or wire._adrift, "it had a write under way"
     at_chunk(members, MemberId(2, 1), 3, lambda: (members.net.go_on(victim), wire.poll()))
     members.reduce(2, SIZES, members=survivors, seed=2)
@@ -234,7 +242,7 @@ def test_the_rule_of_quiet_is_what_keeps_late_writes_out(ring, monkeypatch, kept
 
 
 def test_a_kernel_that_fails_is_fatal_for_its_rank_only(ring, monkeypatch):
-    members = ring(2, patience=IMPATIENT)
+    members = ring(2)
     one = members.all[MemberId(0, 1)]
     one.engine._constants["float32"]["UNIT"] = "nonsense"
     found = members.reduce(1, SIZES)
@@ -272,7 +280,7 @@ STATUSES = [
 
 @pytest.mark.parametrize("status, kind", STATUSES)
 def test_a_failed_write_is_tried_again_if_that_may_help(ring, status, kind):
-    members = ring(2, chunk_bytes=256, patience=IMPATIENT)
+    members = ring(2, chunk_bytes=256)
     one = members.all[MemberId(0, 1)]
     write, failed = one.wire.write, []
 
@@ -301,7 +309,7 @@ def test_a_failed_write_is_tried_again_if_that_may_help(ring, status, kind):
 @pytest.mark.slow
 @both_loops
 def test_two_hundred_reconfigurations_leave_nothing_behind(ring, loop):
-    members = ring(3, loop=loop, chunk_bytes=1024, patience=IMPATIENT)
+    members = ring(3, loop=loop, chunk_bytes=1024)
     ids, sizes = members.ids, [4 * 30]
     process = psutil.Process(os.getpid())
 

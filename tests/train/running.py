@@ -13,6 +13,11 @@ TIMEOUTS = "chunk=5,round=20,close=25,lease=21,seal=6,poll=2,store=1,start_grace
 SMALL = ["--width", "32", "--depth", "1", "--timeouts", TIMEOUTS]
 
 
+def held(replica, step):
+    """Arguments that go before a script: see held.py."""
+    return ["-m", "tests.train.held", str(replica), str(step)]
+
+
 def await_line(file, pattern, seconds=300):
     """Wait until what was written to ``file`` has a line with ``pattern``."""
     end = time.monotonic() + seconds

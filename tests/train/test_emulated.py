@@ -18,17 +18,17 @@ pytest.importorskip("torch")
 from conformance.checker import check
 from emulator.journals.run_log import whole_log
 
-from .running import ROOT, TIMEOUTS, await_line, rank_of
+from .running import ROOT, TIMEOUTS, await_line, held, rank_of
 
 SIZE = ["--width", "32768", "--depth", "7", "--steps", "14", "--audit", "--timeouts", TIMEOUTS]
 
 
 def start(folder):
     command = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--ranks", "2", "--rest", "0.2"]
-    command += ["--folder", str(folder), "--", str(ROOT / "examples/train_lm.py"), *SIZE]
+    command += ["--folder", str(folder), "--", *held(1, 2), str(ROOT / "examples/train_lm.py"), *SIZE]
     environment = {**os.environ, "FTHSDP_EMULATE": "1", "RES_OPTIONS": "timeout:1 attempts:1"}
     out = (folder / "out").open("wb")
-    return subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env=environment)
+    return subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env=environment, cwd=ROOT)
 
 
 def kill(job, replica, position, folder):

@@ -17,15 +17,18 @@ pytest.importorskip("torch")
 from conformance.checker import check
 from emulator.journals.run_log import FAULTS, whole_log
 from ftruntime.checkpoints import manifest, newest
+from ftruntime.wire import Loop
+from tests.wire.pair import turn_until
 
-from .running import ROOT, SMALL, await_line, end_equal
+from .running import ROOT, SMALL, await_line, end_equal, held
 
 STEPS = 20
 
 
-def start(folder, replicas, ranks, *more):
+def start(folder, replicas, ranks, *more, wrapper=()):
     command = [sys.executable, "-m", "ftruntime.launch", "--replicas", str(replicas), "--ranks", str(ranks)]
-    command += ["--folder", str(folder), *more, "--", str(ROOT / "examples/train_lm.py"), *SMALL, "--audit"]
+    command += ["--folder", str(folder), *more, "--", *wrapper]
+    command += [str(ROOT / "examples/train_lm.py"), *SMALL, "--audit"]
     command += ["--samples", "2", "--checkpoint-every", "4", "--steps", str(STEPS), "--save", f"{folder}.end"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "RES_OPTIONS": "timeout:1 attempts:1"}
     out = folder.with_suffix(".out").open("wb")
@@ -67,9 +70,10 @@ def samples(steps):
 
 @pytest.mark.slow
 def test_a_job_goes_on_with_more_replicas_of_fewer_ranks_and_trains_every_sample_once(tmp_path):
-    first = start(tmp_path / "first", 1, 2)
+    first = start(tmp_path / "first", 1, 2, wrapper=held(0, 11))
     try:
         await_line(tmp_path / "first.out", r"replica 0 step 10 ")
+        turn_until(Loop(), lambda: any(tmp_path.glob("first/checkpoints/*/*/recorded.json")), 120)
     finally:
         kill_all(first, tmp_path / "first")
     origin = manifest(newest(tmp_path / "first/checkpoints"))

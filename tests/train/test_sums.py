@@ -17,7 +17,7 @@ pytest.importorskip("torch")
 from conformance.checker import check
 from emulator.journals.run_log import FAULTS, whole_log
 
-from .running import ROOT, SMALL, await_line, end_equal, rank_of
+from .running import ROOT, SMALL, await_line, end_equal, held, rank_of
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def trained(folder, sums, replicas, steps, script=(), killed=True):
 
 
 def kill(job, folder):
-    """Replica 1, in its first step. It is noted first, so that the checker knows whose fault the rest is."""
+    """Replica 1, in its first steps. It is noted first, so that the checker knows whose fault the rest is."""
     await_line(folder / "out", r"replica 1 step 0 ")
     victim = rank_of(psutil.Process(job.pid), 1, 0)
     fault = ["fault", time.monotonic(), {"kind": "crash", "rank": [1, 0]}]
@@ -68,7 +68,7 @@ def contributors(log):
 def test_with_interpreted_kernels_and_one_sided_writes(tmp_path):
     pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
     pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
-    log = trained(tmp_path, "ftar", replicas=3, steps=20)
+    log = trained(tmp_path, "ftar", replicas=3, steps=20, script=held(1, 2))
     assert {2, 3} <= contributors(log), "the two that were left have summed without the third"
 
 

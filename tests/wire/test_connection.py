@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gc
+import contextlib
 import os
 import random
 import socket
@@ -120,16 +120,18 @@ def test_a_frame_that_is_too_large_is_refused_here():
 @pytest.mark.slow
 def test_connections_leave_no_descriptors_behind():
     pair = Pair().up()
-    gc.collect()  # the loops of earlier tests
-    before = len(os.listdir("/proc/self/fd"))
+    own = set()
     for _ in range(50):
         ends = []
         for sock in _tcp_pair():
+            own.add(os.readlink(f"/proc/self/fd/{sock.fileno()}"))
             ends.append(Connection(pair.loop, sock, DECODE))
         ends[0].send(Frame(_ack(1)))
         ends[0].close()
         ends[1].close()
-    assert len(os.listdir("/proc/self/fd")) == before
+    for descriptor in os.listdir("/proc/self/fd"):  # no count: threads of other tests open and close theirs
+        with contextlib.suppress(FileNotFoundError):
+            assert os.readlink(f"/proc/self/fd/{descriptor}") not in own
 
 
 def _tcp_pair():

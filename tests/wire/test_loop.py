@@ -34,9 +34,12 @@ def test_what_threads_hand_over_comes_in_each_threads_order():
 
 def test_timers_fire_in_order_unless_cancelled():
     loop, fired = Loop(), []
+    start = loop.now()
+    loop.now = lambda: start  # all are set at one instant
     loop.after(0.03, lambda: fired.append("late"))
     loop.after(0.01, lambda: fired.append("cancelled")).cancel()
     loop.after(0.01, lambda: fired.append("early"))
+    del loop.now
     while len(fired) < 2:
         loop.turn()
     assert fired == ["early", "late"]
@@ -62,7 +65,7 @@ from ftruntime.wire import Loop
 loop = Loop()
 loop.on_pause = lambda: print("paused", loop.now() < due, flush=True)
 due = loop.now() + 2.0
-loop.after(0.5, lambda: print(loop.now(), flush=True))
+loop.after(0.5, lambda: print(due, flush=True))
 loop.after(2.0, lambda: (print("fired", loop.now() > due + 1.0, flush=True), loop.stop()))
 loop.run()
 """
@@ -72,9 +75,9 @@ def stopped():
     """A child that stands still since before its timer was due. A busy machine may need several."""
     while True:
         child = subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, text=True, cwd=ROOT)
-        runs = float(child.stdout.readline())
+        due = child.stdout.readline()
         child.send_signal(signal.SIGSTOP)
-        if time.monotonic() < runs + 1.0:
+        if not due.startswith("paused") and time.monotonic() < float(due) - 0.5:
             return child
         child.kill()
         child.communicate()

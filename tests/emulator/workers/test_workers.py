@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psutil
@@ -225,8 +225,9 @@ def child(pid: int, word: str) -> psutil.Process:
     until = time.monotonic() + LONG_S
     while time.monotonic() < until:
         for process in psutil.Process(pid).children(recursive=True):
-            if any(word in part for part in process.cmdline()):
-                return process
+            with suppress(psutil.NoSuchProcess):
+                if any(word in part for part in process.cmdline()):
+                    return process
         time.sleep(0.05)
     raise AssertionError(f"process {pid} has no child with {word}")
 
