@@ -116,6 +116,7 @@ class Link:
         self._waiting: deque[Frame] = deque()
         self._reported = False  # that it is away
         self._source = ""
+        self._moves = 0
 
     @property
     def mate(self) -> bool:
@@ -186,10 +187,14 @@ class Link:
         met: Callable[[Connection, PeerIdentity], None],
         failed: Callable[[str], None],
     ) -> None:
-        """Dial ``seat``; the result is ignored if the link's endpoint has changed meanwhile."""
+        """Dial ``seat``; the result is ignored if the link was closed or has changed state meanwhile."""
+        moves = self._moves
+
+        def outdated() -> bool:
+            return seat is not self._seat or moves != self._moves
 
         def arrived(connection: Connection, who: PeerIdentity) -> None:
-            if seat is not self._seat:
+            if outdated():
                 connection.close()
             elif (who.replica, who.position, who.life) != (seat.replica, seat.position, seat.life):
                 connection.close()
@@ -198,7 +203,7 @@ class Link:
                 met(connection, who)
 
         def refused(reason: str) -> None:
-            if seat is self._seat:
+            if not outdated():
                 failed(reason)
 
         Dial(self._loop, seat.endpoint, self._token, self._me(), _decode, arrived, refused, self._source)
@@ -275,3 +280,4 @@ class Link:
     def _move(self, state: LinkState) -> None:
         assert state in MOVES[self.state], f"link to {self.address}: {self.state.name} to {state.name}"
         self.state = state
+        self._moves += 1

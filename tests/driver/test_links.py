@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from ftruntime.driver import bulk_pause
+from ftruntime.driver import bulk_pause, link
 from ftruntime.driver.links import Links
 from ftruntime.protocol import messages as m
 from ftruntime.stores import RankEndpoint
@@ -86,6 +86,17 @@ def test_a_pause_holds_only_the_bulk_lane_and_loses_nothing(by_itself, monkeypat
         clock[0] = 0.302
     turn_until(loop, lambda: len(b.heard) == 3)
     assert [ack.count for _, ack in b.heard] == [2, 0, 1]
+
+
+def test_a_queue_that_overflows_during_the_dial_is_a_loss_and_the_link_returns(monkeypatch):
+    monkeypatch.setattr(link, "REST_S", 0.1)
+    loop = Loop()
+    a, b = Rank(loop, 0), Rank(loop, 1)
+    a.links.seated([b.seat])
+    for count in range(link.WAITING + 1):
+        a.links.send(b.address, m.Ack(1, 1, count))
+    turn_until(loop, lambda: a.links.up(b.address))
+    assert [peer for peer, *_ in a.lost] == [b.address] and not b.heard
 
 
 def test_a_process_that_died_is_lost_under_its_own_name():
