@@ -33,7 +33,7 @@ from .python_exchange import PythonExchange
 from .sum_buffers import SumBuffers
 from .waiting import check_given_up, failure, rest
 from .wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError, encode
-from .wire_errors import error_class, is_dead
+from .wire_errors import error_class, is_dead, is_disconnect
 
 EARLY_WORDS: Final = 256  # messages kept for future rounds; dropped ones are requested again
 
@@ -87,6 +87,7 @@ class Communicator:
         self._early: deque[Heard] = deque(maxlen=EARLY_WORDS)
         self._gone: set[MemberId] = set()
         self._dead: set[MemberId] = set()
+        self._disconnected_at: dict[MemberId, float] = {}  # peers that are probably dead
         self._round: Round = 0
         self._begun: Round = 0  # messages of later rounds are kept in ``_early``
         self._late_writes: dict[int, LateWrite] = {}
@@ -124,6 +125,7 @@ class Communicator:
         self.wire.meet(peer, self._cards[peer].wire)
         self._gone.discard(peer)
         self._dead.discard(peer)
+        self._disconnected_at.pop(peer, None)
 
     def sum_buffers(self, sizes: Sequence[int]) -> list[torch.Tensor] | None:
         """As ``OffersSumBuffers``. Any thread may call."""
@@ -247,12 +249,13 @@ class Communicator:
     def _connect(self, exchange: Exchange) -> list[Gone]:
         """Renew broken connections, and ask for reserved slots back. Returns unreachable peers."""
         for peer in {writer.peer for writer in self.grants.awaited} & self._cards.keys():
-            if peer in self._dead or self._cards[peer].process.has_ended():
+            if self._has_ended(peer):
                 self._release_dead(peer)
         writers = {writer.peer for writer in self.grants.awaited}
         self._forget_earlier_incarnations(writers)
         broken = []
-        for peer in self._gone & ({exchange.left, exchange.right} | writers):
+        probably_dead = self._disconnected_at.keys() - set(exchange.members)  # not dialled in every round
+        for peer in self._gone & ({exchange.left, exchange.right} | (writers - probably_dead)):
             try:
                 self._reach(peer)
             except WireError as error:
@@ -263,12 +266,24 @@ class Communicator:
                 self.wire.tell(peer, Probe(round, self.me.incarnation))
         return broken
 
+    def _has_ended(self, peer: MemberId) -> bool:
+        process = self._cards[peer].process
+        if peer in self._dead or process.has_ended():
+            return True
+        if (since := self._disconnected_at.get(peer)) is None:
+            return False
+        return self._is_replaced(peer) or (not process.is_local() and self._clock() - since >= CUT_DRAIN_S)
+
+    def _is_replaced(self, peer: MemberId) -> bool:
+        return any(other.replica == peer.replica and other > peer for other in self._cards)
+
     def _forget_earlier_incarnations(self, writers: set[MemberId]) -> None:
         """Drop replaced incarnations, except ``writers``, whose death must still be detected."""
         last = {peer.replica: peer for peer in sorted(self._cards)}
         for peer in self._cards.keys() - set(last.values()) - writers:
             del self._cards[peer]
             self._windows.pop(peer, None)
+            self._disconnected_at.pop(peer, None)
             self.wire.part(peer)
             if self.loop is not None:
                 self.loop.disconnect(peer)
@@ -303,9 +318,12 @@ class Communicator:
         if sight.status.startswith("closed"):  # by this rank (``_part``), maybe a round ago
             return True
         self._gone.add(sight.peer)
-        replaced = any(other.replica == sight.peer.replica and other > sight.peer for other in self._cards)
-        if is_dead(sight.status, replaced):
+        if is_dead(sight.status, self._is_replaced(sight.peer)):
             self._release_dead(sight.peer)
+        elif is_disconnect(sight.status) and sight.peer in self._cards:
+            self._disconnected_at.setdefault(sight.peer, self._clock())
+            if self.loop is not None:
+                self.loop.disconnect(sight.peer)
         return False
 
     def _keep_message(self, heard: Heard) -> bool:

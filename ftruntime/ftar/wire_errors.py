@@ -33,7 +33,7 @@ CLASSES: Final = {
     ),
 }  # fmt: skip
 _OF: Final = {status: kind for kind, statuses in CLASSES.items() for status in statuses}
-DEAD: Final = ("NIXL_ERR_REMOTE_DISCONNECT", "reset")
+DEAD: Final = ("reset",)
 
 
 def error_class(status: str) -> ErrorClass:
@@ -45,6 +45,11 @@ def is_dead(status: str, replaced: bool = False) -> bool:
     """Whether the connection has ended because the peer has. After other failures the peer may still write
     here (!), unless it was ``replaced`` by a later incarnation, which is started when it has ended."""
     return _name(status) in DEAD or (replaced and error_class(status) is ErrorClass.PEER_LOST)
+
+
+def is_disconnect(status: str) -> bool:
+    """The peer has probably ended. If the network reset this connection, it can still write by another."""
+    return _name(status) == "NIXL_ERR_REMOTE_DISCONNECT"
 
 
 def _name(status: str) -> str:

@@ -14,7 +14,7 @@ import pytest
 from ftruntime.ftar import Failure, Patience
 from ftruntime.ftar import communicator as communicators
 from ftruntime.ftar.cards import Process
-from ftruntime.ftar.grants import DRAIN_S, Writer
+from ftruntime.ftar.grants import CUT_DRAIN_S, DRAIN_S, Writer
 from ftruntime.ftar.processor import Processor
 from ftruntime.ftar.wire import Done, Failed, Gone, Heard, Quiet, WireError
 from ftruntime.ftar.wire_errors import CLASSES, error_class
@@ -373,10 +373,26 @@ def test_slots_come_back_from_a_process_that_died_unnoticed(ring, loop, same_hos
     assert bool(right.grants.reserved) != same_host, "a PID says nothing about another host"
     if not same_host:
         right._keep(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
-        for round, later_s in ((4, -DRAIN_S), (5, DRAIN_S)):
-            right.grants._clock = lambda later_s=later_s: time.monotonic() + later_s
+        for round, later_s in ((4, 2 * DRAIN_S), (5, CUT_DRAIN_S), (6, CUT_DRAIN_S + DRAIN_S)):
+            right._clock = right.grants._clock = lambda later_s=later_s: time.monotonic() + later_s
             members.check(members.reduce(round, SIZES, members=(MemberId(0, 1), right.me)))
-            assert (Writer(absent, 1) in right.grants.reserved) == (round == 4)
+            assert (Writer(absent, 1) in right.grants.reserved) == (round < 6)
+
+
+@both_loops
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_reset_connection_does_not_free_the_slots_of_a_live_writer(ring, loop, replaced):
+    members, absent = ring(3, loop=loop, quiet=5.0), MemberId(1, 1)
+    right = leave_slots_to(members, absent)
+    others = (MemberId(0, 1), right.me)
+    right._keep(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
+    members.check(members.reduce(3, SIZES, members=others))
+    assert Writer(absent, 1) in right.grants.reserved
+    if replaced:
+        right._cards[MemberId(1, 2)] = right._cards[absent]
+    for round in (4, 5, 6):
+        members.check(members.reduce(round, SIZES, members=others if replaced else members.ids))
+    assert Writer(absent, 1) not in right.grants.reserved
 
 
 def test_slots_come_back_from_a_writer_that_could_not_be_met_again(ring):
