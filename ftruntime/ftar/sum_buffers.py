@@ -34,7 +34,11 @@ def allocate(size: int, device: torch.device) -> torch.Tensor:
 
 
 class SumBuffers:
-    """At most ``MAX_BUFFERS`` on ``device``, made when needed. Any thread may call."""
+    """At most ``MAX_BUFFERS`` on ``device``. Any thread may call.
+
+    A GPU gets all of them in the first round. Allocated after a failure, one might not fit, and then every
+    survivor would run out of memory at once.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -50,8 +54,10 @@ class SumBuffers:
             if buffer is None:
                 if len(self._buffers) == MAX_BUFFERS or not total:
                     return None
-                buffer = allocate(total, self._device)
-                self._buffers.append((buffer, _references(buffer)))
+                for _ in range(1 if self._device.type == "cpu" else MAX_BUFFERS - len(self._buffers)):
+                    made = allocate(total, self._device)
+                    self._buffers.append((made, _references(made)))
+                buffer = self._buffers[-1][0]
             return [buffer[start : start + padded(size)] for start, size in zip(starts, sizes, strict=True)]
 
     def buffer_of(self, sums: Sequence[torch.Tensor], sizes: Sequence[int]) -> torch.Tensor | None:

@@ -125,6 +125,14 @@ def test_a_late_write_lands_in_memory_that_nobody_uses(writes):
         assert not right.grants.reserved
 
 
+def test_a_device_allocates_no_buffer_after_the_first_round(monkeypatch):
+    buffers = SumBuffers(torch.device("meta"))
+    held = [buffers.take(SIZES)]
+    monkeypatch.delattr("ftruntime.ftar.sum_buffers.allocate")
+    held += [buffers.take(SIZES) for _ in range(MAX_BUFFERS)]
+    assert [views is not None for views in held] == [True] * MAX_BUFFERS + [False]
+
+
 def test_a_failed_write_costs_its_round_and_its_slots_return_when_the_network_has_drained():
     with ring(3) as members:
         members.budgets[B].value = -1
