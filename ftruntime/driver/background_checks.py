@@ -24,12 +24,11 @@ ROWS: Final = 256  # of a piece, in the earlier checksum of ranges
 
 
 class BackgroundChecks:
-    """``failed`` is called with each completed future, to check it for an error. With two threads, a long
-    check does not block a short one."""
+    """One thread. ``failed`` is called with each completed future, to check it for an error."""
 
     def __init__(self, failed: Callable[[Future[Any]], None]) -> None:
         self._failed = failed
-        self._threads = ThreadPoolExecutor(2, "ft-look")
+        self._threads = ThreadPoolExecutor(1, "ft-look")
 
     def __call__(self, act: Callable[[], None]) -> Future[Any]:
         """Run ``act`` in the background."""
@@ -43,7 +42,7 @@ class BackgroundChecks:
 
 def checksums(parts: Iterable[Bytes]) -> bytes:
     """8 bytes for each part of a state."""
-    return b"".join(_sum(part).to_bytes(8, "little") for part in parts)
+    return b"".join(map(range_check, parts))
 
 
 def range_check(part: Bytes, before_block: Callable[[], object] = lambda: None) -> bytes:
@@ -68,20 +67,6 @@ def _earlier_range_check(part: Bytes) -> int:
         for axis in (0, 1):
             check = zlib.crc32(np.add.reduce(piece, axis=axis), check)
     return check
-
-
-def _sum(part: Bytes) -> int:
-    """Two halves, each read at the speed of memory: words added, and words xored, so that a single bit always
-    shows. Three times as fast as a CRC; it sees no words that only change places."""
-    whole = len(part) // 8 * 8
-    words = part[:whole].view(np.uint64)
-    added, xored = int(np.add.reduce(words)), int(np.bitwise_xor.reduce(words))
-    rest = zlib.crc32(part[whole:].data)
-    return _fold(added) << 32 | _fold(xored) ^ rest
-
-
-def _fold(word: int) -> int:
-    return (word ^ word >> 32) & 0xFFFFFFFF
 
 
 def finite(block: Bytes, dtype: str) -> bool:

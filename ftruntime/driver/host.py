@@ -80,7 +80,9 @@ class Host:
         self._copier, self._ranger, self._norms = (
             ThreadPoolExecutor(1, name) for name in ("ft-copy", "ft-range", "ft-norm")
         )
-        self._checks = BackgroundChecks(self._look)
+        self._tapper = ThreadPoolExecutor(1, "ft-tap")  # sums for learners must not queue behind a snapshot
+        # Short checks of gradients must not queue behind checksums.
+        self._checks, self._checksums = BackgroundChecks(self._look), BackgroundChecks(self._look)
         self.strict = self.reads_in_place = False
         self._copies: list[Copying] = []  # of the present state, that may be under way
         self._sums: list[Future[Any]] = []  # its checksums in progress
@@ -145,7 +147,7 @@ class Host:
 
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
         """Checksums of the gradients of ``ranges``, which are computed beside those of the present work."""
-        ready = Recomputation(self._place, self._checks, lambda sums: self._loop.call(lambda: done(sums)))
+        ready = Recomputation(self._place, self._checksums, lambda sums: self._loop.call(lambda: done(sums)))
         self._compute_discarded(plan, ranges, ready, repeated=False)
 
     def _compute_discarded(
@@ -253,7 +255,7 @@ class Host:
             data = self._place.fetch(chunk, changed)
             self._loop.call(lambda: done(data))
 
-        self._beside(self._ranger, fetch)
+        self._beside(self._tapper, fetch)
 
     def _chunk(self, round: Round, index: int) -> Any:
         kept = self.rounds[round]
@@ -471,7 +473,7 @@ class Host:
             sums = checksums(self._place.fetch(part, changed) for part in parts)
             self._loop.call(lambda: done(sums, names))
 
-        self._sums.append(self._checks(look))
+        self._sums.append(self._checksums(look))
 
     # -- audit ---------------------------------------------------------------------------------
 
@@ -497,7 +499,9 @@ class Host:
             "copying": self._copier.submit,
             "transfer": self._ranger.submit,
             "norm": self._norms.submit,
-            "checksum": self._checks,
+            "tap": self._tapper.submit,
+            "gradient check": self._checks,
+            "checksum": self._checksums,
         }
 
     def resources(self) -> dict[str, int]:
@@ -515,7 +519,8 @@ class Host:
         self.pause_serving(False)
         self._worker.put(None)
         self._checks.close()
-        for threads in (self._copier, self._ranger, self._norms):
+        self._checksums.close()
+        for threads in (self._copier, self._ranger, self._norms, self._tapper):
             threads.shutdown(wait=False, cancel_futures=True)
 
 

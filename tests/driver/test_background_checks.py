@@ -21,6 +21,14 @@ def test_every_bit_of_a_part_counts(size):
             part[byte] ^= 1 << bit
 
 
+def test_two_flips_of_the_same_bit_do_not_cancel():
+    words = np.random.default_rng(0).integers(0, 1 << 63, 64, np.uint64)
+    for bit in range(64):
+        flipped = words.copy()
+        flipped[[3, 40]] ^= np.uint64(1 << bit)
+        assert checksums([flipped.view(np.uint8)]) != checksums([words.view(np.uint8)])
+
+
 def test_a_range_is_known_by_its_words_and_their_places():
     """Of two whole pieces and a rest."""
     chance = np.random.default_rng(1)
