@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
@@ -87,12 +88,43 @@ def load(path: Path) -> Results:
 
 
 def differences(one: Results, other: Results) -> Iterator[tuple[str, str, str]]:
-    """(test, outcome in ``one``, outcome in ``other``) where they differ; tests are told apart by name alone,
-    so that two back ends of one suite can be compared."""
-    found = [
-        {check.test.rpartition("::")[2]: check.outcome for check in side.checks} for side in (one, other)
-    ]
-    for test in sorted(found[0].keys() | found[1].keys()):
-        outcomes = [side.get(test, "not run") for side in found]
-        if outcomes[0] != outcomes[1]:
-            yield test, outcomes[0], outcomes[1]
+    """(test, outcome in ``one``, outcome in ``other``) where they differ.
+
+    A test goes by its bare name unless a report has it for several back ends.
+    """
+    suites = {backend.name: backend.suite for backend in (*one.backends, *other.backends)}
+    left, right = _by_name(one), _by_name(other)
+    for name in sorted(left.keys() | right.keys()):
+        ones, others = left.get(name, []), right.get(name, [])
+        several = max(len(ones), len(others)) > 1
+        for pair in _pairs(ones, others, suites) if several else zip_longest(ones, others):
+            before, after = (check.outcome if check else "not run" for check in pair)
+            if before != after:
+                ids = dict.fromkeys(check.test for check in pair if check)
+                yield " vs ".join(ids) if several else name, before, after
+
+
+def _by_name(results: Results) -> dict[str, list[Check]]:
+    found: dict[str, list[Check]] = {}
+    for check in sorted(results.checks, key=lambda check: check.test):
+        path, bracket, parameters = check.test.partition("[")  # parameters may contain "::"
+        found.setdefault(path.rpartition("::")[2] + bracket + parameters, []).append(check)
+    return found
+
+
+def _pairs(
+    ones: list[Check], others: list[Check], suites: dict[str, str]
+) -> Iterator[tuple[Check | None, Check | None]]:
+    """Match the results of one test, closest match first. An ambiguous one is paired with every candidate."""
+    keys: tuple[Callable[[Check], object], ...] = (
+        lambda check: check.test,
+        lambda check: check.backend,
+        lambda check: check.backend.rpartition(":")[2],
+        lambda check: suites.get(check.backend),
+    )
+    for key in keys:
+        yield from ((a, b) for a in ones for b in others if key(a) == key(b))
+        matched = set(map(key, ones)) & set(map(key, others))
+        ones, others = ([check for check in side if key(check) not in matched] for side in (ones, others))
+    yield from ((check, None) for check in ones)
+    yield from ((None, check) for check in others)

@@ -34,6 +34,8 @@ def conformance() -> None:
 def compare(one: Path, other: Path, as_json: bool) -> int:
     """List the tests whose outcome differs between two reports.
 
+    Back ends of the same name are compared with each other, and the rest with the rest of their suite.
+
     \b
     Exit status: 0 no test differs; 1 some do; 2 bad input.
 

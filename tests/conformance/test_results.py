@@ -60,3 +60,22 @@ def test_one_failure_is_the_verdict_and_nothing_run_is_no_pass(tmp_path):
     assert path and verdict(found.of("mine:TestMine", 5)) == "passed"
     assert verdict([*found.checks, check("test_g5_z", "failed")]) == "failed"
     assert verdict(found.of("mine:TestMine", 3)) == "not run"
+
+
+@pytest.mark.parametrize("names", ["AB", "BA", "CB", "CD"])
+@pytest.mark.parametrize("outcomes", [("failed", "passed"), ("passed", "failed")])
+def test_one_back_end_does_not_hide_the_regression_of_another(tmp_path, names, outcomes):
+    old = report(tmp_path / "a", *(check("test_x", "passed", f"m:{name}") for name in "AB"))
+    checks = [check("test_x", outcome, f"m:{name}") for name, outcome in zip(names, outcomes, strict=True)]
+    new = report(tmp_path / "b", *checks)
+    ran, failed = run(old, new), names[outcomes.index("failed")]
+    lines = ran.output.splitlines()
+    assert ran.exit_code == 1 and len(lines) == (2 if names == "CD" else 1)
+    assert all(line.endswith(f"::{failed}::test_x  passed -> failed") for line in lines)
+    assert run(new, new).exit_code == 0
+
+
+def test_a_back_end_that_is_no_longer_run_is_a_difference(tmp_path):
+    a, b = (check("test_x[::1]", "passed", f"m:{name}") for name in "AB")
+    ran = run(report(tmp_path / "a", a, b), report(tmp_path / "b", b))
+    assert ran.output == f"{a.test}  passed -> not run\n"
