@@ -1,7 +1,7 @@
 """Whether a job fits its machines: memory, network, catch-up, the consensus store, time-outs, spare hosts.
 
 Each check is arithmetic on the job file. One that fails names the nearest setting that passes, found by
-trying.
+trying. Candidates are checked without ``suggest``, or each would start a search of its own.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def capacity(job: Job) -> list[Check]:
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
-def gpu_memory(job: Job) -> Check:
+def gpu_memory(job: Job, suggest: bool = True) -> Check:
     """Peak GPU memory, in training and during catch-up."""
     s, limit = sizes(job), job.accept.memory_share * job.cluster.hbm_gib
     trains, returns = contributor_bytes(s) / GIB, catcher_bytes(s, held_steps(job)) / GIB
@@ -63,46 +63,50 @@ def gpu_memory(job: Job) -> Check:
     what = "shards, activations and gradients" if trains >= returns else "what a returning replica holds"
     verb = "take" if trains >= returns else "takes"
     why = f"{what} {verb} {used:,.1f} GiB of a GPU's {job.cluster.hbm_gib:g}"
-    mend = "" if used <= limit else _larger_replicas(job, gpu_memory) or (
+    mend = "" if used <= limit or not suggest else _larger_replicas(job, gpu_memory) or (
         f"use more GPUs, or such with {used / job.accept.memory_share:,.0f} GiB: fewer replicas do not help"
     )  # fmt: skip
     return Check(name="GPU memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
-def host_memory(job: Job) -> Check:
+def host_memory(job: Job, suggest: bool = True) -> Check:
     """Memory of a host: states that wait to be fetched."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
     why = f"states kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
-    mend = "" if used <= limit else _larger_replicas(job, host_memory) or "use hosts with more memory"
+    mend = (
+        ""
+        if used <= limit or not suggest
+        else _larger_replicas(job, host_memory) or "use hosts with more memory"
+    )
     return Check(name="host memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
-def network(job: Job) -> Check:
+def network(job: Job, suggest: bool = True) -> Check:
     """The exchange between replicas must hide behind the backward pass."""
     rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
     used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
     why = f"gradients take {used:,.2f} s between replicas, and the backward pass {limit:,.1f} s"
     needed = job.cluster.nic_gbps * used / limit
-    mend = "" if used <= limit else _larger_replicas(job, network) or (
+    mend = "" if used <= limit or not suggest else _larger_replicas(job, network) or (
         f"set cluster.nic_gbps to {math.ceil(needed)}: a faster network"
     )  # fmt: skip
     return Check(name="network", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 
 
-def catch_up(job: Job) -> Check:
+def catch_up(job: Job, suggest: bool = True) -> Check:
     """A fetch must end within the steps that may be held, or it begins again for ever."""
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"
-    mend = "" if used <= limit else _catch_up_remedy(job)
+    mend = "" if used <= limit or not suggest else _catch_up_remedy(job)
     return Check(name="catch-up", ok=used <= limit, used=used, limit=limit, unit="steps", why=why, mend=mend)
 
 
 def _catch_up_remedy(job: Job) -> str:
     used = held_steps(job)
     wider = changed(job, "runtime.window", used)
-    if used <= LONGEST_WINDOW and gpu_memory(wider).ok:
+    if used <= LONGEST_WINDOW and gpu_memory(wider, suggest=False).ok:
         return f"set runtime.window to {used}"
     fits = (job.runtime.window - 1) * job.model.step_seconds
     faster = math.ceil(job.cluster.host_gbps * fetch_seconds(job) / fits) if fits else 0
@@ -111,14 +115,16 @@ def _catch_up_remedy(job: Job) -> str:
     )
 
 
-def store(job: Job) -> Check:
+def store(job: Job, suggest: bool = True) -> Check:
     """Writes to the consensus store: each leader that is ready asks for the commit, and renews its lease."""
     lease = job.runtime.timeouts.get("lease", Timeouts().lease)
     used = job.layout.replicas * (1 / job.model.step_seconds + RENEWALS / lease)
     limit = BUSY * job.cluster.store_writes_per_second
     leaders = job.layout.replicas
     why = f"{leaders} leaders write {used:,.2f} times a second, and {limit:,.0f} times are no load"
-    mend = "" if used <= limit else _larger_replicas(job, store) or "use a faster consensus store"
+    mend = (
+        "" if used <= limit or not suggest else _larger_replicas(job, store) or "use a faster consensus store"
+    )
     return Check(
         name="consensus store", ok=used <= limit, used=used, limit=limit, unit="/s", why=why, mend=mend
     )
@@ -162,14 +168,14 @@ def _breaks_a_host(job: Job) -> float:
     return usual
 
 
-def _larger_replicas(job: Job, check: Callable[[Job], Check]) -> str:
+def _larger_replicas(job: Job, check: Callable[[Job, bool], Check]) -> str:
     """The most replicas, fewer than now, with which ``check`` passes; nothing if there are none.
 
     Fewer replicas of the same GPUs are larger ones, and each GPU has a smaller shard.
     """
     for replicas in _divisors_below(job.layout.replicas, job.cluster.gpus):
         other = changed(job, "layout.replicas", replicas)
-        if check(other).ok:
+        if check(other, False).ok:
             return f"set layout.replicas to {replicas} ({other.ranks_per_replica:,} GPUs each)"
     return ""
 

@@ -106,3 +106,26 @@ def test_the_slowest_link_of_the_ring_is_that_of_the_emulated_network():
     latency, byte = Network(12, 8192, network_of(job)).link((0, 0), (1, 0))
     hops = 22
     assert ftar_seconds(job) == pytest.approx(hops * (sizes(job).gradients / 12 * byte + latency))
+
+
+@pytest.mark.parametrize(
+    "check, setting",
+    [
+        (gpu_memory, {"model__activations_gib": 90}),
+        (host_memory, {"cluster__host_memory_gib": 1e-3}),
+        (network, {"cluster__nic_gbps": 1e-3}),
+        (catch_up, {"cluster__host_gbps": 1e-4}),
+        (store, {"cluster__store_writes_per_second": 1e-3}),
+    ],
+)
+def test_a_job_that_never_fits_tries_each_layout_once(monkeypatch, check, setting):
+    tried = set()
+
+    def once(job, path, value):
+        assert (path, value) not in tried
+        tried.add((path, value))
+        return changed(job, path, value)
+
+    monkeypatch.setitem(check.__globals__, "changed", once)
+    found = check(_but(cluster__gpus=100_800, layout__replicas=120, **setting))
+    assert not found.ok and found.mend and ("layout.replicas", 2) in tried
