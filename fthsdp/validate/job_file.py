@@ -21,7 +21,7 @@ from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 from .job import Job, Section
-from .quantities import amount, full_name, kind_of
+from .quantities import SHARES, amount, full_name, kind_of
 
 MOST_BYTES = 1 << 20
 MOST_GPUS, MOST_REPLICAS, MOST_RUN_HOURS, MOST_SEEDS = 1 << 24, 256, 24.0 * 365, 10_000
@@ -41,7 +41,6 @@ _FROM_ZERO = (
     "maintenance_hours",
     "extra_power",
 )
-_SHARES = ("effective_training_time", "memory_share", "bursts", "offender_share", "extra_power")
 
 
 def read_job(path: Path) -> Job:
@@ -277,7 +276,7 @@ def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str
         if not (low and value < math.inf):
             least = "0 or more" if key in _FROM_ZERO else "more than 0"
             yield place, f"{place} {value:g} does not fit; write a number, {least}"
-        if key in _SHARES and value > 1:
+        if key in SHARES and value > 1:
             yield place, f"{place} {value:g} does not fit; it is a share, at most 1"
 
 

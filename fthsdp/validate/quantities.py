@@ -51,12 +51,16 @@ _BY_ENDING = {
     "_gbytes": Kind("a rate", BYTES, 1.0, "2 TB/s"),
 }
 _COUNT = Kind("a number", COUNT, 1.0, "405B")
+SHARES = ("effective_training_time", "memory_share", "bursts", "offender_share", "extra_power")
+_SHARE = Kind("a share", {"%": 1.0}, 100.0, "94%")
 _AMOUNT = re.compile(r"([+-]?[\d.,_' ]*\d\.?(?:[eE][+-]?\d+)?)\s*([A-Za-z/%µ]*)\.?")
 
 
 def kind_of(key: str) -> Kind:
-    """What a key holds, by the end of its name."""
-    return next((kind for ending, kind in _BY_ENDING.items() if f"_{key}".endswith(ending)), _COUNT)
+    """What a key holds, by its name."""
+    if key in SHARES:
+        return _SHARE
+    return next((kind for ending, kind in _BY_ENDING.items() if f"{ending}_" in f"_{key}_"), _COUNT)
 
 
 def full_name(key: str, keys: Iterable[str]) -> str:
@@ -75,15 +79,13 @@ def amount(key: str, text: str) -> float | int | None:
     value, unit, kind = _number(match[1]), match[2], kind_of(key)
     if value is None:
         return None
-    if unit == "%":
-        return value / 100
     if unit:
         units = kind.units
         known = units.get(unit, units.get(unit.lower(), units.get(unit.lower().rstrip("s"))))
         if known is None:
             raise ConfigError(f"{unit} is no unit of {kind.name}; write it as {kind.example}")
         value = value * known / kind.bare
-    return int(value) if value == int(value) else value
+    return int(value) if value.is_integer() else value
 
 
 def _number(text: str) -> float | None:

@@ -164,3 +164,23 @@ def test_what_is_no_file_is_told(tmp_path):
     (tmp_path / "b.yaml").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ConfigError, match="is not text"):
         read_job(tmp_path / "b.yaml")
+
+
+@pytest.mark.parametrize(
+    "added, said",
+    [
+        ("failures: {mtbf: 50%}", "% is no unit of a time; write it as 18 min"),
+        ("runtime: {timeouts: {chunk: 50%}}", "% is no unit of a time"),
+        ("runtime: {chunk: 50%}", "% is no unit of a size"),
+        ("  min_replicas: 100%", "% is no unit of a number"),
+        ("failures: {bursts: 0.001k}", "k is no unit of a share; write it as 94%"),
+        ("failures: {mtbf: 1e999 min}", "inf does not fit"),
+    ],
+)
+def test_an_amount_must_suit_its_key(added, said):
+    assert said in _complaint(SMALL + added)
+
+
+@pytest.mark.parametrize("text", ["30m", "30 min", "0.5 h"])
+def test_a_key_that_begins_with_its_unit_takes_that_kind(text):
+    assert parse_job(f"{SMALL}checkpoints: {{minutes_between: {text}}}").checkpoints.minutes_between == 30
