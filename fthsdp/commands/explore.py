@@ -26,7 +26,7 @@ CHOICES = {
 OF_THE_JOB = ("replicas", "ranks", "min_replicas", "mode", "checkpoint_every", "buckets", "older", "batch")
 LEAST = {"replicas": 2, "ranks": 1, "min_replicas": 1, "max_states": 1, "buckets": 1}
 HELP = {
-    "start": "How far the job has come; docs/test.md says what each is.",
+    "start": "The state to explore from; see the list above.",
     "mode": "How a replica catches up.",
     "rounds": "Rounds that may open after the one of the start.",
     "crashes": "Processes that die, at any moment.",
@@ -80,6 +80,15 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
     Exit status: 0 no violation, and all was seen (or all walks taken); 1 a violation, with the moves that
     lead there; 2 bad input, or given up at --max-states; 130 interrupted with Ctrl-C (what was seen until
     then is reported).
+
+    \b
+    Values of --start:
+      training   all replicas have begun the same round
+      returning  replica 1 died, has restarted, and is about to catch up
+      lagging    it is back, and its data stream is far behind the others
+      cut        replica 0 has not yet seen that its step was rolled back
+      abandoned  replica 1 lost its lease and its donor while catching up
+      succeeded  replica 1 was replaced; a chunk of its old process is in flight
 
     \b
     Examples:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import random
+from typing import get_args
 
 import pytest
 from click.testing import CliRunner
 
 from faultinject.explore import Bounds, explore
+from faultinject.explore.bounds import Start
 from faultinject.explore.job import Job
 from faultinject.explore.keys import key
 from faultinject.explore.search import Search
@@ -286,3 +288,8 @@ def test_ctrl_c_leaves_what_was_seen(monkeypatch):
     assert done.exit_code == 130 and "interrupted after" in done.stderr
     report = json.loads(done.stdout)
     assert report["states"] > 20 and not report["complete"]
+
+
+def test_the_help_explains_every_start():
+    lines = CliRunner().invoke(main, ["explore", "--help"]).output.splitlines()
+    assert set(get_args(Start)) <= {line.strip().partition("  ")[0] for line in lines}
