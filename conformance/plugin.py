@@ -16,7 +16,7 @@ import pytest
 
 from . import explain, incomplete, leaks
 from .broken import Broken
-from .recorder import Recorder, excuse, reason_of
+from .recorder import Recorder, excuse, reason_of, unrelated_file
 from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 
 # Imported after this, so that a failed assertion shows its values.
@@ -59,6 +59,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if folder := config.getoption("conformance_report"):
         try:
             folder.mkdir(parents=True, exist_ok=True)  # fail now, not after all tests have run
+            if name := unrelated_file(folder):
+                raise pytest.UsageError(
+                    f"--conformance-report {folder} holds an unrelated {name}; name another folder"
+                )
         except OSError as error:
             raise pytest.UsageError(f"--conformance-report {folder}: {error.strerror}") from None
     config.stash[_COLLECTED] = Counter()

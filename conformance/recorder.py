@@ -124,6 +124,15 @@ def _counted(checks: list[Check]) -> str:
     return ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
 
 
+def unrelated_file(folder: Path) -> str:
+    """A file that ``write`` would replace although it is not of an earlier report, or "". Raises OSError."""
+    for name, mark in (("report.json", b'"backends":'), ("index.html", b"docs/guarantees.md")):
+        path = folder / name
+        if path.exists() and (content := path.read_bytes()) and mark not in content:
+            return name
+    return ""
+
+
 def write(results: Results, folder: Path, verdicts: Sequence[str] = ()) -> Path:
     """``report.json`` and ``index.html`` in ``folder``; returns the page's path."""
     import jinja2

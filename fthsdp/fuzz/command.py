@@ -20,7 +20,7 @@ from faultinject.fuzz import draw_case
 from ..cli import INTERRUPTED, OK, WRONG, UserError
 from . import formats
 from .campaign import ENGINES, LOCAL, Broken, verdicts
-from .failure import smaller, write_failure
+from .failure import FILES, smaller, write_failure
 from .ray_engine import NoRay
 from .replay import replay
 from .report import CampaignProgress, show
@@ -32,6 +32,7 @@ MOST_JOBS = 1024
 SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
 ALIKE = 2  # of them with the same labels
 REPORT, FAILURES = "report.json", "failures"
+UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is written
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
 
 
@@ -111,17 +112,25 @@ def _check(minutes: float | None, schedules: int | None, jobs: int, seed: int) -
 
 
 def _prepare(out: Path) -> None:
-    """Prepare the output folder. One with a report.json is reused; any other that is not empty is refused."""
+    """Prepare the output folder. An earlier campaign's is reused; any other that is not empty is refused."""
     if out.exists() and not out.is_dir():
         raise UserError(f"--out {out} is a file; name a folder")
-    there = sorted(path.name for path in out.iterdir()) if out.is_dir() else []
-    if there and REPORT not in there:
+    if out.is_dir() and any(out.iterdir()) and not _is_campaign(out):
         raise UserError(f"--out {out} is not empty and holds no earlier campaign; name a new or empty folder")
     for path in sorted((out / FAILURES).glob("*/*")):
-        path.unlink()
-    (out / REPORT).unlink(missing_ok=True)
+        if path.parent.name.isdigit() and path.name in FILES:
+            path.unlink()
     out.mkdir(parents=True, exist_ok=True)
-    write_atomic(out / REPORT, b"{}\n")  # marks the folder as a campaign's until the report is written
+    write_atomic(out / REPORT, UNFINISHED)
+
+
+def _is_campaign(out: Path) -> bool:
+    try:
+        content = (out / REPORT).read_bytes()
+        keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+        return False
+    return content == UNFINISHED or {"seed", "schedules", "faults_by_kind"} <= keys
 
 
 def _run(

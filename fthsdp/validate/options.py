@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from emulator.results.run_folder import write_atomic
+from emulator.results.run_folder import is_run, write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError
@@ -27,7 +27,16 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 MOST_JOBS = 1024
-OWN = {"seeds", "seed-0", "report.html", "sweep.html"}  # one of them is in every folder that was written here
+PAGE_MARK = b'<script type="application/json" id="figures">'
+# What these commands write, and how to tell it from something else of that name.
+OWN: dict[str, Callable[[Path], bool]] = {
+    "seeds": lambda path: _is_empty(path) or any(path.glob("[0-9a-f]" * 20 + ".json*")),
+    "seed-0": lambda path: _is_empty(path) or is_run(path),
+    "report.html": lambda path: _contains(path, PAGE_MARK),
+    "sweep.html": lambda path: _contains(path, PAGE_MARK),
+    "summary.json": lambda path: _contains(path, b'"schema":', b'"go":', b'"capacity":'),
+    "sweep.json": lambda path: _contains(path, b'"schema":', b'"axes":', b'"points":'),
+}
 HELP = {
     "seeds": "How many runs.  [default: the job file's run.seeds]",
     "hours": "Virtual hours of each.  [default: the job file's run.hours]",
@@ -115,14 +124,30 @@ def folder(out: Path) -> Iterator[None]:
 
     A folder with unrelated content is refused.
     """
-    if out.exists() and not out.is_dir():
-        raise UserError(f"--out {out} is a file; name a folder")
-    there = {path.name for path in out.iterdir()} if out.is_dir() else set()
-    if there and not there & OWN:
-        raise UserError(f"--out {out} is not empty and holds no earlier report; name a new or empty folder")
     try:
+        _check_reusable(out)
         yield
     except (ConfigError, Broken, NoRay) as error:
         raise UserError(str(error)) from None
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
+
+
+def _check_reusable(out: Path) -> None:
+    if out.exists() and not out.is_dir():
+        raise UserError(f"--out {out} is a file; name a folder")
+    there = {path.name for path in out.iterdir()} if out.is_dir() else set()
+    if there and not there & OWN.keys():
+        raise UserError(f"--out {out} is not empty and holds no earlier report; name a new or empty folder")
+    for name in sorted(there & OWN.keys()):
+        if not OWN[name](out / name):
+            raise UserError(f"--out {out} holds an unrelated {name}; name a new or empty folder")
+
+
+def _is_empty(path: Path) -> bool:
+    return path.is_dir() and not any(path.iterdir())
+
+
+def _contains(path: Path, *marks: bytes) -> bool:
+    content = path.read_bytes() if path.is_file() else b""
+    return all(mark in content for mark in marks)

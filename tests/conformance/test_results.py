@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from conformance.recorder import unrelated_file, write
 from conformance.results import Backend, Check, Results, load, verdict
 from fthsdp.cli import main
 
@@ -79,3 +80,11 @@ def test_a_back_end_that_is_no_longer_run_is_a_difference(tmp_path):
     a, b = (check("test_x[::1]", "passed", f"m:{name}") for name in "AB")
     ran = run(report(tmp_path / "a", a, b), report(tmp_path / "b", b))
     assert ran.output == f"{a.test}  passed -> not run\n"
+
+
+@pytest.mark.parametrize("name", ["report.json", "index.html"])
+def test_a_report_replaces_only_an_earlier_report(tmp_path, name):
+    write(Results([], []), tmp_path)
+    assert unrelated_file(tmp_path) == ""
+    (tmp_path / name).write_text('{"schedules": 3}')
+    assert unrelated_file(tmp_path) == name

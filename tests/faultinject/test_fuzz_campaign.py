@@ -186,3 +186,23 @@ def test_drawn_json_is_the_case_as_it_was_drawn(tmp_path):
     command.write_failure(tmp_path, 0, draw_case(0, 1), case)
     assert faultinject.load(tmp_path / "schedule.json").faults == case.faults
     assert msgspec.convert(json.loads((tmp_path / "drawn.json").read_text()), type(case)) == draw_case(0, 1)
+
+
+@pytest.mark.parametrize("content", [b'{"backends": [], "checks": [], "format": 1}', b"[]", b"", b"\xff"])
+def test_the_report_of_something_else_is_not_replaced(tmp_path, content):
+    (tmp_path / "report.json").write_bytes(content)
+    result = fuzz("--schedules", "1", "--out", str(tmp_path))
+    assert result.exit_code == 2 and "holds no earlier campaign" in result.stderr
+    assert (tmp_path / "report.json").read_bytes() == content
+
+
+@pytest.mark.slow
+def test_a_new_campaign_deletes_only_what_the_last_one_wrote(tmp_path):
+    (tmp_path / "report.json").write_bytes(command.UNFINISHED)
+    failure = tmp_path / "failures/000007"
+    (failure / "run").mkdir(parents=True)
+    (failure / "notes.txt").touch()
+    for _ in range(2):  # after an unfinished campaign, and after a finished one
+        (failure / "case.json").touch()
+        assert fuzz("--schedules", "1", "--out", str(tmp_path)).exit_code == 0
+        assert {path.name for path in failure.iterdir()} == {"notes.txt", "run"}

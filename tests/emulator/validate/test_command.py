@@ -171,3 +171,14 @@ def test_a_cluster_gives_the_same_figures(folder, capsys):
     ]
     assert _fthsdp(capsys, *words)[0] == 0
     assert (folder / "cluster/summary.json").read_bytes() == (folder / "out/summary.json").read_bytes()
+
+
+@pytest.mark.parametrize("name", ["report.html", "sweep.html", "summary.json", "seeds/a.csv", "seed-0/a.pt"])
+def test_a_folder_is_not_reused_for_the_name_of_a_file(tmp_path, capsys, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    Path("job.yaml").write_text(JOB)
+    mine = Path("out", name)
+    mine.parent.mkdir(parents=True)
+    mine.write_text("mine")
+    status, _, err = _fthsdp(capsys, "validate", "job.yaml", "--out", "out")
+    assert status == 2 and "holds an unrelated" in err and mine.read_text() == "mine"
