@@ -255,7 +255,9 @@ class EmulatedStore:
     def change_leader(self, down_s: float, stale_s: float) -> None:
         """Away for ``down_s``; and until ``stale_s`` from now, reads that are not linearizable are
         answered by a replica of the store that still has the state of now."""
-        self._stale = (self._register.view(), self._kernel.now + stale_s)
+        until = self._kernel.now + stale_s
+        if self._stale is None or until >= self._stale[1]:
+            self._stale = (self._register.view(), until)
         self.unavailable(down_s)
 
     def restart(self, down_s: float) -> None:

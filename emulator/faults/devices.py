@@ -51,16 +51,20 @@ def slow(i: Injector, fault: v.Slow, now: float) -> None:
         return
     targets = i.targets(fault)
 
-    def set_to(factor: float) -> None:
+    def begin() -> None:
         for process in targets:
-            process.device.slow_down(factor)
+            process.device.slow_down(i.slowdowns.begin(process, fault.factor))
 
-    set_to(fault.factor)
+    def end() -> None:
+        for process in targets:
+            process.device.slow_down(i.slowdowns.end(process, fault.factor))
+
+    begin()
     spells = _spells(fault, now)
     for well, again in pairwise(spells):
-        i.job.kernel.at(well[1], lambda _, now: set_to(1.0), None)
-        i.job.kernel.at(again[0], lambda _, now: set_to(fault.factor), None)
-    i.later(fault.duration, fault, lambda now: set_to(1.0))
+        i.job.kernel.at(well[1], lambda _, now: end(), None)
+        i.job.kernel.at(again[0], lambda _, now: begin(), None)
+    i.later(fault.duration, fault, lambda now: end())
 
 
 def _slow_link(i: Injector, fault: v.Slow, now: float) -> None:

@@ -14,6 +14,7 @@ from ..job.commands import Life
 from ..job.hub import Hub
 from ..job.interface import Job
 from ..job.process import Process
+from .overlap import Overlap
 
 MANY = ("building", "link")  # targets for which the log also lists the replicas
 
@@ -35,6 +36,7 @@ class Injector:
         self.lasting: list[AnyFault] = []
         self.last_ended = 0.0
         self.careful: frozenset[Position] = frozenset()
+        self.slowdowns, self.pauses = Overlap(), Overlap()
         self._of_lives: list[tuple[Life, AnyFault]] = []
 
     def inject(self, fault: AnyFault, now: float) -> None:

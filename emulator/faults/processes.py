@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from faultinject import vocabulary as v
 
+from ..job.process import Process
 from ..job.process_faults import wrong_clock
 from .injector import Effects, Injector
 
@@ -31,15 +34,22 @@ def hang_at_start(i: Injector, fault: v.HangAtStart, now: float) -> None:
 
 def pause(i: Injector, fault: v.Pause, now: float) -> None:
     """Events are queued during the pause and delivered afterwards."""
-    targets = i.targets(fault)
-    for process in targets:
+    i.later(fault.duration, fault, _pause(i, i.targets(fault)))
+
+
+def _pause(i: Injector, processes: list[Process]) -> Callable[[float], None]:
+    """Returns the function that ends this pause. A process resumes when its last pause ends."""
+    for process in processes:
+        i.pauses.begin(process)
         process.pause()
 
     def resume(now: float) -> None:
-        for process in targets:
-            process.resume(now)
+        for process in processes:
+            i.pauses.end(process)
+            if not i.pauses.affects(process):
+                process.resume(now)
 
-    i.later(fault.duration, fault, resume)
+    return resume
 
 
 def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
@@ -47,17 +57,11 @@ def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
     processes = i.job.hosts.detach(fault.replica)
     if not processes:
         return
-    for process in processes:
-        process.pause()
+    resume = _pause(i, processes)
     if i.runs_hub:
         i.hub.launcher.detach(fault.replica, now)
     i.last_ended = max(i.last_ended, now + fault.delay)
-
-    def come_back(now: float) -> None:
-        for process in processes:
-            process.resume(now)
-
-    i.later(fault.delay, fault, come_back)
+    i.later(fault.delay, fault, resume)
 
 
 def replica_lost_for_ever(i: Injector, fault: v.ReplicaLostForEver, now: float) -> None:

@@ -11,8 +11,9 @@ STORE_RESTART_S = 1.0
 
 
 def store_slow(i: Injector, fault: v.StoreSlow, now: float) -> None:
-    i.hub.store.slow_down(fault.factor)
-    i.later(fault.duration, fault, lambda now: i.hub.store.slow_down(1.0))
+    store = i.hub.store
+    store.slow_down(i.slowdowns.begin(store, fault.factor))
+    i.later(fault.duration, fault, lambda now: store.slow_down(i.slowdowns.end(store, fault.factor)))
 
 
 def store_away(i: Injector, fault: v.StoreAway, now: float) -> None:

@@ -295,6 +295,7 @@ def test_after_a_change_of_leader_reads_may_be_stale_unless_linearizable():
     world = World()
     head = world.start()
     world.store.change_leader(1.0, 30.0)
+    world.store.change_leader(0.1, 0.2)  # does not shorten the first
     assert world.now_ask(0, Read(True)) is None
     new = world.put_head(_next(head))
     assert world.now_ask(1, Read(False)).head == head
