@@ -159,6 +159,11 @@ class Emulation:
         return self.the_hub.steps_committed
 
     @property
+    def step_reached(self) -> int:
+        """The step of the job's state. Unlike ``steps_committed``, it goes back with a rollback."""
+        return self.the_hub.step_reached
+
+    @property
     def rounds(self) -> int:
         """The number of the last round that was opened."""
         return self.the_hub.rounds

@@ -65,7 +65,7 @@ class Hub:
         self.agenda = Agenda(schedule)
         self.hears_of_ends = False  # true in real time
         self.over = float("inf")
-        self.rounds = self.steps_committed = 0
+        self.rounds = self.steps_committed = self.step_reached = 0
         self.productive = 0.0
         self._samples = 0  # of the open round
         self._spans = Spans(on_span)
@@ -91,6 +91,8 @@ class Hub:
             return
         closed, head = entry[7], self.store.head
         self.rounds = entry[4]
+        if head is not None:
+            self.step_reached = head.end.step
         self._look_at_checkpoints(entry[1])
         if closed is not None and closed["outcome"] == "committed" and head is not None:
             self.steps_committed += 1

@@ -28,6 +28,7 @@ class Counts(Protocol):
 
     now: float
     steps_committed: int
+    step_reached: int
     rounds: int
     messages: int
     faults_injected: Sequence[AnyFault]
@@ -58,7 +59,8 @@ def summary(
     folded:                  null, or of a run that folds: "positions" run at the end of each replica's
                              ranks_per_replica, and at most; "refolds": how often others began to be run;
                              "window": faults unfolded ahead; "seats": what a replay needs
-    complete:                whether all the steps that were asked for are committed
+    step_reached:            of the job's state; ``steps_committed`` also counts steps that were rolled back
+    complete:                whether it reached the step that was asked for
     trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: shows where runs differ
     """
     faults = counts.faults_injected
@@ -70,6 +72,7 @@ def summary(
         "ranks_per_replica": settings.ranks_per_replica,
         "seed": settings.seed,
         "steps_committed": counts.steps_committed,
+        "step_reached": counts.step_reached,
         "rounds": counts.rounds,
         "virtual_seconds": round(counts.now, 6),
         "wall_seconds": round(measured.wall_seconds, 3),
@@ -88,7 +91,7 @@ def summary(
         "folded": counts.folded,
         "trace_hash": measured.trace_hash,
         "trace_sums": {track(r): [n, f"{total:016x}"] for r, (n, total) in measured.trace_sums.items()},
-        "complete": counts.steps_committed >= settings.steps,
+        "complete": counts.step_reached >= settings.steps,
         "interrupted": measured.interrupted,
         "error": measured.error,
     }

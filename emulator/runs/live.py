@@ -28,7 +28,7 @@ class Followed(Progress):
             run.now,
             [STATES.get(state, "catching up") for state in run.replica_states],
             title=self._title,
-            step=run.steps_committed,
+            step=run.step_reached,
             steps=self._steps,
             facts={
                 "of the time trains": f"{run.effective_training_time:.1%}",

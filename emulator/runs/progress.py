@@ -22,7 +22,7 @@ class Running(Protocol):
     """What an emulation shows of itself while it runs."""
 
     now: float
-    steps_committed: int
+    step_reached: int
     rounds: int
     messages: int
     faults_injected: Sequence[Any]
@@ -150,7 +150,7 @@ def progress(steps: int, quiet: bool = False, stream: TextIO | None = None) -> P
 def fields(run: Running, steps: int, wall: float) -> dict[str, str]:
     """The progress fields of a run, in order. ``wall``: seconds since it began."""
     return {
-        "step": f"{run.steps_committed:,} of {steps:,}{_left(run.steps_committed, steps, wall)}",
+        "step": f"{run.step_reached:,} of {steps:,}{_left(run.step_reached, steps, wall)}",
         "virtual time": clock(run.now),
         "replicas": states(run.replica_states),
         "faults so far": f"{len(run.faults_injected):,}",

@@ -235,7 +235,7 @@ def _show(outcome: Any, path: Path) -> None:
 def _complain(outcome: Any, settings: RunSettings, path: Path) -> None:
     found = outcome.summary
     if outcome.interrupted:
-        click.echo(f"interrupted at step {found['steps_committed']}: what there is lies in {path}", err=True)
+        click.echo(f"interrupted at step {found['step_reached']}: what there is lies in {path}", err=True)
     elif outcome.error:
         click.echo(
             f"the emulation failed: {one_line(outcome.error)} (traceback: {path / 'error.txt'})", err=True
@@ -253,7 +253,7 @@ def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
     """Warnings about a run that is valid but may not be what the user intended."""
     virtual = found["virtual_seconds"]
     if not found["complete"]:
-        at = f"step {found['steps_committed']} of {settings.steps}"
+        at = f"step {found['step_reached']} of {settings.steps}"
         line = f"stopped at {at} after {virtual:,.0f} virtual seconds"
         stopped = virtual >= 0.999 * settings.stop_seconds
         yield line + (

@@ -93,7 +93,7 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
     entries: list[Any] = []
     emulation = Emulation(settings_of(case), case.schedule, entries.append, corpus=Names(), points=True)
     labels, details, result = _carry_out(emulation, entries, seconds)
-    if not labels and emulation.steps_committed < case.job["steps"]:
+    if not labels and emulation.step_reached < case.job["steps"]:
         labels, details = (STUCK,), (_stuck(emulation, case),)
     verdict = Verdict(
         number=case.number,
@@ -144,7 +144,7 @@ def _where(error: Exception) -> str:
 
 
 def _stuck(emulation: Emulation, case: Case) -> str:
-    at = f"step {emulation.steps_committed} of {case.job['steps']}"
+    at = f"step {emulation.step_reached} of {case.job['steps']}"
     return f"no fault was left, and the job stood at {at} after {emulation.now:,.0f} virtual seconds"
 
 

@@ -61,7 +61,7 @@ class ProgressFile(Progress):
         if self._path is not None:
             if not self._path.with_name(GO_ON).exists():
                 raise KeyboardInterrupt
-            self._path.write_text(str(run.steps_committed))
+            self._path.write_text(str(run.step_reached))
 
 
 def run_seed(job: Job, seed: int, keep: Path | None = None, noted: Path | None = None) -> SeedResult:
@@ -88,7 +88,7 @@ def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
     history, stalls = watch(LogReader(path / EVENTS), settings.steps)
     failures = [*outcome.failures, *([outcome.error] if outcome.error else [])]
     if not found["complete"] and not failures:
-        failures.append(f"the job stood still at step {found['steps_committed']:,} of {settings.steps:,}")
+        failures.append(f"the job stood still at step {found['step_reached']:,} of {settings.steps:,}")
     return SeedResult(
         seed=seed,
         effective=stalls.effective,

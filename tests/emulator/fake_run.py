@@ -23,6 +23,7 @@ class FakeEmulation:
     def __init__(self, settings, faults, log, on_span=None, crossing=None):
         self.settings, self.log, self.on_span = settings, log, on_span
         self.now, self.steps_committed, self.rounds, self.messages = 0.0, 0, 0, 0
+        self.step_reached = 0
         self.effective_training_time = 0.0
         self.replica_states = ["up"] * settings.replicas
         self.faults_injected = []
@@ -60,7 +61,7 @@ class FakeEmulation:
         self.rounds += 1
         closed = entry[7]
         if closed and closed["outcome"] == "committed":
-            self.steps_committed = closed["step_after"]
+            self.steps_committed = self.step_reached = closed["step_after"]
             if self.on_span:
                 self.on_span(0, "compute", self.now - 1, self.now, {"round": self.rounds})
         if on_progress:

@@ -18,7 +18,7 @@ class Terminal(io.StringIO):
 def _run(**values):
     known = {
         "now": 3_725.0,
-        "steps_committed": 50,
+        "step_reached": 50,
         "rounds": 55,
         "messages": 9,
         "faults_injected": [1, 2],
@@ -38,7 +38,7 @@ def test_a_line_has_everything():
 
 @pytest.mark.parametrize("done", [0, 200])
 def test_no_guess_without_a_pace_or_a_rest(done):
-    assert "left" not in one_line(_run(steps_committed=done), 200, 30.0)
+    assert "left" not in one_line(_run(step_reached=done), 200, 30.0)
 
 
 def test_states_tell_up_always_and_others_when_there_are_any():

@@ -26,6 +26,7 @@ def _summary(steps=200, invariants=None, faults="none", mtbf_minutes=None, **mea
     counts = SimpleNamespace(
         now=4321.5,
         steps_committed=200,
+        step_reached=200,
         rounds=207,
         messages=1_234_567,
         folded=None,
