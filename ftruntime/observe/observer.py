@@ -1,7 +1,8 @@
 """Derives monitoring data from one rank's events and effects, without affecting the protocol.
 
 The driver passes every event and effect to the observer, if there is one. Results go to the sinks (log,
-metrics, spans) and, at a leader, into the report that the store keeps for ``fthsdp status``.
+metrics, spans) and, at a leader, into the report that the store keeps for ``fthsdp status``. A leader
+follows the rounds in the store's head, any other rank in the plans and outcomes that come down the tree.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from typing import Any, Final
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
+from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Fate, Head
 from ftruntime.protocol.ids import Lineage, MemberId, Position, Replica, Round
-from ftruntime.protocol.plan import Kind
+from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record, Stance
 
 from .observed_event import ObservedEvent, Sink
@@ -68,7 +70,9 @@ class Observer:
         self.stalls = StallClock()
         self.phase = "starting"
         self.changed = False  # since the last report
-        self._head: Head | None = None
+        self._head: Head | None = None  # only at a leader
+        self._open: Plan | None = None  # at other ranks: the last plan, until its outcome is known
+        self._round = self._step = self._closes = 0
         self._logged_plan: tuple[list[str], list[str]] = ([], [])
         self._given_up = ""  # why the last round was given up
         self._slow = ""  # what makes this replica a straggler
@@ -121,8 +125,7 @@ class Observer:
     def _emit(self, event: str, **more: Any) -> None:
         self.changed = True
         if self._sinks:
-            head, me = self._head, self._me()
-            round, step = (0, 0) if head is None else (head.round, head.end.step)
+            me, round, step = self._me(), self._round, self._step
             happening = ObservedEvent(
                 self._wall(), event, self._replica, me.incarnation, self._position, round, step, more
             )
@@ -141,7 +144,7 @@ class Observer:
 
     def _remember(self, event: str, culprit: Replica, cause: str, round: Round) -> None:
         if round < 0:
-            round = 0 if self._head is None else self._head.round
+            round = self._round
         last = self._failures[-1] if self._failures else None
         if last is None or (last.culprit, last.cause, last.round) != (culprit, cause, round):
             self._failures.append(Failure(self._wall(), round, culprit, cause))
@@ -204,24 +207,51 @@ class Observer:
         before = self._head
         if before is not None and head.order <= before.order:
             return
-        self._head = head
+        self._head, self._round, self._step = head, head.round, head.end.step
         if before is None or head.round == before.round:
             return
-        fate = head.fate_of(before.plan)
-        if fate is Fate.COMMITTED:
-            seconds = self.stalls.commit(self._now(), before.plan.contributors)
-            self._emit(
-                "commit", committed=before.round, contributors=len(before.plan.contributors),
-                seconds=None if seconds is None else round(seconds, 6), lost=dict(self.stalls.lost),
-            )  # fmt: skip
+        if head.fate_of(before.plan) is Fate.COMMITTED:
+            self._committed(before.plan)
         elif before.plan.kind is Kind.TRAIN:
-            self.stalls.close(self._now(), before.round)
-            self._emit("closed", closed=before.round, closes=head.closes)
-        self._planned(head)
+            self._closed(before.plan, head.closes)
+        self._planned(head.plan)
 
-    def _planned(self, head: Head) -> None:
+    def _received(self, event: e.Received) -> None:
+        """A DROP is no outcome: the other replicas may still commit the round. The next plan shows it."""
+        message, plan = event.message, self._open
+        if isinstance(message, m.Begin):
+            self._begun(message.plan)
+        elif isinstance(message, m.Outcome) and message.verdict is m.Verdict.APPLY:
+            if plan is not None and plan.round == message.round:
+                self._open, self._round, self._step = None, plan.round + 1, plan.base.step + 1
+                self._committed(plan)
+
+    def _begun(self, plan: Plan) -> None:
+        """Emit the outcome of the previous round, unless so many were missed that ``plan`` cannot show it."""
+        before, self._open = self._open, plan
+        self._round, self._step = plan.round, plan.base.step
+        if before is not None and before.kind is Kind.TRAIN:
+            if plan.base.lineage == before.lineage_after:
+                self._committed(before)
+            elif plan.base.step <= before.base.step + 1:
+                self._closed(before, self._closes + 1)
+        self._planned(plan)
+
+    def _committed(self, plan: Plan) -> None:
+        self._closes = 0
+        seconds = self.stalls.commit(self._now(), plan.contributors)
+        self._emit(
+            "commit", committed=plan.round, contributors=len(plan.contributors),
+            seconds=None if seconds is None else round(seconds, 6), lost=dict(self.stalls.lost),
+        )  # fmt: skip
+
+    def _closed(self, plan: Plan, closes: int) -> None:
+        self._closes = closes
+        self.stalls.close(self._now(), plan.round)
+        self._emit("closed", closed=plan.round, closes=closes)
+
+    def _planned(self, plan: Plan) -> None:
         """Emit the plan whenever its contributors or catchers change."""
-        plan = head.plan
         who = [str(member) for member in plan.contributors]
         catching = [str(catcher.member) for catcher in plan.catchers]
         if who != self._logged_plan[0] or catching != self._logged_plan[1]:
@@ -280,6 +310,7 @@ EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], None]]] = {
     e.Computed: Observer._computed,
     e.Saved: Observer._saved,
     e.Restored: Observer._restored,
+    e.Received: Observer._received,
     e.StoreAnswer: Observer._answered,
     e.Watched: Observer._watched,
 }
