@@ -240,6 +240,9 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
                 f"faults {self.faults!r}: no such file; write none, table, or a schedule's path"
             )
         schedule = faultinject.load(self.faults, self.shape())
+        of_ranks = [f.point for f in schedule.faults if f.point and not f.point.startswith("launcher.")]
+        if self.clock == "wall" and of_ranks:
+            raise ConfigError(f"clock is wall: a fault at the point {of_ranks[0]} needs clock virtual")
         if self.workers > 1 and any(fault.point for fault in schedule.faults):
             raise ConfigError(f"workers is {self.workers}: faults at fault points are for one; write 1")
         last = max((gpu for f in schedule.faults if isinstance(f, GpuBroken) for gpu in f.gpus), default=0)

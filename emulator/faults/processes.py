@@ -55,7 +55,8 @@ def _pause(i: Injector, processes: list[Process]) -> Callable[[float], None]:
 def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
     """The old processes are paused and presumed dead, and resume after ``delay``."""
     processes = i.job.hosts.detach(fault.replica)
-    if not processes:
+    hub_only = i.runs_hub and not i.job.positions  # in real time, all processes are in workers
+    if not (i.hub.launcher.runs(fault.replica) if hub_only else processes):
         return
     resume = _pause(i, processes)
     if i.runs_hub:

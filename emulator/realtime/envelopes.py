@@ -14,7 +14,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Incarnation, Replica, Round, Step
 
-from ..job.commands import Died, End, Forget, Inject, Left, Life, Start
+from ..job.commands import Command, Life, Report
 
 # Messages between ranks of different replicas.
 Across = (
@@ -113,7 +113,7 @@ class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
 class HostReport(Envelope, frozen=True, array_like=True, tag=True):
     """A report from a host to the hub."""
 
-    report: Died | Left
+    report: Report
 
 
 class LifeEnded(Envelope, frozen=True, array_like=True, tag=True):
@@ -149,7 +149,7 @@ class Peer(Envelope, frozen=True, array_like=True, tag=True):
 class HubCommand(Envelope, frozen=True, array_like=True, tag=True):
     """A command from the hub to the hosts."""
 
-    command: Start | End | Inject | Forget
+    command: Command
 
 
 class StoreAnswer(Envelope, frozen=True, array_like=True, tag=True):

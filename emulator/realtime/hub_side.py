@@ -17,7 +17,7 @@ from ftruntime.protocol import effects as f
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Replica
 
-from ..job.commands import COMMAND_S, End, HubMessage, Inject, Life, Start
+from ..job.commands import COMMAND_S, Command, End, HubMessage, Inject, Life, Start
 from ..job.hub import Hub
 from ..workers.errors import WorkersError
 from . import envelopes as w
@@ -241,14 +241,14 @@ class HubSide(Side):
 
     # -- sending ----------------------------------------------------------------------------------------
 
-    def command(self, command: HubMessage, now: float) -> None:
+    def command(self, command: Command, now: float) -> None:
         """To the hosts that it concerns. Faults go out when they happen (``inject``)."""
         if isinstance(command, Inject):
             return
         concerned = [command.life[0]] if isinstance(command, Start | End) else None
         for worker in self.workers.values():
             if concerned is None or concerned[0] in worker.replicas:
-                self.say(worker.number, w.HubCommand(now + COMMAND_S, command))  # type: ignore[arg-type]
+                self.say(worker.number, w.HubCommand(now + COMMAND_S, command))
 
     def inject(self, faults: tuple[AnyFault, ...], now: float) -> None:
         """``faults`` take effect now, on the processes of all workers."""

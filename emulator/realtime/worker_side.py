@@ -15,7 +15,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address, Position, Replica
 
 from ..job import link_errors as broken_links
-from ..job.commands import SEES_DEATH_S, HubMessage, Life
+from ..job.commands import SEES_DEATH_S, HubMessage, Life, Report
 from ..job.process import RING
 from . import envelopes as w
 from .remote_hub import RemoteHub
@@ -86,8 +86,8 @@ class WorkerSide(Side):
         """Nothing is left of ``life``."""
         self.say(0, w.LifeEnded(now, life))
 
-    def report(self, report: HubMessage, now: float) -> None:
-        self.say(0, w.HostReport(now + SEES_DEATH_S, report))  # type: ignore[arg-type]
+    def report(self, report: Report, now: float) -> None:
+        self.say(0, w.HostReport(now + SEES_DEATH_S, report))
 
     def command(self, command: HubMessage, now: float) -> None:
         raise AssertionError("only the hub commands")

@@ -13,7 +13,7 @@ import msgspec
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Position
 
-from ..job.commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, Inject, Left, Life, Start
+from ..job.commands import Command, Life, Report
 
 # What goes up and down the tree of a replica: nothing else crosses.
 InTree = (
@@ -21,7 +21,7 @@ InTree = (
     | m.RollCall | m.Finish | m.Vote | m.Sealed | m.Done | m.Fetched | m.Prepared | m.Remark
     | m.Late | m.Evict
 )  # fmt: skip
-AnyHubMessage = Start | End | Inject | Detach | AskToLeave | AskToGrow | Forget | Died | Left
+AnyHubMessage = Command | Report
 
 _encode = msgspec.msgpack.Encoder().encode
 _message = msgspec.msgpack.Decoder(InTree)
