@@ -40,7 +40,7 @@ class Published(NamedTuple):
 RUNS = (
     Published("paper-98k", "44 %", "none"),
     Published("meta-32k", "95-97 %", "checkpoints cost less there: with pauses of 2 s, not 30, it is 95 %"),
-    Published("llama-405b-16k", "more than 90 %", "none; the pause of 30 s is chosen by this run"),
+    Published("llama-405b-16k", "more than 90 %", "none; the pause of 30 s is fitted to this run"),
     Published("byterobust-9600", "97 %", "the rate of failures is not published: the default is taken"),
     Published("hlat-4096", "98.8 %", "rate and checkpoints are not published: the defaults are taken"),
     Published("opt-175b", "59 %", "many restarts were done by hand: with 6.5 hours for each it is 60 %"),
