@@ -8,6 +8,7 @@ import signal
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from tests.order import dealt
 
@@ -18,12 +19,18 @@ os.environ.setdefault("TRITON_INTERPRET", "1")
 # Tests run the reference core, and start no build in the background.
 os.environ.setdefault("FTHSDP_COMPILED", "off")
 
-# The same examples in every run; --hypothesis-profile default draws new ones.
+# Many processes share few cores, where the idle threads of OpenMP and OpenBLAS would spin.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 # A driver that a test leaves behind must not end the process of pytest ten minutes later.
 os.environ.setdefault("FTHSDP_HANG_SECONDS", "0")
 
+# The same examples in every run; --hypothesis-profile default draws new ones.
 settings.register_profile("fthsdp", deadline=None, derandomize=True)
 settings.load_profile("fthsdp")
+# Hypothesis also draws the literals of whichever project modules are imported, and has no setting against it.
+# Examples would depend on the tests that ran before, and a failure would vanish when its test runs alone.
+providers.is_local_module_file = lambda path: False
 
 # What a shell starts in the background ignores Ctrl-C, and so would every process that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -41,8 +48,12 @@ def pytest_configure(config):
         option.markexpr = "not slow"
 
 
-def pytest_collection_finish():
-    """What is there now stays: the garbage collector need not look through it again and again."""
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap():
+    """Sockets in the garbage of earlier files close now, not during a test that counts them.
+
+    The rest is frozen: with torch imported, a full collection stops all threads for about half a second.
+    """
     gc.collect()
     gc.freeze()
 
