@@ -1,10 +1,10 @@
-"""One rank as a process: ``python -m tests.ftar.rank JSON``. Tells how rounds went."""
+"""One rank as a process, started by ranks.py. Reports how its rounds went."""
 
 import json
 import os
-import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 os.environ["TRITON_INTERPRET"] = "1"
 
@@ -39,9 +39,8 @@ def put(path, data):
     path.with_suffix(".new").rename(path)
 
 
-def main():
+def main(job):
     torch.set_num_threads(1)
-    job = json.loads(sys.argv[1])
     folder, me = Path(job["folder"]), MemberId(job["replica"], 1)
     ids = tuple(MemberId(replica, 1) for replica in range(job["count"]))
     one, card = (on_nixl if job["library"] == "nixl" else on_gloo)(job, me)
@@ -74,6 +73,18 @@ def on_gloo(job, me):
     return one, one.card
 
 
+def signal_in_collective(one, number):
+    """This process gets the signal once its first bucket is under way, so the second is never summed."""
+    group = one._group
+
+    def allreduce(*arguments):
+        work = group.allreduce(*arguments)
+        os.kill(os.getpid(), number)
+        return work
+
+    one._group = Mock(wraps=group, allreduce=allreduce)
+
+
 def nearly(one, other):
     return np.allclose(one.view(np.float32), other.view(np.float32), rtol=1e-4, atol=1e-2)
 
@@ -84,11 +95,12 @@ def run(one, job, round, members, folder):
     sizes = tuple(job["sizes"])
     every = [gradients(sizes, job["dtype"], 1000 * round + member.replica) for member in members]
     sums = zeros(sizes)
-    if job["library"] == "gloo":  # one survivor may have its sums while the other waits out its timeout
+    if job["library"] == "gloo":  # one survivor may fail at once while the other waits out its timeout
         put(folder / f"{one.me.replica}-{round}.ready", b"")
         for member in members:
             wait_for(folder / f"{member.replica}-{round}.ready")
-    say(begins=round)
+    if job["fault"] and job["fault"][:2] == [one.me.replica, round]:
+        signal_in_collective(one, job["fault"][2])
     began = time.monotonic()
     try:
         one.all_reduce(Summing(round, members, sizes, every[members.index(one.me)], sums))
@@ -101,7 +113,3 @@ def run(one, job, round, members, folder):
     same = np.array_equal if job["library"] == "nixl" else nearly  # a library sums in an order of its own
     right = all(same(t.numpy()[:n], e) for t, n, e in zip(sums, sizes, expected, strict=True))
     say(round=round, ok=right, seconds=seconds)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,13 +1,20 @@
 """Ranks as processes, each a member of a ring, and what they say."""
 
+import functools
 import json
-import queue
-import subprocess
-import sys
-import threading
+import re
 import time
 
+from tests.driver.fork_server import ForkServer
+from tests.stores.served import ROOT
+
 BOUND_S = 150
+
+
+@functools.cache
+def forks():
+    """Imports torch once for all tests, and ends with this process."""
+    return ForkServer(ROOT, "tests.ftar.rank")
 
 
 class Ranks:
@@ -16,36 +23,29 @@ class Ranks:
     def __init__(self, folder, count, rounds, **options):
         job = {
             "folder": str(folder), "count": count, "rounds": rounds, "dtype": "float32", "slots": 4,
-            "chunk_bytes": 1024, "checked": False, "sizes": [4 * 3000, 4 * 5], "patience": 20.0,
-            "library": "nixl", **options,
+            "chunk_bytes": 1024, "checked": False, "sizes": [4 * 3000, 4 * 5], "patience": 120.0,
+            "library": "nixl", "fault": None, **options,
         }  # fmt: skip
-        self.said = [queue.Queue() for _ in range(count)]
+        self._outputs = [folder / f"{replica}.out" for replica in range(count)]
         self.processes = []
-        for replica in range(count):
-            process = subprocess.Popen(
-                [sys.executable, "-m", "tests.ftar.rank", json.dumps({**job, "replica": replica})],
-                stdout=subprocess.PIPE, text=True,
-            )  # fmt: skip
-            self.processes.append(process)
-            threading.Thread(target=self._listen, args=(replica, process), daemon=True).start()
-
-    def _listen(self, replica, process):
-        for line in process.stdout:
-            if line.startswith("{"):
-                self.said[replica].put(json.loads(line))
-        self.said[replica].put({"ended": True})
+        for replica, output in enumerate(self._outputs):
+            output.touch()
+            self.processes.append(forks().start(output, {**job, "replica": replica}))
 
     def hear(self, replica, key, value=None):
-        """The next thing that rank says of ``key``."""
+        """The first report of that rank with ``key``, and with ``value`` if one is given."""
         until = time.monotonic() + BOUND_S
         while True:
-            said = self.said[replica].get(timeout=max(0.1, until - time.monotonic()))
-            if key in said and value in (None, said[key]):
-                return said
-            assert "ended" not in said, f"rank {replica} ended before it said {key}"
+            running = self.processes[replica].poll() is None
+            text = self._outputs[replica].read_text()
+            for said in map(json.loads, re.findall(r'\{".*\}', text)):
+                if key in said and value in (None, said[key]):
+                    return said
+            assert running and time.monotonic() < until, f"rank {replica} did not report {key}: {text}"
+            time.sleep(0.02)
 
     def end(self):
         for process in self.processes:
             process.kill()
         for process in self.processes:
-            process.wait()
+            process.wait(BOUND_S)

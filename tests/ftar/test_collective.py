@@ -74,13 +74,13 @@ def test_a_process_that_dies_or_stands_still_costs_one_round(tmp_path, victim, h
     """The first one has the store in which they meet."""
     others = [replica for replica in range(3) if replica != victim]
     rounds = [[0, 1, 2], [0, 1, 2], others]
-    job = Ranks(tmp_path, 3, rounds, library="gloo", patience=3.0, sizes=[4 << 20])
+    job = Ranks(
+        tmp_path, 3, rounds, library="gloo", patience=3.0, sizes=[2 << 20] * 2, fault=(victim, 2, how)
+    )
     try:
         assert all(job.hear(replica, "round", 1)["ok"] for replica in others)
-        job.hear(victim, "begins", 2)
-        os.kill(job.processes[victim].pid, how)
         for replica in others:
-            job.hear(replica, "round", 2)  # well or not: it may have had all sums by then
+            assert not job.hear(replica, "round", 2)["ok"]
         for replica in others:
             assert job.hear(replica, "round", 3)["ok"]
     finally:
