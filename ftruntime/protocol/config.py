@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import Any, Literal
 
 import msgspec
@@ -184,6 +185,11 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def digest(self) -> str:
         """Names the configuration: members whose digests differ must not train together."""
+        return next(self.digests())
+
+    def digests(self) -> Iterator[str]:
+        """``digest``, then those that a stored job of this configuration may have: earlier releases hashed a
+        timeout of 20 and one of 20.0 differently."""
         values = msgspec.to_builtins(self)
         if self.batch == "elastic" and not self.recompute_every:
             values["microbatch"] = 1  # it has no effect
@@ -191,7 +197,10 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             values[name] = getattr(JobConfig(), name)
         for path in LATER:
             _leave_out(values, msgspec.to_builtins(JobConfig()), path.split("."))
-        return hashlib.blake2b(msgspec.json.encode(values), digest_size=8).hexdigest()
+        timeouts = {name: float(seconds) for name, seconds in values["timeouts"].items()}
+        for spelt in product(*((s, int(s)) if s.is_integer() else (s,) for s in timeouts.values())):
+            values["timeouts"] = dict(zip(timeouts, spelt, strict=True))
+            yield hashlib.blake2b(msgspec.json.encode(values), digest_size=8).hexdigest()
 
 
 # Settings that a restart may change. Members must agree on compare_every, and may differ in the others.

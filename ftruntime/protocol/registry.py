@@ -70,12 +70,13 @@ def register(
     The same nonce returns the same incarnation and the head unchanged (!). Raises ConfigError if
     the member was configured for another job: it must stop, both values are named.
     """
-    if head.job != config.digest() and config.initial_digest and head.chain[0] != genesis(config).chain[0]:
+    differs = head.job not in config.digests()
+    if differs and config.initial_digest and head.chain[0] != genesis(config).chain[0]:
         raise ConfigError(
             f"the initial parameters of replica {replica} differ from the job's, or its optimizer settings "
             "or data do: seed before the model is made; a changed script needs a new folder or store"
         )
-    if head.job != config.digest():
+    if differs:
         raise ConfigError(
             f"replica {replica} is configured as {config.digest()} but the job runs as {head.job}: "
             "give every replica the same configuration and data, or begin another job with a checkpoint of "
