@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from faultinject import AnyFault, Phase, Schedule
+from faultinject import AnyFault, Phase, Schedule, check
 from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import messages as m
@@ -65,6 +65,7 @@ class Emulation:
     points:   count the fault points that are reached, though no fault waits for one
     crossing: the link to other processes that run the rest of the job; None: all of it runs here
     Raises ConfigError and OutOfMemory for settings that cannot run.
+    Raises ScheduleError for a schedule that is invalid for this job.
     """
 
     def __init__(
@@ -78,6 +79,8 @@ class Emulation:
         crossing: Crossing | None = None,
     ) -> None:
         self.settings, self.config, self.shape = settings, settings.job_config(), settings.shape()
+        schedule = faults if isinstance(faults, Schedule) else Schedule()
+        check(schedule, self.shape)
         replicas, ranks = self.config.replicas, self.config.ranks_per_replica
         self.log = log
         network, store = NetworkConfig(buildings=self.shape.buildings_used), StoreConfig()
@@ -109,10 +112,9 @@ class Emulation:
         self.hosts = Hosts(self)
         self.hub: Hub | None = None
         if crossing is None or crossing.is_hub:
-            self.hub = Hub(self, faults if isinstance(faults, Schedule) else Schedule(), store, on_span)
+            self.hub = Hub(self, schedule, store, on_span)
         self._injector = Injector(self, self.hub, ON_RANKS, ON_THE_HUB)
         self._faults = faults
-        schedule = faults if isinstance(faults, Schedule) else Schedule()
         self.points: Points | None = None
         if points or any(fault.point for fault in schedule.faults):
             from .faults.fault_points import Points

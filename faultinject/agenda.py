@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from .check import check_onset
 from .schedule import Schedule
 from .vocabulary import AnyFault, Phase
 
@@ -18,9 +19,12 @@ class Agenda:
 
     Faults of one time, or of one phase, fall due in the order in which the schedule lists them.
     At a phase for which no fault waits, asking costs one look into a dict.
+    Raises ScheduleError for a fault without exactly one onset.
     """
 
     def __init__(self, schedule: Schedule) -> None:
+        for index, fault in enumerate(schedule.faults):
+            check_onset(fault, f"faults[{index}]")
         timed = [fault for fault in schedule.faults if fault.at is not None]
         self._timed = deque(sorted(timed, key=_onset))
         self._by_phase: dict[Phase, list[AnyFault]] = {}

@@ -44,7 +44,7 @@ def check_fault(fault: AnyFault, place: str, shape: JobShape | None) -> None:
     """
     typed(msgspec.to_builtins(fault, enc_hook=repr), type(fault), place)  # a program may put in anything
     _check_ranges(fault, place)
-    _check_onset(fault, place)
+    check_onset(fault, place)
     _check_one_target(fault, place)
     groups: tuple[Group, ...] | None = getattr(fault, "groups", None)
     if groups is not None:
@@ -63,7 +63,8 @@ def _check_ranges(fault: Fault, place: str) -> None:
             raise misfit(place, name, value)
 
 
-def _check_onset(fault: Fault, place: str) -> None:
+def check_onset(fault: Fault, place: str) -> None:
+    """Raises ScheduleError for a fault that would fall due never, or twice."""
     either = 'give one of "at", "step" and "phase", or "point"'
     if fault.point is not None:
         _check_point(fault, place, either)
