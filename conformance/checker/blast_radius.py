@@ -123,7 +123,7 @@ class BlastRadius(Invariant):
         if not head.committed:
             self._tried(e, head)
             return
-        if self._commit is not None:
+        if self._commit is not None and self.world.config.timed:
             self._interval(e, (head.t - self._commit) / self._stretch)
         self._commit = head.t
         self._before, self._disturbed = self._disturbed, 0

@@ -30,6 +30,7 @@ class Config(msgspec.Struct, frozen=True):
                   (None for either: the run promises none)
     positions, counts: of a run that folds: the positions that are run, and how many each stands for
     origin_step, origin_ledger: steps and samples that the initial state has behind it; none: it has none
+    timed: differences of times are durations; otherwise times only give the order
     """
 
     replicas: int
@@ -59,6 +60,7 @@ class Config(msgspec.Struct, frozen=True):
     batch: str = "elastic"
     origin_step: int = 0
     origin_ledger: list[int] | None = None
+    timed: bool = True
 
 
 class Closed(msgspec.Struct, frozen=True):

@@ -37,17 +37,18 @@ def parts_of(path: Path) -> list[Path]:
 class LogReader:
     """Iterates over the entries of a log, in order: of one file, or by time of all that one run wrote.
 
+    alone:     read this file only, without listing its folder
     truncated: after iteration, one line if the last block was cut off (the run was killed), else "".
     Raises CorruptLog, while iterating, for anything else that is not a log.
     """
 
-    def __init__(self, path: str | Path) -> None:
-        self.path = Path(path)
+    def __init__(self, path: str | Path, *, alone: bool = False) -> None:
+        self.path, self._alone = Path(path), alone
         self.truncated = ""
 
     def __iter__(self) -> Iterator[Entry]:
         self.truncated = ""
-        parts = parts_of(self.path)
+        parts = [self.path] if self._alone else parts_of(self.path)
         if len(parts) == 1:
             return self._read(self.path)
         return heapq.merge(*map(self._read, parts), key=itemgetter(1))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from conformance.checker import Entry
 
 FROM_OUTSIDE = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
+NO_ANSWER = " does not answer"
 OF_A_LIFE = "register start shrunk grows initial computed reused applied dropped installed shard".split()
 
 
@@ -16,7 +18,22 @@ def with_kills(entries: list[Entry]) -> list[Entry]:
     Either the launcher saw the signal, or it was killed too: then a life falls silent, and a later one
     registers. Other deaths stay unexplained, and the checker holds them against the runtime.
     """
+    _delay_presumed_exits(entries)
     return sorted([*_kills(entries), *entries], key=lambda entry: float(entry[1]))
+
+
+def is_presumed(entry: Entry) -> bool:
+    """Whether the launcher logged this exit for a node that it could not reach, whose ranks may run on."""
+    return entry[0] == "exit" and NO_ANSWER in entry[4]
+
+
+def _delay_presumed_exits(entries: list[Entry]) -> None:
+    exits: dict[tuple[int, int], Entry] = {}
+    for entry in entries:
+        if is_presumed(entry):
+            exits[entry[2], entry[3]] = entry
+        elif exits and (entry[0] in OF_A_LIFE or entry[0] == "over") and (entry[2], entry[3]) in exits:
+            exits[entry[2], entry[3]][1] = math.nextafter(entry[1], math.inf)
 
 
 def _kills(entries: list[Entry]) -> Iterator[Entry]:

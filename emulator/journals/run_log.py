@@ -2,20 +2,22 @@
 
 Its folder has the journals of the processes, the store's write-ahead log, the job's configuration, and
 faults.jsonl if somebody noted what was done to the processes: entries of the log, one JSON array a line, as
-``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. Times are those of the machine's monotonic clock.
+``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. Its times are the launcher's monotonic clock.
 """
 
 from __future__ import annotations
 
-from itertools import chain
+import math
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from conformance.checker import Entry, LogReader
+from conformance.checker import BadEntry, Entry, LogReader
+from conformance.checker.entries import typed
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.driver.journal import INCOMPLETE
+from ftruntime.clock_names import recorded_clocks
+from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
@@ -23,7 +25,7 @@ from ftruntime.protocol.plan import beginning
 
 from .heads import heads_of
 from .kills import with_kills
-from .reboots import join_boots
+from .merge import Logs, Merged, merge
 
 CONFIG = "job.json"  # in the folder of journals
 FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
@@ -72,15 +74,22 @@ def whole_log(folder: Path) -> list[Entry]:
         raise ConfigError(
             "its journals were shortened, or their disk was full: launch a long job with --history"
         )
-    entries = with_kills(entries_of(folder))
+    return framed(merge(read_logs(folder)), meta_of(read_config(folder)), read_folding(folder))
+
+
+def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> list[Entry]:
+    """With the first and last entries that the checker needs. The first also carries the ``caveats``."""
+    entries = with_kills(merged.entries)
     began, end = (entries[0][1], entries[-1][1]) if entries else (0.0, 0.0)
     for entry in entries:
         entry[1] -= began
     # How long a replica takes to start again is not the runtime's to bound.
     last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash", "start")), default=0.0)
     states = final_states(entries)
-    meta = meta_of(read_config(folder))
-    if folding := read_folding(folder):
+    meta = meta | {"timed": merged.timed, "caveats": merged.caveats}
+    if not merged.timed:
+        meta |= {"progress_bound_s": math.inf, "convergence_bound_s": math.inf}
+    if folding:
         meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
         _apply_folding(entries, folding)
     return [["meta", 0.0, meta], *entries, ["last_fault", last], ["end", end - began, states, "enough"]]
@@ -99,31 +108,58 @@ def _apply_folding(entries: list[Entry], folding: Folding) -> None:
 
 def entries_of(folder: Path) -> list[Entry]:
     """What all have written, by time."""
-    journals = [list(LogReader(path)) for path in sorted((folder / "journals").glob("*.log"))]
-    heads, faults = heads_of(folder), []
-    if (noted := folder / FAULTS).exists():
-        faults = [msgspec.json.decode(line) for line in noted.read_bytes().splitlines() if line]
-    join_boots(heads, [*journals, faults])
-    return sorted(chain(*journals, heads, faults), key=lambda entry: float(entry[1]))
+    return merge(read_logs(folder)).entries
+
+
+def read_logs(folder: Path) -> Logs:
+    """With their times as written. Raises BadEntry for an entry that is not of the schema."""
+    journals, store = folder / "journals", folder / "store"
+    logs = Logs(
+        heads_of(folder), [], [], _read_faults(folder / FAULTS),
+        recorded_clocks(store, "store") if store.exists() else frozenset(),
+        recorded_clocks(journals, "rank"), recorded_clocks(journals, "launcher"),
+    )  # fmt: skip
+    for path in sorted(journals.glob("*.log")):
+        entries = _validated(path, list(LogReader(path, alone=True)))
+        if path.name == LAUNCHER:
+            logs.launcher = entries
+        elif path.name.endswith(".fault.log"):
+            logs.noted += entries
+        else:
+            logs.ranks.append(entries)
+    return logs
+
+
+def _read_faults(path: Path) -> list[Entry]:
+    lines = path.read_bytes().splitlines() if path.exists() else []
+    return _validated(path, [msgspec.json.decode(line) for line in lines if line])
+
+
+def _validated(path: Path, entries: list[Entry]) -> list[Entry]:
+    try:
+        for number, entry in enumerate(entries, 1):
+            typed(entry, number)
+    except BadEntry as error:
+        raise BadEntry(f"{path}: {error}") from None
+    return entries
 
 
 def final_states(entries: list[Entry]) -> list[Entry]:
     """For each replica: its last life, the state of that, and whether it still ran when the log ends."""
     lives = {e[2]: e[3] for e in entries if e[0] == "register"}
     left = {(e[2], e[3]) for e in entries if e[0] in ("exit", "crash")}
-    return [
-        [r, life, *state_of(entries, r, life), (r, life) not in left] for r, life in sorted(lives.items())
-    ]
+    held = _leader_states(entries)
+    return [[*life, *held.get(life, (0, "")), life not in left] for life in sorted(lives.items())]
 
 
 def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:
     """(step, lineage) that the leader's own rank last had."""
-    at = {"applied": (13, 14), "installed": (5, 6), "initial": (5, 6)}
-    found = (0, "")
-    for e in entries:
-        if e[0] in at and tuple(e[2:5]) == (replica, life, 0):
-            found = (e[at[e[0]][0]], e[at[e[0]][1]])
-    return found
+    return _leader_states(entries).get((replica, life), (0, ""))
+
+
+def _leader_states(entries: list[Entry]) -> dict[tuple[int, int], tuple[int, str]]:
+    at = {"applied": 13, "installed": 5, "initial": 5}
+    return {(e[2], e[3]): (e[at[e[0]]], e[at[e[0]] + 1]) for e in entries if e[0] in at and e[4] == 0}
 
 
 def meta_of(config: JobConfig) -> dict[str, Any]:

@@ -17,7 +17,8 @@ from ftruntime.stores import DamagedLog, StoreUnavailable
 
 from ..cli import OK, WRONG, UserError
 
-AUDITED = ("equality", "gradient")
+AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty
+TIMED = ("progress", "convergence")
 
 
 @click.command("check")
@@ -28,7 +29,8 @@ def check_run(folder: Path, as_json: bool) -> int:
 
     The job must have ended. Equal states and right gradients can only be judged if the script's Trainer has
     audit=True; otherwise they are "not exercised". Processes that were killed, alone or with the whole job,
-    count as faults. Note other things that you do to processes in FOLDER/faults.jsonl.
+    count as faults. Note other things that you do to processes in FOLDER/faults.jsonl, with
+    time.monotonic() of the launcher's machine. The clocks of the job's machines need not agree.
     A job of more than some thousand steps must have run with --history.
 
     Exit status: 0 all invariants held; 1 one did not, or no step was committed; 2 bad input.
@@ -57,24 +59,28 @@ def check_run(folder: Path, as_json: bool) -> int:
         raise UserError(f"{folder} cannot be read: {error}") from None
     audited = any(entry[0] == "initial" and entry[7] for entry in log)
     if not audited:
-        _discount(result)
-    _print(result, audited, as_json)
+        _discount(result, AUDITED)
+    meta = log[0][2]
+    if not meta["timed"]:
+        _discount(result, TIMED)
+    _print(result, audited, meta["caveats"], as_json)
     return OK if result.ok else WRONG
 
 
-def _discount(result: Result) -> None:
-    """Without an audit, digests are 0 and sums are empty. That these were equal shows nothing."""
-    for name in AUDITED:
+def _discount(result: Result, names: tuple[str, ...]) -> None:
+    """Report these invariants as not exercised: their checks could not have failed."""
+    for name in names:
         if not result.invariants[name].violated:
             result.invariants[name].checked = 0
             result.expected -= {name}
             result.failures = [line for line in result.failures if not line.startswith(f"{name}:")]
 
 
-def _print(result: Result, audited: bool, as_json: bool) -> None:
+def _print(result: Result, audited: bool, caveats: list[str], as_json: bool) -> None:
     unseen = [name for name, found in result.invariants.items() if not found.checked]
     if as_json:
         verdict = {"ok": result.ok, "steps_committed": result.steps_committed, "failures": result.failures}
+        verdict["caveats"] = caveats
         click.echo(json.dumps({**verdict, "not_exercised": unseen, "invariants": result.as_json()}))
         return
     from rich.console import Console
@@ -85,6 +91,8 @@ def _print(result: Result, audited: bool, as_json: bool) -> None:
     for found in result.invariants.values():
         for violation in found.first:
             click.echo(f"  {violation}")
+    for line in caveats:
+        click.echo(line)
     if not audited:
         click.echo(f"{' and '.join(AUDITED)} were not exercised: they need Trainer(audit=True)")
     well = "all is well" if audited else "all is well in what was exercised"

@@ -15,11 +15,13 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.clock_names import record_clock
 from ftruntime.log.eventlog import Entry, whole_blocks
 from ftruntime.stores.wal import write_all
 from ftruntime.wire import closed_in_children
 
 INCOMPLETE: Final = "incomplete"  # an empty file beside journals that lack entries
+LAUNCHER: Final = "launcher.log"
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -31,6 +33,7 @@ class Journal:
 
     def __init__(self, path: Path, limit_bytes: float = math.inf) -> None:
         whole_blocks(path)
+        record_clock(path, "launcher" if path.name == LAUNCHER else "rank")
         self._path, self._limit_bytes = path, limit_bytes
         self._file = closed_in_children(path.open("ab", buffering=0))
 

@@ -11,6 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
+from ftruntime.clock_names import record_clock
 from ftruntime.limits import notice_seconds
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
@@ -54,6 +55,7 @@ def serve(arguments: argparse.Namespace) -> None:
     token = checked_token(os.environ.get("FTHSDP_TOKEN", ""))
     loop, notice_s = Loop(), notice_seconds()
     host = local_address(arguments.interface)
+    record_clock(arguments.folder / "store.wal", "store")
     embedded = EmbeddedStore(
         loop, arguments.folder, token, arguments.job, host, arguments.port, arguments.history
     )

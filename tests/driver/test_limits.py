@@ -147,7 +147,7 @@ def test_a_forked_child_keeps_no_descriptor_of_the_runtime_and_dies_of_sigterm(s
 
 
 def size_of(folder):
-    return sum(file.stat().st_size for file in folder.iterdir())
+    return sum(file.stat().st_size for file in folder.iterdir() if file.is_file())
 
 
 def test_a_journal_keeps_its_newest_entries_and_is_no_longer_judged(tmp_path):
