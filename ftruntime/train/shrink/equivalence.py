@@ -56,7 +56,8 @@ def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> No
         if whole.get(what) != shrunk.get(what):
             raise LayoutError(
                 f"{what} is {shrunk.get(what, 'missing')} in a shrunk replica and "
-                f"{whole.get(what, 'missing')} in a whole one: do not derive it from the number of ranks"
+                f"{whole.get(what, 'missing')} in a whole one: do not derive it from the number of ranks; "
+                "if you have changed it, a whole replica must start first"
             )
 
 
