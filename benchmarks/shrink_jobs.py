@@ -36,7 +36,8 @@ BATCH, MAX_NORM = 2, 0.3
 class Case:
     """kills:  by replica and life: the rank that dies, and in which step of that life, from 1
     repair:   the GPUs return in this step of a shrunk life that no kill ends; 0: never
-    patient:  replicas slow down while one is away, so that few steps suffice on a busy machine"""
+    patient:  replicas slow down while one is away, so that few steps suffice on a busy machine
+    step_s:   added to each step"""
 
     mesh: str
     steps: int
@@ -46,6 +47,7 @@ class Case:
     kills: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
     repair: int = 0
     patient: bool = False
+    step_s: float = 0.0
     config: dict[str, Any] = field(default_factory=dict)
 
 
@@ -104,6 +106,7 @@ def disturb(case: Case, folder: Path, job: Trainer, steps: int) -> None:
 
 
 def keep_pace(case: Case, folder: Path, job: Trainer, step: Step) -> None:
+    time.sleep(case.step_s)
     if step.warm_up:
         (folder / f"warm-replica-{job.me.replica}-{job.me.life}").touch()
     elif case.patient and job.last_update:

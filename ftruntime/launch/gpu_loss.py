@@ -96,14 +96,18 @@ class GpuLoss:
             with contextlib.suppress(OSError):
                 (self._files / gpu).unlink()
 
-    def missing(self, replica: Replica) -> tuple[Position, ...]:
-        """The positions that get no process in the life that is about to start."""
+    def missing(self, replica: Replica, first: bool) -> tuple[Position, ...]:
+        """The positions that get no process in the life that is about to start.
+
+        first:  under this launcher. Its nodes may still be joining, which is no loss to report
+        """
         self._on_trial.pop(replica, None)
         unusable = self._unusable(replica)
         try:
             missing = self._left_out(replica, unusable)
         except ValueError as refusal:
-            self._start_whole(replica, unusable, str(refusal))
+            if all(unusable.values()) or not first:
+                self._start_whole(replica, unusable, str(refusal))
             return ()
         self._refused.pop(replica, None)
         return missing

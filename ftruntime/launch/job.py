@@ -168,8 +168,9 @@ class Job:
         at = Endpoint(self._address, self._options.port)
         try:
             pool = NodePool(
-                self._loop, at, key, self._spec, self._store_port, self._adopt if resumes else None
-            )
+                self._loop, at, key, self._spec, self._store_port, self._adopt if resumes else None,
+                lambda replica: self._launcher.growing(replica),
+            )  # fmt: skip
         except OSError as error:
             raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
         say(f"run on each host: fthsdp node {at} --job {self._options.job} -- SCRIPT")

@@ -144,6 +144,9 @@ class Launcher:
     def missing(self, number: Replica) -> tuple[Position, ...]:
         return self._replicas[number].missing
 
+    def growing(self, number: Replica) -> bool:
+        return self._replicas[number].growing
+
     def reason(self, number: Replica) -> str:
         """Of its last failure; "" if there was none."""
         failures = self._replicas[number].failures
@@ -178,7 +181,8 @@ class Launcher:
         if replica.state is not ProcessState.RESTING or self.noticed:
             return
         loss = self._gpu_loss
-        replica.missing, replica.growing = loss.missing(replica.number) if loss else (), False
+        replica.missing = loss.missing(replica.number, first=not replica.since) if loss else ()
+        replica.growing = False
         replica.waiting = self._hosts.reserve(
             replica.number, replica.missing, loss.lost if loss else frozenset()
         )

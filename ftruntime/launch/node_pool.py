@@ -3,6 +3,7 @@
     event                                 reaction
     ------------------------------------  -------------------------------------------------------------
     a rank fails first in its replica     its node goes behind all spares; the replica keeps the others
+    ... while another node of it is gone  the ranks of that node count as the first to fail
     a node is given notice                all ranks of its replica get the notice
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
@@ -21,15 +22,17 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.driver.process import AGAIN
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
 from .local_ranks import JobSpec
-from .node_messages import HEARTBEAT_S, Action, Assignment, JobOver, NodeOrder, NodeReport
+from .node_messages import HEARTBEAT_S, Action, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process
 
 SILENT_TICKS: Final = 10  # of HEARTBEAT_S. Ticks, because they stand still while the launcher is suspended
+JOIN_TICKS: Final = 60  # without a new node, before a replica that lacks nodes starts shrunk
 FINISH_S: Final = 3.0  # for nodes to hang up at the end of the job
 Adopt = Callable[[Replica, int, dict[Position, Process]], bool]
 _decode = decoder(NodeReport)
@@ -88,11 +91,20 @@ class NodePool:
 
     store_port:  of the store on this host; 0: ``job.store`` is elsewhere
     adopt:       offered the ranks of a life that an earlier launcher started; None: there was none
+    growing:     whether a replica was told to restart with more ranks
     """
 
     def __init__(
-        self, loop: Loop, at: Endpoint, token: bytes, job: JobSpec, store_port: int, adopt: Adopt | None
+        self,
+        loop: Loop,
+        at: Endpoint,
+        token: bytes,
+        job: JobSpec,
+        store_port: int,
+        adopt: Adopt | None,
+        growing: Callable[[Replica], bool] = lambda replica: False,
     ) -> None:
+        self._growing = growing
         self._loop, self._job, self._store_port, self._adopt = loop, job, store_port, adopt
         self._nodes: dict[str, _Node] = {}
         self._busy: dict[str, _Part] = {}  # by node
@@ -100,7 +112,7 @@ class NodePool:
         self._failed: set[Replica] = set()  # a rank of the newest life has failed
         self._reserved: list[_Node] = []
         self._missing: tuple[Position, ...] = ()  # in the life for which those are reserved
-        self._tick = 0
+        self._tick = self._joined_tick = 0
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
@@ -110,11 +122,12 @@ class NodePool:
     # -- for the launcher ----------------------------------------------------------------------
 
     def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
-        """A replica's first life waits for all of its nodes, which may still be joining."""
+        """A replica's first life waits for all of its nodes as long as nodes keep joining."""
         if self._adopt is not None and self._tick < SILENT_TICKS:
             return "waits for nodes that may still be running it"
         needed, nodes = self._job.ranks // self._job.local_ranks, self._choose(replica, lost)
-        if len(nodes) < needed and not (missing and replica in self._parts):
+        settled = replica in self._parts or self._tick - self._joined_tick >= JOIN_TICKS
+        if len(nodes) < needed and not (missing and settled):
             self.release(replica)  # two incomplete replicas may make a whole one
             return f"waits for nodes: {len(nodes)} of {needed} are free"
         self._reserved, self._missing = nodes, missing
@@ -243,6 +256,7 @@ class NodePool:
         if report.name in self._nodes:
             self._nodes[report.name].connection.close()
         node = self._nodes[report.name] = _Node(connection, report, self._tick, self._tick)
+        self._joined_tick = self._tick
         connection.on_lost = lambda reason: self._disconnected(node, reason)
         running = report.assignment
         if running is None or running.count != self._job.local_ranks:
@@ -267,9 +281,17 @@ class NodePool:
                 self._order(other, "notice")
         for ended in report.exits:
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
-                say(f"rank {part.assignment.replica}/{ended.position} failed first, on node {report.name}")
-                node.home, node.failed_tick = None, self._tick
+                self._blame(part.assignment.replica, node, ended)
             self._exited(part, ended.position, ended.status, ended.error)
+
+    def _blame(self, replica: Replica, node: _Node, ended: RankExit) -> None:
+        """For the first failure of a life. A dead node reports none: its peers fail in its place."""
+        gone = [part for part in self._parts[replica] if _alive(part) and part.node not in self._nodes]
+        for part in gone:
+            self._give_up(part)
+        if not gone and not (ended.status == AGAIN and self._growing(replica)):
+            say(f"rank {replica}/{ended.position} failed first, on node {node.report.name}")
+            node.home, node.failed_tick = None, self._tick
 
     def _exited(self, part: _Part, position: Position, status: int, error: str) -> None:
         rank = part.ranks[position]

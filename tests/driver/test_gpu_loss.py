@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftruntime.launch import launcher
+from ftruntime.driver.process import AGAIN
+from ftruntime.launch import launcher, node_pool
 from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.store import HeadChanged, LeaseChanged
@@ -57,8 +58,8 @@ class ShrinkingSite(Site):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    write_rules(tmp_path / "layouts", SINGLE)
     with running(ShrinkingSite, tmp_path, monkeypatch, "abcd") as made:
+        made.rules(SINGLE)
         yield made
 
 
@@ -99,6 +100,31 @@ def test_a_replica_trains_on_without_a_node_that_has_left(site):
     site.expect("bb", "ccdd")
     site.join("e")
     assert (site.lost(), len(site.told_to_grow())) == ([], 1)
+
+
+def test_a_restart_to_grow_is_not_held_against_a_node(site, capsys):
+    site.nodes["a"].give_notice()
+    site.expect("bb", "ccdd")
+    site.join("e")
+    assert site.told_to_grow()
+    site.ranks_on("b")[0].wait = lambda timeout: AGAIN
+    site.fail("b")
+    site.expect("bbee", "ccdd")
+    assert "failed first" not in capsys.readouterr().err
+
+
+def test_a_job_resumes_without_a_node_once_no_more_are_joining(site, monkeypatch, capsys):
+    monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
+    site.pool.close()
+    site.launcher.close()
+    site.nodes["d"]._dial = lambda: None
+    site.start_launcher(site.pool.endpoint, None)
+    turn_until(site.loop, lambda: len(site.pool._nodes) == 3 and len(site.started) == 12, 30)
+    site.wait_out_silence()
+    assert len(site.started) == 12
+    monkeypatch.setattr(node_pool, "JOIN_TICKS", 1)
+    turn_until(site.loop, lambda: sorted(len(site.placed(r)) for r in (0, 1)) == [2, 4], 30)
+    assert "cannot shrink" not in capsys.readouterr().err
 
 
 def test_a_model_that_cannot_shrink_restarts_whole_with_the_reason(site, capsys):

@@ -30,7 +30,9 @@ class Site:
 
     def start_launcher(self, at, adopt):
         spec = JobSpec("job", 2, 4, 2, "127.0.0.1:1", str(self.folder), "", False)
-        self.pool = pool = node_pool.NodePool(self.loop, at, TOKEN.encode(), spec, 0, adopt)
+        self.pool = pool = node_pool.NodePool(
+            self.loop, at, TOKEN.encode(), spec, 0, adopt, lambda replica: self.launcher.growing(replica)
+        )
         self.launcher = Launcher(
             self.loop, [0, 1], 4, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
             0.01, 0.01, error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
@@ -128,6 +130,17 @@ def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site)
     assert site.ranks_on("c")
     site.unmute("c")
     turn_until(site.loop, lambda: not site.ranks_on("c"))
+
+
+def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatch, capsys):
+    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    site.nodes["a"]._dial = lambda: None
+    site.nodes["a"]._connection.lose("it has died")
+    turn_until(site.loop, lambda: "a" not in site.pool._nodes, 30)
+    site.ranks_on("b")[0].terminate()
+    site.expect("bbee", "ccdd")
+    assert "node a does not answer" in site.launcher.reason(0) + site.launcher.reason(1)
+    assert "failed first" not in capsys.readouterr().err
 
 
 def test_ranks_that_survive_a_kill_keep_their_node_and_not_their_replica(site):
