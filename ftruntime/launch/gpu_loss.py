@@ -5,7 +5,7 @@
     a rank is killed, or its GPU has an error  the GPU gets a file in ``lost-gpus``
     a life starts                              on spares if there are any; else without the lost GPUs
     the model has no layout for the rest       it starts whole; if it joins, those GPUs count as repaired
-    two shrunk lives in a row fail             the same
+    two shrunk lives in a row fail             the same, unless all whole replicas are still starting
     a file is deleted, or a node joins         a replica that can have more ranks is told to grow
 
 The files are the only record, so a health check may create and delete them, and they outlive the launcher.

@@ -291,9 +291,8 @@ class Launcher:
         replica.policy.proved |= incarnation > 0 and self._loop.now() - replica.since >= QUICK_S
         at_once = self._failed_at_once(replica, incarnation, status)
         if self._gpu_loss is not None and replica.missing:
-            self._gpu_loss.shrunk_life_ended(
-                replica.number, by_error=not lost and (at_once or not incarnation)
-            )
+            by_error = not lost and (at_once or not incarnation) and not self._layout_is_pending()
+            self._gpu_loss.shrunk_life_ended(replica.number, by_error)
             if not incarnation:  # a whole life may do better
                 self._fail(replica, reason, at_once=False)
                 return
@@ -301,6 +300,12 @@ class Launcher:
         if by_script and self.head is not None and (incarnation or self.head.finished):
             reason = with_step(reason, self.head.end.step)
         self._fail(replica, reason, at_once, FOR_GOOD in failed.values())
+
+    def _layout_is_pending(self) -> bool:
+        """Until a whole replica has joined, shrunk lives read the layout of an earlier launch, whose settings
+        may differ."""
+        whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
+        return bool(whole) and not any(self.incarnation(replica.number) for replica in whole)
 
     def _record_lost_gpus(self, replica: _Replica, failed: dict[Position, int]) -> dict[Position, int]:
         """Returns those of ``failed`` whose GPU is lost. A scheduler kills healthy ranks after a notice."""

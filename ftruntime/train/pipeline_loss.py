@@ -60,7 +60,7 @@ class Losses:
         for _ in range(MAX_NODES):
             if not nodes:
                 return
-            node = nodes.pop()
+            node: Any = nodes.pop()
             if is_mean(node) and getattr(node, "_saved_self_sym_numel", 0) != 1:  # one element may be a sum
                 self._means += 1
             elif divisor := _count_divided_by(node, labels):

@@ -58,6 +58,7 @@ class ShrinkingSite(Site):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)  # a killed rank may take any time to end
     with running(ShrinkingSite, tmp_path, monkeypatch, "abcd") as made:
         made.rules(SINGLE)
         yield made
@@ -138,6 +139,7 @@ def test_a_model_that_cannot_shrink_restarts_whole_with_the_reason(site, capsys)
 
 
 def test_failed_shrunk_lives_are_forgotten_once_the_replica_was_whole(site):
+    site.registers()
     site.nodes["a"].give_notice()
     for _ in range(2):
         site.expect("bb", "ccdd")
@@ -159,7 +161,16 @@ def test_only_the_first_failure_costs_a_node_its_place(site, monkeypatch):
     site.expect("bbee", "ccdd")
 
 
+def test_failed_shrunk_lives_do_not_count_until_a_whole_replica_has_stored_its_layout(site):
+    site.fail("a", signal.SIGKILL)
+    for _ in range(2):
+        site.expect("abb", "ccdd")
+        site.fail("b")
+    site.expect("abb", "ccdd")
+
+
 def test_after_two_failed_shrunk_lives_the_next_is_whole(site):
+    site.registers()
     site.fail("a", signal.SIGKILL)
     for _ in range(2):
         site.expect("abb", "ccdd")

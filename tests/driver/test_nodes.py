@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from fthsdp.cli import main
 from ftruntime.launch import Launcher, ProcessState, launcher, node, node_pool
 from ftruntime.launch.local_ranks import JobSpec
+from ftruntime.launch.node_pool import SILENT_TICKS
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
@@ -68,7 +69,7 @@ class Site:
         turn_until(self.loop, lambda: {self.placed(0), self.placed(1)} == set(placements), 30)
 
     def wait_out_silence(self):
-        goal = self.pool._tick + 2 * node_pool.SILENT_TICKS
+        goal = self.pool._tick + 2 * SILENT_TICKS
         turn_until(self.loop, lambda: self.pool._tick > goal, 30)
 
     def mute(self, names):
