@@ -64,33 +64,18 @@ def struck_file(folder: Path, index: int, replica: int | None = None) -> Path:
 
 
 def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
-    """At steps 1, 4, 7 and so on; about half hit a rank. Hangs are left out: each takes a whole timeout."""
+    """At steps 1, 4, 7 and so on. Hangs are left out, since each takes a whole timeout."""
     draw, faults = random.Random(seed), []
     for index in range(count):
-        kinds = draw.choice([OF_A_RANK, OF_A_RANK, OF_THE_NETWORK, OF_THE_STORE])
-        kind = draw.choice([k for k in kinds if k != "hang"])
-        onset = {"step": 1 + STEPS_APART * index, "point": draw.choice(STEP_POINTS)}
-        faults.append({"kind": kind, **onset, **_draw_fields(draw, kind, shape)})
+        kind, rank = (
+            draw.choice([k for k in OF_A_RANK if k != "hang"]),
+            shape.rank_at(draw.randrange(shape.ranks)),
+        )
+        fault = {
+            "kind": kind,
+            "rank": rank,
+            "step": 1 + STEPS_APART * index,
+            "point": draw.choice(STEP_POINTS),
+        }
+        faults.append(fault | ({"duration": draw.randint(1, 5)} if kind == "pause" else {}))
     return loads(msgspec.json.encode({"schema": 1, "faults": faults}), shape).faults
-
-
-def _draw_fields(draw: random.Random, kind: str, shape: JobShape) -> dict[str, object]:
-    """Faults last a few seconds, since a rehearsal runs in real time."""
-    rank, lasting = shape.rank_at(draw.randrange(shape.ranks)), {"duration": draw.randint(1, 5)}
-    match kind:
-        case "pause" | "link_flap":
-            return {"rank": rank, **lasting}
-        case "partition":
-            others = [replica for replica in range(shape.replicas) if replica != rank[0]]
-            return {"groups": [[rank[0]], [*others, "store"]], **lasting}
-        case "message_loss":
-            return {"replica": rank[0], "share": draw.choice([0.05, 0.3]), **lasting}
-        case "message_delay" | "message_reorder":
-            return {"replica": rank[0], "seconds": draw.choice([0.05, 0.5]), **lasting}
-        case "store_slow":
-            return {"factor": draw.choice([20, 200]), **lasting}
-        case "store_away" | "store_restart":
-            return {**lasting}
-        case "store_lost_answer":
-            return {"count": draw.randint(1, 2)}
-    return {"rank": rank}

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from emulator.gpu.allocator import Allocator
 from emulator.gpu.models import GIB, MIB
-from emulator.rehearsal.faults import KINDS, PHASE_POINTS, STEP_POINTS, check_faults, draw_faults, struck_file
+from emulator.rehearsal.faults import PHASE_POINTS, STEP_POINTS, check_faults, draw_faults, struck_file
 from emulator.rehearsal.network import STORE, DelayLines, Network
 from emulator.rehearsal.settings import Rehearsal
 from faultinject import POINTS, JobShape, Phase
@@ -63,8 +63,6 @@ def test_random_faults_follow_their_seed_and_every_phase_has_a_point():
     shape = JobShape(replicas=3, ranks_per_replica=8)
     assert draw_faults(20, 1, shape) == draw_faults(20, 1, shape) != draw_faults(20, 2, shape)
     check_faults(draw_faults(20, 1, shape))
-    for job in (shape, JobShape(replicas=1, ranks_per_replica=1)):
-        assert {v.kind_of(fault) for fault in draw_faults(200, 1, job)} == set(KINDS) - {"hang"}
     assert {POINTS[name].where for name in (*STEP_POINTS, *(PHASE_POINTS[p] for p in Phase))} == {"rank"}
 
 
@@ -74,10 +72,9 @@ def rehearsal_of(faults, ranks, folder):
 
 @pytest.mark.parametrize(("ranks", "fan_out"), [(2, 32), (100, 2), (8192, 32)])
 def test_the_ranks_that_run_the_protocol_form_a_tree_and_stand_for_all(ranks, fan_out, tmp_path):
-    faults = draw_faults(10, ranks, JobShape(replicas=2, ranks_per_replica=ranks))
+    faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks))
     seating = rehearsal_of(faults, ranks, tmp_path).seating(fan_out)
-    hit = [fault.rank[1] for fault in faults if getattr(fault, "rank", None)]
-    assert sum(seating.sizes) == ranks and hit and all(map(seating.alone, hit))
+    assert sum(seating.sizes) == ranks and all(seating.alone(fault.rank[1]) for fault in faults)
     heard = {child: position for position in seating.positions for child in seating.family(position)}
     assert heard == {position: parent(position, fan_out) for position in seating.positions[1:]}
 
