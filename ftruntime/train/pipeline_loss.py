@@ -61,7 +61,7 @@ class Losses:
             if not nodes:
                 return
             node: Any = nodes.pop()
-            if is_mean(node) and getattr(node, "_saved_self_sym_numel", 0) != 1:  # one element may be a sum
+            if _averages_samples(node):
                 self._means += 1
             elif divisor := _count_divided_by(node, labels):
                 self._divisors.append(divisor)
@@ -81,6 +81,15 @@ class Losses:
                 f"the loss_fn of the pipeline returns a mean, which the step's weight of {items:g} would "
                 "divide again: return the sum over the microbatch, as with reduction='sum'"
             )
+
+
+def _averages_samples(node: Any) -> bool:
+    """False for the mean of one element or of ``x.sum(0)``: the samples may have been summed before."""
+    if not is_mean(node) and type(node).__name__ != "MeanBackward1":
+        return False
+    source = node.next_functions[0][0]
+    summed = type(source).__name__ == "SumBackward1" and 0 in source._saved_dim
+    return not summed and getattr(node, "_saved_self_sym_numel", 0) != 1
 
 
 def _count_divided_by(node: Any, labels: int) -> float:

@@ -26,6 +26,8 @@ def each(out, y):
 # With the weight of one microbatch.
 WRONG = {
     "default reduction": (lambda out, y: cross_entropy(out, y), 4),
+    "along a dimension": (lambda out, y: each(out, y).mean(0), 4),
+    "of sums within samples": (lambda out, y: out.square().sum(1).mean(), 4),
     "cast": (lambda out, y: each(out, y).mean().double(), 4),
     "label smoothing": (lambda out, y: cross_entropy(out, y, label_smoothing=0.1), 4),
     "z loss": (lambda out, y: cross_entropy(out, y) + 1e-4 * out.logsumexp(1).square().mean(), 4),
@@ -41,6 +43,7 @@ RIGHT = {
     "masked mean as one item": (lambda out, y: each(out, y).sum() / (y > 0).sum(), 1),
     "mean of one sum": (lambda out, y: each(out, y).sum().mean(), 4),
     "mean within samples": (lambda out, y: out.square().mean(1).sum(), 4),
+    "mean of sums over samples": (lambda out, y: out.square().sum(0).mean(), 4),
     "sum beside a mean": (lambda out, y: each(out, y).sum() + 0.01 * out.mean(), 4),
     "divided by the length": (lambda out, y: each(out, y).sum() / 2, 2),
     "divided by one": (lambda out, y: each(out, y).sum() / torch.ones(()), 4),
