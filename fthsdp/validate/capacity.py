@@ -58,7 +58,8 @@ def capacity(job: Job) -> list[Check]:
 def gpu_memory(job: Job, suggest: bool = True) -> Check:
     """Peak GPU memory, in training and during catch-up."""
     s, limit = sizes(job), job.accept.memory_share * job.cluster.hbm_gib
-    trains, returns = contributor_bytes(s) / GIB, catcher_bytes(s, held_steps(job)) / GIB
+    trains = (contributor_bytes(s) + s.gradients) / GIB  # with FTAR's spare sum buffer for a failed round
+    returns = catcher_bytes(s, held_steps(job)) / GIB
     used = max(trains, returns)
     what = "shards, activations and gradients" if trains >= returns else "what a returning replica holds"
     verb = "take" if trains >= returns else "takes"
