@@ -291,8 +291,9 @@ class Launcher:
         replica.policy.proved |= incarnation > 0 and self._loop.now() - replica.since >= QUICK_S
         at_once = self._failed_at_once(replica, incarnation, status)
         if self._gpu_loss is not None and replica.missing:
-            by_error = not lost and (at_once or not incarnation) and not self._layout_is_pending()
-            self._gpu_loss.shrunk_life_ended(replica.number, by_error)
+            by_error = not lost and (at_once or not incarnation)
+            if not (by_error and self._layout_is_pending()):
+                self._gpu_loss.shrunk_life_ended(replica.number, by_error)
             if not incarnation:  # a whole life may do better
                 self._fail(replica, reason, at_once=False)
                 return
