@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 
 from conformance.checker import Entry
 
 FROM_OUTSIDE = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
-NO_ANSWER = " does not answer"
+NO_ANSWER = re.compile(r"\bnode \S+ does not answer")
 OF_A_LIFE = "register start shrunk grows initial computed reused applied dropped installed shard".split()
 
 
@@ -24,7 +25,7 @@ def with_kills(entries: list[Entry]) -> list[Entry]:
 
 def is_presumed(entry: Entry) -> bool:
     """Whether the launcher logged this exit for a node that it could not reach, whose ranks may run on."""
-    return entry[0] == "exit" and NO_ANSWER in entry[4]
+    return entry[0] == "exit" and NO_ANSWER.search(entry[4]) is not None
 
 
 def _delay_presumed_exits(entries: list[Entry]) -> None:

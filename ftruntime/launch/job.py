@@ -16,7 +16,7 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.driver.journal import Journal
+from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
 from ftruntime.observe import say
 from ftruntime.observe.store_query import Connect, kept_token
@@ -94,7 +94,7 @@ class Job:
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
         self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, start_rank)
         self._pool = pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
-        journal = Journal(folder / "journals" / "launcher.log", math.inf if options.history else log_bytes())
+        journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
         self._launcher = Launcher(
             self._loop, list(range(options.replicas)), options.ranks, pool.spawn if pool else self._spawn,
             store, key, options.job, folder / "lives", rest_s=options.rest,
