@@ -25,7 +25,7 @@ import torch
 from conformance.checker import LogReader
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.plan import Base, Durations, Kind, Plan
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.trainee import TorchTrainee
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "examples"))
 from train_lm import Documents, Llama, loss_of

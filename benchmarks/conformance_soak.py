@@ -45,7 +45,11 @@ FILES = [
     "tests/emulator/test_device_conformance.py", "tests/train/test_shelf_conformance.py",
     "tests/conformance/test_loaders.py",
 ]  # fmt: skip
-PRELOAD = ("ftruntime.train.feeds", "ftruntime.train.shelf", "torch._dynamo")  # fixtures import them late
+PRELOAD = (
+    "ftruntime.train.feeds",
+    "ftruntime.train.checkpoints.dcp_storage",
+    "torch._dynamo",
+)  # fixtures import them late
 
 
 def read_runs(folder: Path) -> dict[tuple[str, str], dict[int, str]]:

@@ -29,7 +29,7 @@ from ftruntime.ftar.stream import catch_up, thread_setup
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
-from ftruntime.train.pinned import pinned
+from ftruntime.train.model.pinned_memory import pinned
 
 SLOTS = 8
 

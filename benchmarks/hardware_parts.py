@@ -365,8 +365,8 @@ def _offload(pipe: Connection, options: Options) -> None:
 
 
 def _steps(device: str, layers: int, width: int) -> Row:
-    from ftruntime.train.lanes import lane_of
-    from ftruntime.train.offload import Offload
+    from ftruntime.train.model.copy_lanes import lane_of
+    from ftruntime.train.state.offload import Offload
 
     def made() -> tuple[list[nn.Parameter], torch.optim.Optimizer]:
         torch.manual_seed(1)

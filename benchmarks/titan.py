@@ -24,7 +24,7 @@ from torchtitan.components.metrics import BaseLogger
 
 from benchmarks.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 from fthsdp.titan import FaultTolerantTrainer
-from ftruntime.train.fsdp import fsdp_groups
+from ftruntime.train.model.fsdp import fsdp_groups
 
 DEGREES = {
     "fsdp": "data_parallel_shard_degree",

@@ -21,8 +21,8 @@ from torchtitan.trainer import Trainer as TitanTrainer
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train import Sharded, Trainer, Update
-from ftruntime.train.replica import init_replica_group
-from ftruntime.train.step import WeightedStep
+from ftruntime.train.loop.step import WeightedStep
+from ftruntime.train.membership.process_group import init_replica_group
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]

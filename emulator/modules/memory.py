@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
-from ftruntime.train.groups import local
+from ftruntime.train.model.bucket_groups import local
 
 from .model import mocked
 

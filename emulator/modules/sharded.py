@@ -17,7 +17,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGath
 from torch.distributed.tensor import DTensor, Shard
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.groups import Group, Piece, local
+from ftruntime.train.model.bucket_groups import Group, Piece, local
 
 from .border import Boundary
 from .small import small, small_gradient

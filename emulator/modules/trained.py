@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.groups import Group, groups_of
+from ftruntime.train.model.bucket_groups import Group, groups_of
 
 from . import weightless
 from .memory import footprint

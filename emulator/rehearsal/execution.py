@@ -15,11 +15,11 @@ from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.environment import Environment
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.execution import Execution
-from ftruntime.train.ranks import gathered
-from ftruntime.train.shelf import TorchShelf
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
 from ..journals.run_log import Folding, write_folding

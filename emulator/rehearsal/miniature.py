@@ -15,8 +15,8 @@ from torch import Tensor
 
 from ftruntime.driver import Work
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.state import VALUES
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.state.training_state import VALUES
 
 from .small_shard import BUCKET_BYTES, SmallShard
 

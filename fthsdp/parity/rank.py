@@ -22,7 +22,7 @@ from ftruntime.driver import FOR_GOOD, Settings
 from ftruntime.driver.journal import Journal
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.environment import Environment, environment
+from ftruntime.train.membership.environment import Environment, environment
 
 from .deaths import Death
 from .orders import ELEMENTS, Orders

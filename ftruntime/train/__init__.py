@@ -6,21 +6,21 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .accelerator import local_device
     from .feeds import Mixture, RandomBatches, SampleError, Sharded, TokenFile
-    from .replica import replica_mesh
-    from .step import Step
+    from .loop.step import Step
+    from .membership.process_group import replica_mesh
+    from .model.accelerator import local_device
     from .trainer import Trainer
     from .update import Update
 
 # Lazy, so that reading the environment does not import torch.
 _LAZY = {
     **dict.fromkeys(("Mixture", "RandomBatches", "SampleError", "Sharded", "TokenFile"), ".feeds"),
-    "Step": ".step",
+    "Step": ".loop.step",
     "Update": ".update",
     "Trainer": ".trainer",
-    "local_device": ".accelerator",
-    "replica_mesh": ".replica",
+    "local_device": ".model.accelerator",
+    "replica_mesh": ".membership.process_group",
 }
 __all__ = [
     "Mixture",

@@ -14,9 +14,9 @@ import torch.distributed as dist
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
 
-from .environment import Environment
-from .ranks import gathered
-from .trainee import TorchTrainee
+from .membership.environment import Environment
+from .model.replica_collectives import gathered
+from .state.trainee import TorchTrainee
 
 CHUNK_BYTES: Final = 1 << 20
 DEVICE_CHUNK_BYTES: Final = 8 << 20

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import JobConfig
 
-from .environment import Environment
-from .shelf import TorchShelf
-from .trainee import TorchTrainee
+from .checkpoints.dcp_storage import TorchShelf
+from .membership.environment import Environment
+from .state.trainee import TorchTrainee
 
 
 class Execution:

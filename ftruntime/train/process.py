@@ -22,21 +22,21 @@ from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Ranges
 
-from .body import Body
-from .buffers import Buffers
+from .checkpoints.dcp_storage import TorchShelf
+from .checkpoints.initial_state import adopt_initial_state
+from .checkpoints.restore import begin_with
 from .configure import job_config, state_digest
-from .environment import Environment
 from .execution import Execution
 from .feeds import Feed, Share
 from .feeds.source import SourceFeed
-from .initial import adopt_initial_state
-from .layout import ReplicaLayout
-from .norms import SquareNorm
-from .optimizers import Optimizers
-from .restore import begin_with
-from .shelf import TorchShelf
-from .totals import bucket_bytes
-from .trainee import TorchTrainee
+from .loop.body import Body
+from .membership.environment import Environment
+from .model.layout import ReplicaLayout
+from .state.buffers import Buffers
+from .state.norms import SquareNorm
+from .state.optimizers import Optimizers
+from .state.totals import bucket_bytes
+from .state.trainee import TorchTrainee
 from .update import UpdateHooks
 
 

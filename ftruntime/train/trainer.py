@@ -25,25 +25,25 @@ from torch.profiler import record_function
 from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
 
-from .buffers import Buffers
-from .environment import Environment, environment, job_name
 from .execution import Execution
-from .failures import FailureReport
 from .feeds import feed_of
-from .groups import device_of, one_module
-from .guards import Guards, refuse_ddp
-from .layout import ReplicaLayout
-from .lives import counted
-from .objects import Stateful
-from .optimizers import Optimizers
+from .loop.guards import Guards, refuse_ddp
+from .loop.step import Step
+from .membership.environment import Environment, environment, job_name
+from .membership.failure_report import FailureReport
+from .membership.life_numbers import counted
+from .membership.process_group import replica_mesh
+from .membership.standalone import TIMEOUTS, Standalone, launched
+from .model.bucket_groups import device_of, one_module
+from .model.layout import ReplicaLayout
+from .model.stand_in import trained
 from .process import RankProcess, Script
-from .replica import replica_mesh
-from .seeds import random_state_kept
 from .shrink import RecordingProcess, ShrunkProcess
-from .stand_in import trained
-from .standalone import TIMEOUTS, Standalone, launched
-from .step import Step
-from .trainee import TorchTrainee
+from .state.buffers import Buffers
+from .state.objects import Stateful
+from .state.optimizers import Optimizers
+from .state.seeds import random_state_kept
+from .state.trainee import TorchTrainee
 from .update import Schedule, Update, UpdateHook, UpdateHooks
 
 

@@ -15,7 +15,7 @@ import msgspec
 
 from ftruntime.driver import Driver, Settings
 from ftruntime.protocol.config import Ftar, JobConfig
-from ftruntime.train.environment import environment
+from ftruntime.train.membership.environment import environment
 
 from .rank import asked, train
 from .toy import ELEMENTS, Toy

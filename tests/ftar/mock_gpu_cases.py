@@ -27,8 +27,8 @@ from ftruntime.ftar.processor import Processor
 from ftruntime.ftar.stream import Cuda
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
-from ftruntime.train.accelerator import OnDevice
-from ftruntime.train.gradients import Gradients
+from ftruntime.train.loop.gradients import Gradients
+from ftruntime.train.model.accelerator import OnDevice
 from tests.gpu.cases import run_cases
 from tests.train import scripts
 

@@ -13,7 +13,8 @@ import sys
 import torch
 
 from ftruntime.driver.memory import Pool
-from ftruntime.train import accelerator, trainee
+from ftruntime.train.model import accelerator
+from ftruntime.train.state import trainee
 
 
 class Event:

@@ -15,8 +15,9 @@ torch = pytest.importorskip("torch")
 
 from ftruntime.driver.place import OnHost  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import Trainer, accelerator, local_device  # noqa: E402
-from ftruntime.train.environment import environment  # noqa: E402
+from ftruntime.train import Trainer, local_device  # noqa: E402
+from ftruntime.train.membership.environment import environment  # noqa: E402
+from ftruntime.train.model import accelerator  # noqa: E402
 
 from . import far  # noqa: E402
 from .test_trainee import ENVIRONMENT, make  # noqa: E402
@@ -109,7 +110,7 @@ def test_who_sums_is_chosen_by_a_variable():
 def test_the_ring_does_not_sum_on_a_gpu(device, monkeypatch):
     for name, value in {**ENVIRONMENT, "FTHSDP_SUMS": "ring"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("ftruntime.train.trainee.place_of", lambda given: device)
+    monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda given: device)
     model = torch.nn.Linear(2, 3)
     with pytest.raises(ConfigError, match="FTHSDP_SUMS is ring, which sums on the CPU: on a GPU choose ftar"):
         Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4)

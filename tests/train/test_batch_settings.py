@@ -50,7 +50,7 @@ def test_on_a_device_parts_add_up_once_and_leave_earlier_parts_unchanged(device)
 def test_on_a_device_recomputing_needs_deterministic_kernels(device, monkeypatch):  # noqa: F811
     for name, value in ENVIRONMENT.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("ftruntime.train.trainee.place_of", lambda given: device)
+    monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda given: device)
     model, config = torch.nn.Linear(2, 3), {"recompute_every": 9}
     with pytest.raises(ConfigError, match=r"recompute_every is 9, .*use_deterministic_algorithms"):
         Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4, config=config)

@@ -17,9 +17,9 @@ from ftruntime.driver import Work  # noqa: E402
 from ftruntime.driver.place import OnHost  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import replica_mesh  # noqa: E402
-from ftruntime.train.gradients import Gradients  # noqa: E402
-from ftruntime.train.groups import groups_of, local  # noqa: E402
-from ftruntime.train.layout import ReplicaLayout  # noqa: E402
+from ftruntime.train.loop.gradients import Gradients  # noqa: E402
+from ftruntime.train.model.bucket_groups import groups_of, local  # noqa: E402
+from ftruntime.train.model.layout import ReplicaLayout  # noqa: E402
 
 X = torch.arange(8.0).view(2, 4) / 8
 EITHER = pytest.mark.parametrize("sharded", [False, True])

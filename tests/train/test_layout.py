@@ -21,10 +21,10 @@ from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
 from benchmarks.layout_model import Model, parallelize  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import replica_mesh  # noqa: E402
-from ftruntime.train.groups import groups_of, one_module  # noqa: E402
-from ftruntime.train.layout import ReplicaLayout  # noqa: E402
-from ftruntime.train.layout_checks import check_model, check_schedules  # noqa: E402
-from ftruntime.train.trainee import TorchTrainee  # noqa: E402
+from ftruntime.train.model.bucket_groups import groups_of, one_module  # noqa: E402
+from ftruntime.train.model.layout import ReplicaLayout  # noqa: E402
+from ftruntime.train.model.layout_checks import check_model, check_schedules  # noqa: E402
+from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
 from ftruntime.train.update import UpdateHooks  # noqa: E402
 
 from .test_trainee import norm_of, plan, sums_of  # noqa: E402

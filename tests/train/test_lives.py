@@ -14,8 +14,8 @@ from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.registry import genesis, register
-from ftruntime.train import lives
-from ftruntime.train.environment import environment
+from ftruntime.train.membership import life_numbers as lives
+from ftruntime.train.membership.environment import environment
 
 from .test_trainee import ENVIRONMENT
 

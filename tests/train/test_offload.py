@@ -8,10 +8,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.train import groups as groups_file  # noqa: E402
-from ftruntime.train import lanes  # noqa: E402
-from ftruntime.train import trainee as trainee_file  # noqa: E402
-from ftruntime.train.offload import Offload  # noqa: E402
+from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
+from ftruntime.train.model import copy_lanes as lanes  # noqa: E402
+from ftruntime.train.state import trainee as trainee_file  # noqa: E402
+from ftruntime.train.state.offload import Offload  # noqa: E402
 
 from .streams import Stream, Streams  # noqa: E402
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402

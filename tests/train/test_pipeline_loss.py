@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 
 from fthsdp import Trainer  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.pipeline_loss import Losses  # noqa: E402
+from ftruntime.train.loop.pipeline_loss import Losses  # noqa: E402
 
 LABELS = torch.tensor([0, 1, 2, 1])
 

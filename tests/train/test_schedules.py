@@ -14,8 +14,8 @@ torch = pytest.importorskip("torch")
 from torch.optim import lr_scheduler as schedules  # noqa: E402
 
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.optimizers import options  # noqa: E402
-from ftruntime.train.values import pack, unpack  # noqa: E402
+from ftruntime.train.state.optimizers import options  # noqa: E402
+from ftruntime.train.state.plain_values import pack, unpack  # noqa: E402
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
 

@@ -16,9 +16,9 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest  # noqa: E402
 from ftruntime.protocol.head import Checkpoint  # noqa: E402
-from ftruntime.train import shelf as shelf_file  # noqa: E402
-from ftruntime.train.shelf import TorchShelf  # noqa: E402
-from ftruntime.train.trainee import TorchTrainee  # noqa: E402
+from ftruntime.train.checkpoints import dcp_storage as shelf_file  # noqa: E402
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
+from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
 

@@ -21,7 +21,7 @@ class TestTorchShelf(SnapshotStoreConformance):
     @pytest.fixture
     def kept(self, tmp_path):
         pytest.importorskip("torch")
-        from ftruntime.train.shelf import TorchShelf
+        from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 
         from .test_shelf import flat, trained
 

@@ -12,9 +12,9 @@ torch = pytest.importorskip("torch")
 
 from ftruntime.driver.background_checks import checksums  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import groups as groups_file  # noqa: E402
-from ftruntime.train.environment import environment  # noqa: E402
-from ftruntime.train.trainee import TorchTrainee  # noqa: E402
+from ftruntime.train.membership.environment import environment  # noqa: E402
+from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
+from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
 
 ENVIRONMENT = {
     "FTHSDP_REPLICA": "1",

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ftruntime.data import SampleId
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.ranks import gathered
+from ftruntime.train.model.replica_collectives import gathered
 
 from .content import fingerprint
 from .damage import SampleError

@@ -16,14 +16,14 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
-from ftruntime.train.body import Body
 from ftruntime.train.feeds import Batch
 from ftruntime.train.feeds.source import SourceFeed
-from ftruntime.train.groups import Group, groups_of
+from ftruntime.train.loop.body import Body
+from ftruntime.train.loop.step import Step
+from ftruntime.train.model.bucket_groups import Group, groups_of
 from ftruntime.train.process import Script
-from ftruntime.train.step import Step
-from ftruntime.train.totals import bucket_bytes
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.totals import bucket_bytes
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .equivalence import check_gradients, gradient_shards, named_parameters, probed, typical_sizes
 from .model_link import ModelLink

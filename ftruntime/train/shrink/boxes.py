@@ -11,8 +11,8 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.groups import local
-from ftruntime.train.layout import Dim, dims_of
+from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.layout import Dim, dims_of
 
 
 class Box(NamedTuple):

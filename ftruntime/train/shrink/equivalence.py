@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from ftruntime.data.order import random_bits
 from ftruntime.driver.place import Place
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.failures import LayoutError
-from ftruntime.train.groups import WRAPPERS, Group, local
-from ftruntime.train.layout import ReplicaLayout
+from ftruntime.train.membership.failure_report import LayoutError
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
+from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.process import Script
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .boxes import Sharding
 from .whole_layout import DIGEST_BYTES

@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.groups import local
+from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.update import Update, UpdateHook
 
 Tensors = Callable[[], Iterable[Tensor]]

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ftruntime.train.groups import Group, Piece, local
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.model.bucket_groups import Group, Piece, local
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .whole_layout import WholeLayout
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ftruntime.train.groups import local
-from ftruntime.train.layout import ReplicaLayout
+from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.layout import ReplicaLayout
 
 from .boxes import Sharding
 from .masters import Masters, is_sharded, state_like

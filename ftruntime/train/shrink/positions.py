@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.norms import SquareNorm
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.norms import SquareNorm
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .equivalence import digest_of
 from .masters import parameters_of_views, unsharded_views

@@ -13,9 +13,9 @@ from ftruntime.driver import Work
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
-from ftruntime.train.environment import Environment
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess, Script
-from ftruntime.train.ranks import gathered
 
 from .boxes import shardings_of
 from .equivalence import constants, described, digest_of, gradient_shards, named_parameters, probed

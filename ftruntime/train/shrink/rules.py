@@ -16,12 +16,12 @@ from ftruntime.shrink_rules import ShrinkRules
 from ftruntime.train.feeds.drawn import RandomBatches
 from ftruntime.train.feeds.indexed import IndexedFeed
 from ftruntime.train.feeds.source import SourceFeed
-from ftruntime.train.layout import Dim, dims_of
-from ftruntime.train.overlapped_step import by_parameter
+from ftruntime.train.membership.process_group import requested_sizes
+from ftruntime.train.model.layout import Dim, dims_of
+from ftruntime.train.model.stand_in import emulated
 from ftruntime.train.process import Script
-from ftruntime.train.replica import requested_sizes
-from ftruntime.train.stand_in import emulated
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.overlapped_step import by_parameter
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .boxes import Axis, Sharding, axis_of
 

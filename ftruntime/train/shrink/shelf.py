@@ -14,12 +14,12 @@ from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, Wri
 
 from ftruntime.driver.memory import Bytes
 from ftruntime.protocol.head import Checkpoint
-from ftruntime.train.environment import Environment
-from ftruntime.train.names import Names
-from ftruntime.train.parts import Part
-from ftruntime.train.restore import read_state
-from ftruntime.train.shelf import TorchShelf, content_of
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf, content_of
+from ftruntime.train.checkpoints.restore import read_state
+from ftruntime.train.checkpoints.state_dicts import Names
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.state.state_tensor import Part
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .boxes import Sharding
 from .masters import Masters, is_sharded, parameters_of_parts

@@ -18,13 +18,13 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
-from ftruntime.train.environment import Environment
+from ftruntime.train.checkpoints.initial_state import INITIAL
 from ftruntime.train.execution import Execution
-from ftruntime.train.failures import LayoutError
-from ftruntime.train.initial import INITIAL
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import LayoutError
+from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess, Script
-from ftruntime.train.ranks import gathered
-from ftruntime.train.trainee import TorchTrainee
+from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import ShrunkBody
 from .boxes import shardings_of

@@ -11,7 +11,7 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.formats import HEADER_BYTES, header, refusal_of_blocks
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.train.failures import LayoutError
+from ftruntime.train.membership.failure_report import LayoutError
 
 from .boxes import Sharding
 

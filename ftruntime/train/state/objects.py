@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import local
 
-from .groups import local
-from .parts import PER_RANK, Part
-from .values import pack
+from .plain_values import pack
+from .state_tensor import PER_RANK, Part
 
 TENSOR, ARRAY = b"\0fthsdp tensor", b"\0fthsdp array"  # stand for them among the plain values
 SEQUENCES: Final = (list, tuple)

@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
 
-from .groups import WRAPPERS, Group
+from .bucket_groups import WRAPPERS, Group
 from .layout import SAME_SAMPLES, ReplicaLayout, dims_of
 
 

@@ -36,11 +36,11 @@ from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.driver.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.state.training_state import used_bytes
 
-from .names import Names
 from .restore import first_line, read_state
-from .state import used_bytes
-from .trainee import TorchTrainee
+from .state_dicts import Names
 
 THERE = "there"  # status of a checkpoint that needs no writing
 

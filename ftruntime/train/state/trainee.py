@@ -14,19 +14,19 @@ from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
+from ftruntime.train.model.accelerator import place_of
+from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
+from ftruntime.train.model.copy_lanes import lane_of
+from ftruntime.train.update import Update, UpdateHooks
 
-from .accelerator import place_of
 from .buffers import Buffers
-from .groups import Group, device_of, groups_of, local
-from .lanes import lane_of
 from .objects import Stateful
 from .offload import Offload
 from .optimizers import Optimizers, check_step, listed
 from .overlapped_step import OverlappedStep, by_parameter, views_of
 from .seeds import seed_all
-from .state import State
 from .totals import Totals, read_totals
-from .update import Update, UpdateHooks
+from .training_state import State
 
 ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
 

@@ -24,11 +24,11 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import WRAPPERS, local
+from ftruntime.train.model.replica_collectives import gathered
 
-from .groups import WRAPPERS, local
 from .objects import same
-from .parts import NOT_PERSISTENT, PER_RANK, Part, placed_like
-from .ranks import gathered
+from .state_tensor import NOT_PERSISTENT, PER_RANK, Part, placed_like
 
 SMALL: Final = 1 << 16
 RULES: Final = ("mean", "sum", "constant", "local")

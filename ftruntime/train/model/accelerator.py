@@ -22,7 +22,7 @@ from ftruntime.driver.place import OnHost, Place
 from ftruntime.ftar.cuda_driver import ignore_graph_captures
 from ftruntime.seams import AllReduce
 
-from .pinned import pinned
+from .pinned_memory import pinned
 from .stand_in import emulated
 
 

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ftruntime.ftar.flags import EXACT_BYTES
+from ftruntime.train.model.layout import ReplicaLayout
 
 from .buffers import Buffers
-from .layout import ReplicaLayout
 
 HEAD: Final = 4  # float32 elements before the changes of buffers
 

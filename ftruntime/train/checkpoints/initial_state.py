@@ -26,12 +26,12 @@ from ftruntime.checkpoints.catalogue import delete, durable
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.state.trainee import TorchTrainee
 
-from .environment import Environment
-from .ranks import gathered
+from .dcp_storage import TorchShelf
 from .restore import copy_of, load_tensors
-from .shelf import TorchShelf
-from .trainee import TorchTrainee
 
 FORMAT: Final = 1
 INITIAL: Final = "initial"

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .groups import local
+from ftruntime.train.model.bucket_groups import local
 
 
 def by_parameter(optimizer: torch.optim.Optimizer) -> bool:

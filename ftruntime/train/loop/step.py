@@ -11,10 +11,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map
 
 from ftruntime.protocol.errors import ConfigError
-
-from .buffers import Buffers
-from .feeds import Batch
-from .totals import Tally
+from ftruntime.train.feeds import Batch
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.totals import Tally
 
 MEAN = 1  # at::Reduction::Mean
 

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.accelerator import backend_of, local_device
 
-from .accelerator import backend_of, local_device
-from .lives import replica_store
+from .life_numbers import replica_store
 
 # The arguments of ``replica_mesh`` by their names: a replica shrinks along the dimension that has -1.
 requested_sizes: dict[tuple[str, ...], dict[str, int]] = {}

@@ -19,11 +19,11 @@ from ftruntime.checkpoints.catalogue import NUMBER, RECORDED, check_format, chec
 from ftruntime.driver.memory import Bytes
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.state.objects import same
+from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
+from ftruntime.train.state.trainee import TorchTrainee
 
-from .names import Names, nested
-from .objects import same
-from .parts import NOT_PERSISTENT, PER_RANK
-from .trainee import TorchTrainee
+from .state_dicts import Names, nested
 
 EXTRA = "fthsdp.extras."  # what is not a tensor, of each rank
 # A rank that reads, or trains, by itself means to.

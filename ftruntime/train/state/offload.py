@@ -13,8 +13,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from .groups import local
-from .lanes import Copied, Lane, Pairs
+from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.copy_lanes import Copied, Lane, Pairs
+
 from .overlapped_step import give
 
 State = list[tuple[nn.Parameter, str, Tensor]]  # whose, under which key, and the tensor

@@ -20,11 +20,10 @@ from torch.distributed.tensor import DTensor
 from ftruntime.driver import Work
 from ftruntime.driver.place import Place
 from ftruntime.protocol.errors import ConfigError
-
-from .fsdp import FsdpGroup, changed_requires_grad
-from .groups import WRAPPERS, Group, local
-from .layout import ReplicaLayout
-from .layout_checks import check_model, check_schedules
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
+from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
+from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.layout_checks import check_model, check_schedules
 
 
 class Gradients:

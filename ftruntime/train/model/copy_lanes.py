@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from .pinned import pinned_tensor
+from .pinned_memory import pinned_tensor
 
 Pairs: TypeAlias = Sequence[tuple[Tensor, Tensor]]  # (where to, where from)
 

@@ -20,11 +20,11 @@ from torch.nn.utils import clip_grad
 from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group
+from ftruntime.train.state.trainee import TorchTrainee
 
-from .groups import WRAPPERS, Group
 from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep, is_mean
-from .trainee import TorchTrainee
 
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "

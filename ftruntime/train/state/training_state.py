@@ -15,14 +15,14 @@ from torch import Tensor, nn
 
 from ftruntime.driver.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import WRAPPERS, local
 
 from .buffers import Buffers
-from .groups import WRAPPERS, local
 from .json_values import from_json, is_json
 from .objects import StateObject
 from .optimizers import Optimizers, options, set_options
-from .parts import Part
-from .values import pack, unpack
+from .plain_values import pack, unpack
+from .state_tensor import Part
 
 VALUES: Final = "numbers of optimizer and schedulers"
 VALUES_BYTES: Final = 64 << 10

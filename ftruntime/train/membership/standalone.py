@@ -12,9 +12,8 @@ from typing import Final
 from ftruntime.observe import say
 from ftruntime.protocol.config import Timeouts
 from ftruntime.stores.embedded import EmbeddedStore
+from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.wire import Loop, checked_token
-
-from .ranks import gathered
 
 DAY_S: Final = 86_400.0
 # Nobody waits for this replica, and a debugger may hold it for long.

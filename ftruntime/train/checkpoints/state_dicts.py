@@ -14,13 +14,12 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.driver.memory import Bytes
-
-from .accelerator import host_mesh
-from .groups import WRAPPERS, local
-from .parts import PER_RANK, Part
-from .ranks import gathered
-from .state import unpack_values
-from .trainee import TorchTrainee
+from ftruntime.train.model.accelerator import host_mesh
+from ftruntime.train.model.bucket_groups import WRAPPERS, local
+from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.state.state_tensor import PER_RANK, Part
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.state.training_state import unpack_values
 
 
 class Names:

@@ -10,8 +10,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from ftruntime.protocol.errors import ConfigError
-
-from .groups import local
+from ftruntime.train.model.bucket_groups import local
 
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))

@@ -12,17 +12,17 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
+from ftruntime.train.feeds import Batch, Feed
+from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.seeds import seed_all, seed_torch
+from ftruntime.train.state.totals import write_totals
+from ftruntime.train.state.trainee import TorchTrainee
 
-from .buffers import Buffers
-from .feeds import Batch, Feed
 from .gather_waits import GatherWaits
 from .gradients import Gradients
-from .groups import Group
-from .layout import ReplicaLayout
-from .seeds import seed_all, seed_torch
 from .step import Step, WeightedStep
-from .totals import write_totals
-from .trainee import TorchTrainee
 
 
 class Body:

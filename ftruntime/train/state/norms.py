@@ -9,8 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from ftruntime.driver.place import Place
-
-from .groups import Group
+from ftruntime.train.model.bucket_groups import Group
 
 
 class Copies(Protocol):

@@ -1,0 +1,1 @@
+"""Runs one step of the script's loop: microbatches in, gradient buckets out."""

@@ -1,0 +1,1 @@
+"""Inspects the script's model: its device, its parallel layout, and the buckets of its gradients."""

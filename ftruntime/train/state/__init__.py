@@ -1,0 +1,1 @@
+"""Holds everything that training changes at one rank, and applies updates to it."""
