@@ -27,9 +27,9 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.ftar_ranks import MODULES, engine_on, on_nixl
-from ftruntime.driver.links import Links
-from ftruntime.driver.memory import Bytes, Pool
+from ftruntime.driver.peers.links import Links
 from ftruntime.driver.ring_bytes import RingBytes, adder
+from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.congestion import Tier, fresh_window

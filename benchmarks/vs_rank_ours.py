@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.vs_rank_torchft import Job, Report, die_with_parent, tells
 from ftruntime.data import sample_ids
 from ftruntime.driver import Driver, Settings, Stopped
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.plan import Plan
 from ftruntime.stores import Where

@@ -6,7 +6,7 @@ Their operations that take time return the second at which they are done (infini
 | part of a real job | interface |
 |---|---|
 | what trains: the module, its optimizer and their state | ``ftruntime.driver.worker.Trainee`` |
-| where gradients and states lie: host or GPU memory | ``ftruntime.driver.place.Place`` |
+| where gradients and states lie: host or GPU memory | ``ftruntime.driver.compute_memory.Place`` |
 | sums across replicas | ``AllReduce``, below |
 | a consensus store | ``ftruntime.stores.seam.Client`` |
 | samples | ``ftruntime.data.SampleSource`` |

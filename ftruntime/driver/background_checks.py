@@ -15,7 +15,8 @@ from typing import Any, Final
 import numpy as np
 import xxhash
 
-from .memory import Bytes
+from ftruntime.memory import Bytes
+
 from .ring_bytes import as_floats
 
 HASHED_BYTES: Final = 8 << 20  # in one call; beside busy Python code each call waits 5 ms for the GIL

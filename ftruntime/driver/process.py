@@ -37,23 +37,23 @@ from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
 from ftruntime.wire.fork import disconnect_libraries_in_children
 from ftruntime.wire.interface import confine_libraries
 
-from .checkpoint_writer import CheckpointWriter
-from .chunks import Chunks
-from .driver_parts import Acts, DriverParts
-from .event_journal import EventJournal
-from .external_sums import ExternalSums, SumCallbacks
-from .host import Host
+from .compute_memory import OnHost, Place
+from .device.host import Host
+from .device.staged_state import check_ranges
+from .handlers.checkpoint_writer import CheckpointWriter
+from .handlers.chunks import Chunks
+from .handlers.driver_parts import Acts, DriverParts
+from .handlers.event_journal import EventJournal
+from .handlers.external_sums import ExternalSums, SumCallbacks
+from .handlers.rounds import Rounds
+from .handlers.state_transfers import States
+from .handlers.store_requests import Access, StoreSide
+from .handlers.wait_reports import Waits, own_address
 from .job import Settings
-from .links import Links
 from .notice import Notice
-from .operator import OPERATOR, attend
-from .place import OnHost, Place
-from .relay import CHILD
-from .rounds import Rounds
-from .staged import check_ranges
-from .states import States
-from .store_side import Access, StoreSide
-from .waits import Waits, own_address
+from .peers.links import Links
+from .peers.operator import OPERATOR, attend
+from .peers.relay import CHILD
 from .watchdog import Watchdog
 from .worker import Trainee, Worker
 

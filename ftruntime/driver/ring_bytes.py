@@ -13,11 +13,10 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import ALIGNMENT, Geometry
 from ftruntime.protocol.layout import Spot, layout
-
-from .memory import Bytes, Pool
 
 Add = Callable[[Bytes, Bytes, Bytes], None]  # (received, own, where to): in the type of the gradients
 ITEM: Final = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}

@@ -13,7 +13,7 @@ from typing import Final
 
 import torch
 
-from ftruntime.driver.memory import mapped
+from ftruntime.memory import mapped
 
 from .flags import padded
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from ftruntime.driver.operator import OPERATOR, decode_reply
+from ftruntime.driver.peers.operator import OPERATOR, decode_reply
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Replica
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from ftruntime.driver.operator import EVENTS, OPERATOR, OperatorReply, OperatorRequest, decode_reply
+from ftruntime.driver.peers.operator import EVENTS, OPERATOR, OperatorReply, OperatorRequest, decode_reply
 from ftruntime.observe.store_query import Connect
 from ftruntime.observe.store_query import connect as known
 from ftruntime.protocol.errors import ConfigError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftruntime.driver.bulk_pause import BulkPause
+from ftruntime.driver.handlers.bulk_pause import BulkPause
 from ftruntime.wire import Loop
 
 

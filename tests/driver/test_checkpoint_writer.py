@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from ftruntime.checkpoints import PlainShelf
-from ftruntime.driver.checkpoint_writer import CheckpointWriter
+from ftruntime.driver.handlers.checkpoint_writer import CheckpointWriter
 from ftruntime.protocol.head import Checkpoint
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from ftruntime.driver.chunks import Chunks
+from ftruntime.driver.handlers.chunks import Chunks
 from ftruntime.protocol import events as e
 from ftruntime.protocol.config import Ftar, JobConfig
 from ftruntime.wire import QUEUED

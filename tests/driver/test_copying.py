@@ -7,9 +7,9 @@ import threading
 import numpy as np
 import pytest
 
-from ftruntime.driver import copying
-from ftruntime.driver.copying import Copying
-from ftruntime.driver.memory import Pool
+from ftruntime.driver.device import state_copy as copying
+from ftruntime.driver.device.state_copy import Copying
+from ftruntime.memory import Pool
 
 STATE = np.arange(100, dtype=np.uint8)
 

@@ -10,8 +10,8 @@ import weakref
 import numpy as np
 import pytest
 
-from ftruntime.driver import memory
-from ftruntime.driver.external_sums import ExternalSums, SumCallbacks
+from ftruntime import memory
+from ftruntime.driver.handlers.external_sums import ExternalSums, SumCallbacks
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.wire import Loop

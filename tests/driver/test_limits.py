@@ -16,7 +16,8 @@ import pytest
 
 from conformance.checker.reader import LogReader
 from emulator.journals.run_log import whole_log
-from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, waits, watchdog
+from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, watchdog
+from ftruntime.driver.handlers import wait_reports as waits
 from ftruntime.launch import preflight
 from ftruntime.launch.error_output import ErrorOutput
 from ftruntime.limits import LIVES_KEPT

@@ -6,8 +6,9 @@ import socket
 
 import pytest
 
-from ftruntime.driver import bulk_pause, link
-from ftruntime.driver.links import Links
+from ftruntime.driver.handlers import bulk_pause
+from ftruntime.driver.peers import link
+from ftruntime.driver.peers.links import Links
 from ftruntime.protocol import messages as m
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import Frame, Loop, PeerIdentity

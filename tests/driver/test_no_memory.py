@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from ftruntime.driver import Driver, Settings
-from ftruntime.driver.memory import Pool
+from ftruntime.memory import Pool
 from tests.stores.served import TOKEN
 
 from .cluster import CONFIG

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftruntime.driver.replica_assembly import ReplicaAssembly
-from ftruntime.driver.store_side import Access, StoreSide
+from ftruntime.driver.handlers.store_requests import Access, StoreSide
+from ftruntime.driver.peers.replica_assembly import ReplicaAssembly
 from ftruntime.protocol.config import JobConfig
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
@@ -16,7 +16,7 @@ HERE = Endpoint("127.0.0.1", 1)
 
 
 def test_a_leader_waits_for_the_ranks_of_its_own_life(monkeypatch):
-    monkeypatch.setattr("ftruntime.driver.replica_assembly.REPORT_S", 0.01)
+    monkeypatch.setattr("ftruntime.driver.peers.replica_assembly.REPORT_S", 0.01)
     loop, begun, reported = Loop(), [], []
     muster = ReplicaAssembly(
         loop, 1, 3, (1, 2), lambda: begun.append(True), lambda ranks, s: reported.append(ranks)
@@ -52,7 +52,7 @@ def test_who_does_not_lead_misses_its_parent_alone(position, parent, monkeypatch
     """Ranks further down the tree never hear where the first one listens, and said that it was missing."""
     callbacks = []
     monkeypatch.setattr(
-        "ftruntime.driver.store_side.connect",
+        "ftruntime.driver.handlers.store_requests.connect",
         lambda loop, store, token, who, heard, source, of: (
             callbacks.append(heard) or SimpleNamespace(close=bool, up=True, reason="")
         ),

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftruntime.driver.memory import Pool
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder, as_lists, square_norm
+from ftruntime.memory import Pool
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.congestion import Tier, fresh_window

@@ -8,10 +8,10 @@ import threading
 import numpy as np
 import pytest
 
-from ftruntime.driver import copying
-from ftruntime.driver.host import Host
-from ftruntime.driver.place import OnHost
-from ftruntime.driver.staged import Staged, bounds
+from ftruntime.driver.compute_memory import OnHost
+from ftruntime.driver.device import state_copy as copying
+from ftruntime.driver.device.host import Host
+from ftruntime.driver.device.staged_state import Staged, bounds
 from ftruntime.driver.worker import Stopped, Worker
 from ftruntime.protocol.plan import beginning
 from ftruntime.wire import Loop
@@ -96,7 +96,7 @@ def test_a_copy_does_not_wait_for_ranges_on_their_way(host, monkeypatch):
         seen.put(copied.wait(5))
         return 0
 
-    monkeypatch.setattr("ftruntime.driver.host.range_check", checksum)
+    monkeypatch.setattr("ftruntime.driver.device.host.range_check", checksum)
     host.freeze("x")
     host.range_data("x", 0, lambda part, data: None)
     host.copied(lambda state, reason: copied.set())

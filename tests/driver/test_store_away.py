@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from ftruntime.driver import Driver, Settings, waits
+from ftruntime.driver import Driver, Settings
+from ftruntime.driver.handlers import wait_reports as waits
 from ftruntime.stores import where
 from tests.stores.served import TOKEN
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from ftruntime.driver.external_sums import ExternalSums, SumCallbacks
+from ftruntime.driver.handlers.external_sums import ExternalSums, SumCallbacks
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftruntime.driver.operator import OperatorReply, OperatorRequest
+from ftruntime.driver.peers.operator import OperatorReply, OperatorRequest
 from ftruntime.stores.embedded import Reply, Request
 
 RELEASED = "Ask Subscribe Announce Publish Look Answered Changed Seated Standing Looked Tell Told".split()

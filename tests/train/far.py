@@ -12,7 +12,7 @@ import sys
 
 import torch
 
-from ftruntime.driver.memory import Pool
+from ftruntime.memory import Pool
 from ftruntime.train.model import accelerator
 from ftruntime.train.state import trainee
 

@@ -13,7 +13,7 @@ from ftruntime.ftar import cuda_driver
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.driver.place import OnHost  # noqa: E402
+from ftruntime.driver.compute_memory import OnHost  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import Trainer, local_device  # noqa: E402
 from ftruntime.train.membership.environment import environment  # noqa: E402

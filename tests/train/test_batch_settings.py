@@ -10,10 +10,10 @@ import torch
 
 from fthsdp import Sharded, Trainer
 from ftruntime.driver import Work
-from ftruntime.driver.accumulation import Accumulation
 from ftruntime.driver.background_checks import checksums
-from ftruntime.driver.duplication import Duplication
-from ftruntime.driver.place import OnHost
+from ftruntime.driver.compute_memory import OnHost
+from ftruntime.driver.device.accumulation import Accumulation
+from ftruntime.driver.device.duplication import Duplication
 from ftruntime.protocol.errors import ConfigError
 
 from .running import ROOT

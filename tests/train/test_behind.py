@@ -9,9 +9,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.driver.copying import Copying  # noqa: E402
-from ftruntime.driver.memory import Pool  # noqa: E402
-from ftruntime.driver.place import OnHost  # noqa: E402
+from ftruntime.driver.compute_memory import OnHost  # noqa: E402
+from ftruntime.driver.device.state_copy import Copying  # noqa: E402
+from ftruntime.memory import Pool  # noqa: E402
 from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402

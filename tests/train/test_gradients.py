@@ -14,7 +14,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E4
 from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 
 from ftruntime.driver import Work  # noqa: E402
-from ftruntime.driver.place import OnHost  # noqa: E402
+from ftruntime.driver.compute_memory import OnHost  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import replica_mesh  # noqa: E402
 from ftruntime.train.loop.gradients import Gradients  # noqa: E402

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.driver.staged import check_ranges  # noqa: E402
+from ftruntime.driver.device.staged_state import check_ranges  # noqa: E402
 from ftruntime.protocol.config import CatchUp  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import configure  # noqa: E402

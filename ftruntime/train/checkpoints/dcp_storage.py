@@ -33,7 +33,7 @@ from ftruntime.checkpoints.catalogue import (
     write_format,
 )  # fmt: skip
 from ftruntime.checkpoints.shelf import NO_COPY
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.state.trainee import TorchTrainee

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 
 from ftruntime.checkpoints import BadCheckpoint, manifest, newest
 from ftruntime.checkpoints.catalogue import NUMBER, RECORDED, check_format, checksum, sums_of
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.state.objects import same

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import gathered

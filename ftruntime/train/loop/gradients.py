@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from ftruntime.driver import Work
-from ftruntime.driver.place import Place
+from ftruntime.driver.compute_memory import Place
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad

@@ -17,7 +17,7 @@ import msgspec
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from ftruntime.driver.waits import LATE_TICKS, REPEAT_TICKS, TICK_S, StartupWait
+from ftruntime.driver.handlers.wait_reports import LATE_TICKS, REPEAT_TICKS, TICK_S, StartupWait
 from ftruntime.launch.preflight import refuse_second
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import say

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from ftruntime.driver.memory import Bytes, Pool
-from ftruntime.driver.place import OnHost, Place
+from ftruntime.driver.compute_memory import OnHost, Place
 from ftruntime.ftar.cuda_driver import ignore_graph_captures
+from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
 
 from .pinned_memory import pinned

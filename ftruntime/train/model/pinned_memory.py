@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from ftruntime.driver.memory import MAPPED, Bytes, mapped
 from ftruntime.ftar.cuda_driver import active_context, pin
+from ftruntime.memory import MAPPED, Bytes, mapped
 
 
 def pinned(size: int) -> Bytes:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ftruntime.data.order import random_bits
-from ftruntime.driver.place import Place
+from ftruntime.driver.compute_memory import Place
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local

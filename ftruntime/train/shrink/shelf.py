@@ -12,7 +12,7 @@ from torch import Size, Tensor
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
 
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf, content_of
 from ftruntime.train.checkpoints.restore import read_state

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from ftruntime.driver.place import Place
+from ftruntime.driver.compute_memory import Place
 from ftruntime.train.model.bucket_groups import Group
 
 

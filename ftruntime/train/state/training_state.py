@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ftruntime.driver.memory import Bytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 

@@ -12,11 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.config import CatchUp
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire.connection import QUEUED
-
-from .memory import Bytes, Pool
 
 
 def bounds(size: int, ranges: int, index: int) -> slice:

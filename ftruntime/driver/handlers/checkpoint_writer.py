@@ -11,11 +11,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, Shelf
+from ftruntime.driver.device.host import Host
+from ftruntime.memory import Bytes
 from ftruntime.protocol.head import Checkpoint, Head
 from ftruntime.wire import Loop
-
-from .host import Host
-from .memory import Bytes
 
 TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being written"
 WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when the disk is slow

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from ftruntime.driver.watchdog import Watchdog
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import Observer, say
 from ftruntime.protocol import effects as f
@@ -21,8 +22,7 @@ from ftruntime.wire import UnknownHost, local_address
 from ftruntime.wire.handshake import is_refusal
 
 from .driver_parts import DriverParts
-from .store_side import StoreSide
-from .watchdog import Watchdog
+from .store_requests import StoreSide
 
 TICK_S: Final = 1.0
 LATE_TICKS: Final = 5  # before a wait is reported; a step gets its usual time on top

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ftruntime.driver.ring_bytes import HeldBytes, RingBytes
+from ftruntime.memory import Bytes
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -14,8 +16,6 @@ from ftruntime.protocol.task import Task
 from ftruntime.wire import Frame
 
 from .driver_parts import Acts, DriverParts
-from .memory import Bytes
-from .ring_bytes import HeldBytes, RingBytes
 
 
 class Chunks:

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime.driver.peers.relay import CHILD, Downwards, Upwards
+from ftruntime.driver.peers.replica_assembly import ReplicaAssembly
 from ftruntime.observe import Observer, Report
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
@@ -22,8 +24,6 @@ from ftruntime.wire import Loop, PeerIdentity
 
 from .checkpoint_writer import CheckpointWriter
 from .driver_parts import Acts, DriverParts
-from .relay import CHILD, Downwards, Upwards
-from .replica_assembly import ReplicaAssembly
 
 DRAIN_S: Final = 0.5
 NAMED: Final = 8  # missing ranks in one message

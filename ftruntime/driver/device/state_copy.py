@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from .memory import Bytes, Pool
+from ftruntime.memory import Bytes, Pool
 
 PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few milliseconds
 

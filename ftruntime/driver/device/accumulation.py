@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .place import Place
-from .ring_bytes import adder
-from .worker import Work
+from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.ring_bytes import adder
+from ftruntime.driver.worker import Work
 
 
 class Accumulation:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from ftruntime.driver.worker import Work
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.batch import sample_count
@@ -16,7 +17,6 @@ from .bulk_pause import BulkPause
 from .chunks import Chunks
 from .driver_parts import Acts, DriverParts
 from .external_sums import ExternalSums
-from .worker import Work
 
 
 class Rounds:

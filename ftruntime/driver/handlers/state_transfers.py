@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ftruntime.driver.device.host import RangePart
+from ftruntime.memory import Bytes
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -10,8 +12,6 @@ from ftruntime.wire import Frame
 
 from .checkpoint_writer import CheckpointWriter
 from .driver_parts import Acts, DriverParts
-from .host import RangePart
-from .memory import Bytes
 
 
 class States:

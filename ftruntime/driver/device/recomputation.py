@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .background_checks import checksums
-from .place import Place
-from .worker import Work
+from ftruntime.driver.background_checks import checksums
+from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.worker import Work
 
 
 class Recomputation:

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from .place import Place
-from .worker import Work
+from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.worker import Work
 
 
 class Duplication:

@@ -16,6 +16,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ftruntime.driver.background_checks import BackgroundChecks, checksums, range_check, range_matches
+from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.ring_bytes import HeldBytes, RingBytes, SummedBytes, adder, as_lists, whole_units
+from ftruntime.driver.worker import Awaited, Order, Trainee, UpdatesInParts, Work, Worker, compared_parts
+from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Lineage, Round, Step
@@ -25,15 +30,10 @@ from ftruntime.seams import Ranges, Summing
 from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
-from .background_checks import BackgroundChecks, checksums, range_check, range_matches
-from .copying import Copying
 from .duplication import Duplication
-from .memory import Bytes
-from .place import Place
 from .recomputation import Recomputation
-from .ring_bytes import HeldBytes, RingBytes, SummedBytes, adder, as_lists, whole_units
-from .staged import RangeMemory, Staged, bounds
-from .worker import Awaited, Order, Trainee, UpdatesInParts, Work, Worker, compared_parts
+from .staged_state import RangeMemory, Staged, bounds
+from .state_copy import Copying
 
 SMALL = 64 << 10  # bytes of sums whose norm takes less time than handing them to another thread
 RangePart = tuple[int, bytes]  # sent with a range: bytes of the whole state, and ``range_check``

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from ftruntime.driver.device.host import Host
+from ftruntime.driver.job import Settings
+from ftruntime.driver.peers.links import Links
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.ids import MemberId
@@ -12,9 +15,6 @@ from ftruntime.protocol.rank import Rank
 from ftruntime.wire import Loop
 
 from .event_journal import EventJournal
-from .host import Host
-from .job import Settings
-from .links import Links
 
 Acts = Mapping[type[f.Effect], Callable[[Any], None]]  # which effects a part carries out, and how
 

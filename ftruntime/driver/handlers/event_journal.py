@@ -6,6 +6,10 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ftruntime.driver.device.host import Host
+from ftruntime.driver.job import Settings
+from ftruntime.driver.journal import Journal, delete_journal
+from ftruntime.driver.worker import Work
 from ftruntime.limits import LIVES_KEPT, log_bytes
 from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.observe import say
@@ -14,11 +18,6 @@ from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.rank import Rank
 from ftruntime.seams import Ranges
-
-from .host import Host
-from .job import Settings
-from .journal import Journal, delete_journal
-from .worker import Work
 
 
 class EventJournal:

@@ -11,10 +11,10 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
 
 from .background_checks import finite
-from .memory import Bytes, Pool
 from .ring_bytes import square_norm
 
 

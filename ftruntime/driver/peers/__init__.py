@@ -1,0 +1,1 @@
+"""Connects a rank to other ranks and to operators."""
