@@ -49,8 +49,8 @@ def heard(pipe: Connection, bound_s: float = BOUND_S) -> Any:
 def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, **options: Any) -> Any:
     """Slots and kernels on a GPU, or on a thread of the processor that stands in for them."""
     from ftruntime.ftar import Engine
-    from ftruntime.ftar.processor import Processor
-    from ftruntime.ftar.stream import Cuda
+    from ftruntime.ftar.device.processor import Processor
+    from ftruntime.ftar.device.stream import Cuda
 
     stream, blocks = (Processor(), 1) if device == "cpu" else (Cuda(device), blocks)
     return Engine(stream, slots, chunk, dtype, device=device, blocks=blocks, **options)
@@ -59,7 +59,7 @@ def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, 
 def on_nixl(engine: Any, me: Any, native: bool = True, **options: Any) -> Any:
     """The communicator of member ``me``, with the native polling loop or the Python one."""
     from ftruntime.ftar import Communicator, NativeLoop
-    from ftruntime.ftar.nixl_wire import NixlWire
+    from ftruntime.ftar.transport.nixl_wire import NixlWire
 
     loop = NativeLoop.on_nixl(me, engine.device) if native else None
     return Communicator(engine, NixlWire(me, engine.sent, engine.received), me, loop=loop, **options)

@@ -57,7 +57,8 @@ def communicator(me: MemberId, options: dict[str, Any]) -> Any:
 
 def as_on_another_host() -> None:
     """Nobody can see this process end or write to it directly. A dead writer's memory is free at once."""
-    from ftruntime.ftar import cards, grants
+    from ftruntime.ftar import grants
+    from ftruntime.ftar.transport import member_cards as cards
 
     os.environ.setdefault("UCX_TLS", "^sm")
     cards.Process.is_local = lambda self: False

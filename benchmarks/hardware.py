@@ -39,8 +39,8 @@ from benchmarks.ftar_ranks import MIB  # noqa: E402
 from benchmarks.hardware_parts import Options, Row  # noqa: E402
 from benchmarks.hardware_training import training  # noqa: E402
 from benchmarks.ring_sizes import HOST, card, choose  # noqa: E402
-from ftruntime.ftar.cuda_driver import require_supported  # noqa: E402
-from ftruntime.ftar.native_loop import library  # noqa: E402
+from ftruntime.ftar.device.cuda_driver import require_supported  # noqa: E402
+from ftruntime.ftar.native.loop import library  # noqa: E402
 from ftruntime.native import BuildError  # noqa: E402
 from ftruntime.protocol.congestion import Tier  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402

@@ -23,9 +23,9 @@ import torch
 from benchmarks.ftar_ranks import MIB, engine_on, on_nixl
 from benchmarks.hardware_parts import Options, Row, ended, expected_sum, gradient, settle, timed
 from ftruntime.ftar import Communicator, NativeLoop
-from ftruntime.ftar.flags import padded
-from ftruntime.ftar.memory_wire import MemoryWire, Net
-from ftruntime.ftar.stream import catch_up, thread_setup
+from ftruntime.ftar.device.flags import padded
+from ftruntime.ftar.device.stream import catch_up, thread_setup
+from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing

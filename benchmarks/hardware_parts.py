@@ -21,7 +21,7 @@ from torch import nn
 from benchmarks import ftar_recovery
 from benchmarks.ftar_ranks import BOUND_S, MIB, Rank, engine_on, heard, on_nixl
 from ftruntime.driver.ring_bytes import ITEM, adder
-from ftruntime.ftar.wire import Done, Heard
+from ftruntime.ftar.transport.wire import Done, Heard
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.layout import layout
@@ -181,7 +181,7 @@ class _End:
     """One end of a link, with slots of ``size`` bytes, and how often it saw what."""
 
     def __init__(self, pipe: Connection, index: int, size: int) -> None:
-        from ftruntime.ftar.nixl_wire import NixlWire
+        from ftruntime.ftar.transport.nixl_wire import NixlWire
 
         device = device_of(index)
         slots = [torch.zeros(4, size, dtype=torch.uint8, device=device) for _ in range(2)]

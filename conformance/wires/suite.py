@@ -1,4 +1,4 @@
-"""What a network with one-sided writes must do for FTAR (``ftruntime.ftar.wire.Wire``, docs/ftar.md).
+"""What a network with one-sided writes must do for FTAR (``ftruntime.ftar.transport.wire.Wire``, docs/ftar.md).
 
     class TestMine(WireConformance):
         @pytest.fixture
@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from conformance.examples import example_settings
 from conformance.suite import Conformance
-from ftruntime.ftar.wire import Done, Failed, Gone, Heard, Sight, Wire, WireError
+from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Sight, Wire, WireError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk
 

@@ -7,17 +7,17 @@ from ftruntime.seams import Failure
 
 if TYPE_CHECKING:
     from .communicator import Communicator
-    from .engine import Engine
+    from .device.engine import Engine
     from .exchange import Patience
-    from .native_loop import NativeLoop
+    from .native.loop import NativeLoop
 
 __all__ = ["Communicator", "Engine", "Failure", "NativeLoop", "Patience"]
 
 # These need Triton; the collective back end and the CUDA helpers of this package do not.
 _LAZY = {
     "Communicator": "communicator",
-    "Engine": "engine",
-    "NativeLoop": "native_loop",
+    "Engine": "device.engine",
+    "NativeLoop": "native.loop",
     "Patience": "exchange",
 }
 

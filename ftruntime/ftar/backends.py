@@ -16,12 +16,12 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
-from .cuda_driver import require_supported
-from .wire import WireError
+from .device.cuda_driver import require_supported
+from .transport.wire import WireError
 
 if TYPE_CHECKING:
-    from .engine import Engine
-    from .native_loop import NativeLoop
+    from .device.engine import Engine
+    from .native.loop import NativeLoop
 
 LOOP_VARIABLE: Final = "FTHSDP_FTAR_LOOP"
 NEEDS: Final = {"ftar": ("triton", "nixl")}
@@ -51,7 +51,7 @@ def _factory(name: str) -> AllReduceFactory:
 
 def _check_system(device: str) -> None:
     """Before the rank registers, so that neither a refusal nor the compiler costs the others a round."""
-    from .native_loop import library
+    from .native.loop import library
 
     choice = os.environ.get(LOOP_VARIABLE, "")
     if choice not in ("", "native", "python"):
@@ -71,7 +71,7 @@ def _needs_native_loop(device: str) -> bool:
 
 
 def _native_loop(me: MemberId, engine: Engine) -> NativeLoop | None:
-    from .native_loop import NativeLoop
+    from .native.loop import NativeLoop
 
     if os.environ.get(LOOP_VARIABLE) == "python":
         return None
@@ -86,9 +86,9 @@ def _native_loop(me: MemberId, engine: Engine) -> NativeLoop | None:
 
 def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     from .communicator import Communicator
-    from .engine import Engine
+    from .device.engine import Engine
     from .exchange import Patience
-    from .nixl_wire import NixlWire
+    from .transport.nixl_wire import NixlWire
 
     dtype, device, config = options.dtype, options.device, options.config
     ftar, chunk = config.ftar, config.timeouts.chunk
@@ -106,9 +106,9 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
 
 def _stream(device: str) -> tuple[Any, int]:
     """Where kernels run, and in how many blocks."""
-    from .kernels import INTERPRETED
-    from .processor import Processor
-    from .stream import Cuda, Threads
+    from .device.kernels import INTERPRETED
+    from .device.processor import Processor
+    from .device.stream import Cuda, Threads
 
     if device != "cpu":
         return Cuda(device), 2
@@ -117,7 +117,7 @@ def _stream(device: str) -> tuple[Any, int]:
 
 def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
     """gloo takes the place of NCCL where there is no GPU, as in torch's own process groups."""
-    from .collective import Collective, Gloo, Nccl
+    from .library.collective import Collective, Gloo, Nccl
 
     library = Gloo() if options.device == "cpu" else Nccl()
     return Collective(me, library, options.dtype, host=options.host, patience=options.config.timeouts.chunk)

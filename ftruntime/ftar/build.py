@@ -20,8 +20,8 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 
-from . import kernels
-from .engine import DTYPES, TILE_BYTES, kernel_constants
+from .device import kernels
+from .device.engine import DTYPES, TILE_BYTES, kernel_constants
 
 WARPS: Final = 16  # 512 threads, as the paper's kernel has
 POINTER: Final = {"float32": "*fp32", "bfloat16": "*bf16", "float16": "*fp16"}

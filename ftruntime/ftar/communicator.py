@@ -22,18 +22,18 @@ from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.protocol.messages import Probe
 from ftruntime.seams import Failure, Summing
 
-from .cards import MemberCard, Process, read_card
-from .engine import Engine
+from .device.engine import Engine
+from .device.kernel_launcher import Launcher
+from .device.sum_buffers import SumBuffers
 from .exchange import Exchange, Patience, RoundSpec, is_cut
 from .grants import CUT_DRAIN_S, Grants, Writer
-from .launcher import Launcher
+from .native.loop import SIGNALS_VERSION, NativeLoop, Outcome
 from .native_exchange import NativeExchange
-from .native_loop import SIGNALS_VERSION, NativeLoop, Outcome
 from .python_exchange import PythonExchange
-from .sum_buffers import SumBuffers
+from .transport.member_cards import MemberCard, Process, read_card
+from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError, encode
+from .transport.wire_errors import error_class, is_dead, is_disconnect
 from .waiting import check_given_up, failure, rest
-from .wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError, encode
-from .wire_errors import error_class, is_dead, is_disconnect
 
 EARLY_WORDS: Final = 256  # messages kept for future rounds; dropped ones are requested again
 

@@ -19,9 +19,9 @@ from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Position, Round
 from ftruntime.protocol.ring import Ring
 
-from .engine import Engine
-from .wire import Done, Failed, Sight, Wire
-from .wire_errors import error_class
+from .device.engine import Engine
+from .transport.wire import Done, Failed, Sight, Wire
+from .transport.wire_errors import error_class
 
 PING_S: Final = 5e-3  # between pings of the neighbours: how long a dead one may go unnoticed
 POSITION: Final[Position] = 0  # addresses are (replica, position), and a wire connects one position

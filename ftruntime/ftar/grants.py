@@ -22,7 +22,7 @@ import torch
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 
-from .engine import Engine
+from .device.engine import Engine
 from .waiting import failure
 
 DRAIN_S: Final = 60.0  # a network may still deliver bytes of a peer that was reported dead

@@ -14,12 +14,12 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.congestion import GAIN, Window
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 
-from .engine import Engine
+from .device.engine import Engine
+from .device.sum_buffers import offsets
 from .exchange import Exchange, RoundSpec
-from .native_loop import NativeLoop, Progress, Setup, chunk_table
-from .sum_buffers import offsets
+from .native.loop import NativeLoop, Progress, Setup, chunk_table
+from .transport.wire import Gone, Heard, Sight, Wire
 from .waiting import failure
-from .wire import Gone, Heard, Sight, Wire
 
 SUPERVISE_S: Final = 2e-3  # between turns: how long it takes to notice that a round was given up
 

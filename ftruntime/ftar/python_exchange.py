@@ -25,11 +25,11 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.layout import layout
 from ftruntime.protocol.ring import RingMessage
 
-from .engine import Engine
+from .device.engine import Engine
 from .exchange import Exchange, RoundSpec, is_cut
+from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError
+from .transport.wire_errors import error_class
 from .waiting import rest
-from .wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError
-from .wire_errors import error_class
 
 
 class PythonExchange(Exchange):

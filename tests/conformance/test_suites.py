@@ -91,8 +91,8 @@ def test_a_store_that_refuses_its_first_write_ends_the_run_with_its_reason(monke
 @pytest.mark.slow
 def test_an_all_reduce_does_not_fail_because_a_connection_was_slow(monkeypatch):
     """Gloo's members dial inside a round, where a name lookup or a busy machine may hold one up."""
-    from ftruntime.ftar import rendezvous
-    from ftruntime.ftar.collective import Collective, Gloo
+    from ftruntime.ftar.library import rendezvous
+    from ftruntime.ftar.library.collective import Collective, Gloo
 
     dial, delays, timeouts = rendezvous.dial, iter([1.2]), set()
     monkeypatch.setattr(rendezvous, "dial", lambda *given: time.sleep(next(delays, 0)) or dial(*given))

@@ -7,7 +7,7 @@ collect_ignore_glob = []
 if importlib.util.find_spec("triton") is None:
     collect_ignore_glob.append("test_*.py")  # pip install 'fthsdp[cuda]' brings it
 else:
-    import ftruntime.ftar.kernels
+    import ftruntime.ftar.device.kernels
 
     wanted = os.environ["TRITON_INTERPRET"] == "1"
-    assert wanted == ftruntime.ftar.kernels.INTERPRETED, "Triton was imported before tests/conftest.py"
+    assert wanted == ftruntime.ftar.device.kernels.INTERPRETED, "Triton was imported before tests/conftest.py"

@@ -10,8 +10,8 @@ import torch
 
 from ftruntime.driver.ring_bytes import ITEM, adder
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
-from ftruntime.ftar.memory_wire import MemoryWire, Net
-from ftruntime.ftar.stream import Threads
+from ftruntime.ftar.device.stream import Threads
+from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing

@@ -21,10 +21,11 @@ from emulator.gpu import install
 from emulator.gpu.machine import host_view
 from emulator.gpu.streams import Streams
 from fthsdp import Trainer, replica_mesh
-from ftruntime.ftar import Communicator, Engine, NativeLoop, backends, launcher
-from ftruntime.ftar.memory_wire import MemoryWire, Net
-from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.stream import Cuda
+from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
+from ftruntime.ftar.device import kernel_launcher as launcher
+from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.stream import Cuda
+from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.train.loop.gradients import Gradients

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 
 from ftruntime.ftar import Communicator, Engine, Failure, Patience
-from ftruntime.ftar.collective import Collective, Gloo
-from ftruntime.ftar.stream import Threads
+from ftruntime.ftar.device.stream import Threads
+from ftruntime.ftar.library.collective import Collective, Gloo
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 
@@ -56,7 +56,7 @@ def main(job):
 
 
 def on_nixl(job, me):
-    from ftruntime.ftar.nixl_wire import NixlWire
+    from ftruntime.ftar.transport.nixl_wire import NixlWire
 
     engine = Engine(
         Threads(1), job["slots"], job["chunk_bytes"], job["dtype"], blocks=1, threads=32,

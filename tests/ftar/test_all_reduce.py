@@ -9,8 +9,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ftruntime.ftar import Failure
-from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.stream import Threads
+from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.stream import Threads
 from ftruntime.seams import Summing
 
 from .members import BOUND_S, Members, zeros

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftruntime.ftar.checksum import checksum
+from ftruntime.ftar.device.checksum import checksum
 
 
 @given(st.data())

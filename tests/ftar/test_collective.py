@@ -11,8 +11,8 @@ import torch
 
 from conformance.allreduce import Ring
 from conformance.allreduce.ring import total
-from ftruntime.ftar.collective import Collective, Gloo, Nccl
-from ftruntime.ftar.reconfigurable import AVAILABLE
+from ftruntime.ftar.library.collective import Collective, Gloo, Nccl
+from ftruntime.ftar.library.reconfigurable import AVAILABLE
 from ftruntime.ftar.waiting import Failure
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId

@@ -7,10 +7,10 @@ import torch
 
 from conformance.allreduce import AllReduceConformance
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
-from ftruntime.ftar.collective import Collective, Nccl
-from ftruntime.ftar.kernels import INTERPRETED
-from ftruntime.ftar.memory_wire import MemoryWire, Net
-from ftruntime.ftar.processor import Processor
+from ftruntime.ftar.device.kernels import INTERPRETED
+from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.library.collective import Collective, Nccl
+from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 
 EVERYTHING = frozenset({"bfloat16", "float16", "names"})
 
@@ -49,7 +49,7 @@ class TestFtarOnNixl(AllReduceConformance):
     @pytest.fixture
     def join(self):
         pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
-        from ftruntime.ftar.nixl_wire import NixlWire
+        from ftruntime.ftar.transport.nixl_wire import NixlWire
 
         return lambda me, dtype, timeout_s: communicator(me, dtype, timeout_s, NixlWire, self.native)
 
@@ -82,8 +82,8 @@ class TestFtarOnGpu(AllReduceConformance):
 
     @pytest.fixture
     def join(self):
-        from ftruntime.ftar.nixl_wire import NixlWire
-        from ftruntime.ftar.stream import Cuda
+        from ftruntime.ftar.device.stream import Cuda
+        from ftruntime.ftar.transport.nixl_wire import NixlWire
 
         def made(me, dtype, timeout_s):
             engine = Engine(Cuda(torch.device("cuda")), 4, 256, dtype, device="cuda")

@@ -12,10 +12,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ftruntime.ftar import Engine, Patience, cuda_driver
-from ftruntime.ftar.flags import ABSENT
-from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.stream import Threads, thread_setup
+from ftruntime.ftar import Engine, Patience
+from ftruntime.ftar.device import cuda_driver
+from ftruntime.ftar.device.flags import ABSENT
+from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.stream import Threads, thread_setup
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.geometry import geometry
 

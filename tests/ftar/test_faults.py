@@ -13,11 +13,11 @@ import pytest
 
 from ftruntime.ftar import Failure, Patience
 from ftruntime.ftar import communicator as communicators
-from ftruntime.ftar.cards import Process
+from ftruntime.ftar.device.processor import Processor
 from ftruntime.ftar.grants import CUT_DRAIN_S, DRAIN_S, Writer
-from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.wire import Done, Failed, Gone, Heard, Quiet, WireError
-from ftruntime.ftar.wire_errors import CLASSES, error_class
+from ftruntime.ftar.transport.member_cards import Process
+from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Quiet, WireError
+from ftruntime.ftar.transport.wire_errors import CLASSES, error_class
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Chunk, Join

@@ -13,12 +13,13 @@ import numpy as np
 import pytest
 import torch
 
-from ftruntime.ftar import Failure, NativeLoop, Patience, backends, native_loop
-from ftruntime.ftar.flags import FIELDS
+from ftruntime.ftar import Failure, NativeLoop, Patience, backends
+from ftruntime.ftar.device.flags import FIELDS
+from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.sum_buffers import MAX_BUFFERS, SumBuffers
 from ftruntime.ftar.grants import CUT_DRAIN_S
+from ftruntime.ftar.native import loop as native_loop
 from ftruntime.ftar.native_exchange import NativeExchange
-from ftruntime.ftar.processor import Processor
-from ftruntime.ftar.sum_buffers import MAX_BUFFERS, SumBuffers
 from ftruntime.native import BuildError
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError, ErrorClass
@@ -128,7 +129,7 @@ def test_a_late_write_lands_in_memory_that_nobody_uses(writes):
 def test_a_device_allocates_no_buffer_after_the_first_round(monkeypatch):
     buffers = SumBuffers(torch.device("meta"))
     held = [buffers.take(SIZES)]
-    monkeypatch.delattr("ftruntime.ftar.sum_buffers.allocate")
+    monkeypatch.delattr("ftruntime.ftar.device.sum_buffers.allocate")
     held += [buffers.take(SIZES) for _ in range(MAX_BUFFERS)]
     assert [views is not None for views in held] == [True] * MAX_BUFFERS + [False]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from ftruntime.ftar.nixl_wire import NixlWire
-from ftruntime.ftar.wire_errors import CLASSES
+from ftruntime.ftar.transport.nixl_wire import NixlWire
+from ftruntime.ftar.transport.wire_errors import CLASSES
 from ftruntime.protocol.ids import MemberId
 from tests.driver.namespace import namespace
 

@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from ftruntime.ftar.rendezvous import GROUPS, Rendezvous
+from ftruntime.ftar.library.rendezvous import GROUPS, Rendezvous
 from ftruntime.ftar.waiting import Failure
 from ftruntime.protocol.ids import MemberId
 

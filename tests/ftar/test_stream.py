@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ftruntime.ftar import stream
-from ftruntime.ftar.engine import Engine
-from ftruntime.ftar.processor import Processor
+from ftruntime.ftar.device import stream
+from ftruntime.ftar.device.engine import Engine
+from ftruntime.ftar.device.processor import Processor
 
 
 class Broken:

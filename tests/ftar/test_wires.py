@@ -13,10 +13,10 @@ import torch
 
 from conformance.wires import WireConformance
 from conformance.wires.suite import End, until
-from ftruntime.ftar.memory_wire import MemoryWire, Net
-from ftruntime.ftar.nixl_wire import EARLY, NUMBER, Card, _Stream
-from ftruntime.ftar.wire import Gone, WireError, encode
-from ftruntime.ftar.wire_errors import error_class, is_dead
+from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
+from ftruntime.ftar.transport.nixl_wire import EARLY, NUMBER, Card, _Stream
+from ftruntime.ftar.transport.wire import Gone, WireError, encode
+from ftruntime.ftar.transport.wire_errors import error_class, is_dead
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk
@@ -34,7 +34,7 @@ class TestNixlWire(WireConformance):
     @pytest.fixture
     def make(self):
         pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
-        from ftruntime.ftar.nixl_wire import NixlWire
+        from ftruntime.ftar.transport.nixl_wire import NixlWire
 
         return NixlWire
 

@@ -9,7 +9,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from ftruntime.ftar import cuda_driver
+from ftruntime.ftar.device import cuda_driver
 
 torch = pytest.importorskip("torch")
 

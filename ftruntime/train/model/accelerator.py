@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.driver.compute_memory import OnHost, Place
-from ftruntime.ftar.cuda_driver import ignore_graph_captures
+from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
 from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from ftruntime.ftar.cuda_driver import active_context, pin
+from ftruntime.ftar.device.cuda_driver import active_context, pin
 from ftruntime.memory import MAPPED, Bytes, mapped
 
 

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ftruntime.ftar.flags import EXACT_BYTES
+from ftruntime.ftar.device.flags import EXACT_BYTES
 from ftruntime.train.model.layout import ReplicaLayout
 
 from .buffers import Buffers

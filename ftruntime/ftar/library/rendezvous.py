@@ -14,14 +14,13 @@ from collections.abc import Callable
 
 from torch.distributed import Store
 
+from ftruntime.ftar.waiting import check_given_up, failure, first_line, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.stores.tcp.guarded import GuardedStore
 from ftruntime.stores.tcp.line import DIAL_S, dial
 from ftruntime.wire import Endpoint
 from ftruntime.wire.gate import Sponsor
-
-from .waiting import check_given_up, failure, first_line, rest
 
 REACH_S = 5.0  # timeout of a request to a member's store
 GROUPS = "group/"  # prefix of the keys that a library writes for a round's group

@@ -1,4 +1,4 @@
-"""The Python side of ``native_loop.cpp``: builds it, and passes it memory and rounds (docs/ftar.md)."""
+"""The Python side of ``loop.cpp``: builds it, and passes it memory and rounds (docs/ftar.md)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
+from ftruntime.ftar.device import flags
+from ftruntime.ftar.transport.nixl_wire import agent_name, c_library
+from ftruntime.ftar.transport.wire import WireError
 from ftruntime.native import build_library
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.protocol.layout import layout
-
-from . import flags
-from .nixl_wire import agent_name, c_library
-from .wire import WireError
 
 SIGNALS_VERSION: Final = 1  # of ``Signal`` in native_round.h
 CONSTANTS: Final = ("TAIL", "HEADS", "LINE", "FIELDS", "UNIT", "ABSENT", "ZEROS")

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from ftruntime.ftar.waiting import failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
 
 from .engine import Engine
 from .stream import thread_setup
-from .waiting import failure, first_line, is_there, rest
 
 WATCH_S: Final = 20e-3  # between checks of the device when all buckets are launched
 

@@ -20,15 +20,15 @@ from typing import Any, Final, Protocol, TypeAlias
 import torch
 import torch.distributed as dist
 
+from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
+from ftruntime.ftar.device.stream import catch_up
+from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, first_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
 
-from .cuda_driver import ignore_graph_captures
 from .reconfigurable import AVAILABLE, ReconfigurableGloo
 from .rendezvous import GROUPS, Rendezvous
-from .stream import catch_up
-from .waiting import Failure, as_they_come, check_given_up, failure, first_line, rest
 
 Group: TypeAlias = Any  # a process group of torch
 _c10d: Any = dist  # which groups it has depends on the build of torch

@@ -1,0 +1,1 @@
+"""Sums chunks on a GPU with kernels, or on a CPU thread."""

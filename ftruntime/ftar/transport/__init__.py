@@ -1,0 +1,1 @@
+"""Moves chunks between members with one-sided writes."""
