@@ -22,7 +22,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from emulator.journals.run_log import entries_of
+from conformance.journals.run_log import entries_of
 from ftruntime.driver.background_checks import checksums
 from ftruntime.protocol.config import Timeouts
 from ftruntime.train import Trainer

@@ -24,10 +24,10 @@ from pathlib import Path
 import psutil
 import torch
 
-from emulator.journals.run_log import entries_of
-from ftruntime.observe.store_query import Unreachable, connect, look
+from conformance.journals.run_log import entries_of
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.stores.query import Unreachable, connect, look
 from ftruntime.train import Trainer
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -24,7 +24,7 @@ import psutil
 
 from benchmarks.titan_assets import write_assets
 from conformance.checker import check
-from emulator.journals.run_log import whole_log
+from conformance.journals.run_log import whole_log
 
 ROOT = Path(__file__).resolve().parents[1]
 TITAN = (

@@ -18,7 +18,7 @@ import os
 import sys
 from pathlib import Path
 
-from ftruntime.observe.store_query import CONNECT, kept_token
+from ftruntime.stores.query import CONNECT, kept_token
 from tests.driver.launched import SCRIPT, Launched
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import (

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from ftruntime.observe.store_query import Unreachable
+from ftruntime.stores.query import Unreachable
 from ftruntime.wire import Endpoint
 from tests.driver.launched import FTHSDP, SCRIPT, Launched
 from tests.stores.etcd import Etcd

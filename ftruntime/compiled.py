@@ -17,7 +17,7 @@ from typing import Any
 VARIABLE = "FTHSDP_COMPILED"
 OFF = "off"
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("ftruntime/protocol", "ftruntime/store", "ftruntime/log", "emulator", "faultinject")
+PACKAGES = ("ftruntime/protocol", "ftruntime/log", "emulator", "faultinject")
 BUILDERS = ("ftruntime/binding.py", "ftruntime/build.py")
 STAMP = "sources.sha256"
 LIBRARY = "fthsdp_core"  # one library holds the code of all modules
@@ -36,7 +36,7 @@ _EMULATOR = (
 # as ``frozen``. An interpreted class cannot inherit from a compiled one.
 CORE = (
     "ftruntime.log.eventlog",
-    "ftruntime.store.register",
+    "ftruntime.protocol.register",
     "faultinject.recognise",
     *(f"ftruntime.protocol.{name}" for name in _PROTOCOL.split()),
     *(f"emulator.{name}" for name in _EMULATOR.split()),

@@ -18,7 +18,7 @@ FILE_LINES = 600
 FUNCTION_LINES = 60
 SELF_EVIDENT_LINES = 8  # a class or function this short may do without a docstring
 
-PURE = ("ftruntime/protocol", "ftruntime/store")  # no I/O in here (design 2)
+PURE = ("ftruntime/protocol",)  # no I/O in here (design 2)
 
 # What could bring a clock, chance, or the outside world in.
 IMPURE = frozenset(
@@ -171,29 +171,50 @@ def test_arrows_point_one_way(file):
     assert not {name.split(".")[0] for name in _imports(file)} & refused
 
 
-# Folders of the emulator, the lowest first: an import may only point down.
-FLOORS = (
-    ("engine",),
-    ("devices",),
-    ("cluster", "config"),
-    ("job", "results"),
-    ("faults", "shortcuts"),
-    ("emulation.py",),
-    ("workers",),
-    ("realtime",),
-    ("runs",),
-)
+# The folders of a package, the lowest first: an import may only point down. The folders of a floor are
+# separated by spaces. A folder on a floor may import no folder that is missing here.
+FLOORS = {
+    "emulator": (
+        "engine",
+        "devices",
+        "cluster config",
+        "job results",
+        "faults shortcuts",
+        "emulation.py",
+        "workers",
+        "realtime",
+        "runs",
+    ),
+    "ftruntime": (
+        "protocol",
+        "log wire data",
+        "checkpoints",
+        "observe",
+        "stores",
+        "ftar",
+        "driver",
+        "launch",
+        "train",
+    ),
+    "ftruntime/train": ("model", "membership", "state", "checkpoints", "feeds", "loop", "shrink"),
+    "ftruntime/driver": ("peers", "device", "handlers"),
+    "ftruntime/ftar": ("transport", "device", "library native"),
+}
 
 
-@each(_of("emulator"))
-def test_imports_of_the_emulator_point_down(file):
-    floors = {folder: number for number, folders in enumerate(FLOORS) for folder in folders}
-    own = Path(file).parts[1]
-    for other in sorted(_imported_files(file)):
-        folder = Path(other).parts[1]
-        if own in floors and other.startswith("emulator/") and folder != own:
-            below = floors.get(folder, len(FLOORS)) < floors[own]
-            assert below, f"imports {other}, which is not below emulator/{own} (FLOORS in this test)"
+@pytest.mark.parametrize("package", FLOORS)
+def test_imports_between_folders_point_down(package):
+    floors = {folder: number for number, folders in enumerate(FLOORS[package]) for folder in folders.split()}
+    wrong = []
+    for file in _of(package):
+        own = Path(file).relative_to(package).parts[0]
+        for other in sorted(_imported_files(file) & set(_of(package))):
+            folder = Path(other).relative_to(package).parts[0]
+            shared_file = folder.endswith(".py") and package != "emulator"
+            if own in floors and folder != own and not shared_file:
+                if floors.get(folder, len(floors)) >= floors[own]:
+                    wrong.append(f"{file} imports {other}")
+    assert not wrong, "\n".join(["these imports do not point down (FLOORS in this test):", *wrong])
 
 
 @cache
@@ -256,7 +277,7 @@ def test_no_files_import_each_other_in_a_circle():
 def test_the_protocol_and_its_register_do_no_io(file):
     for name in _imports(file):
         top, parts = name.split(".")[0], name.split(".")
-        own = "/".join(parts[:2]) in (PURE if file.startswith("ftruntime/store/") else PURE[:1])
+        own = "/".join(parts[:2]) in PURE
         pure = top in sys.stdlib_module_names and top not in IMPURE
         assert own or pure or top == "msgspec", f"{file} imports {name}"
 

@@ -17,9 +17,8 @@ from conformance.examples import Failures, example_settings
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import successor
 from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.register import Lease, Register
 from ftruntime.protocol.registry import genesis
-from ftruntime.store import Register
-from ftruntime.store.register import Lease
 
 from .describe import contrast, line
 from .member import Member

@@ -1,4 +1,4 @@
-"""What a network with one-sided writes must do for FTAR (``ftruntime.ftar.transport.wire.Wire``, docs/ftar.md).
+"""Tests a network with one-sided writes for FTAR (``ftruntime.ftar.transport.wire.Wire``, docs/ftar.md).
 
     class TestMine(WireConformance):
         @pytest.fixture

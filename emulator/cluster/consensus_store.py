@@ -21,7 +21,7 @@ from ftruntime.protocol import store
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica
-from ftruntime.store import Register
+from ftruntime.protocol.register import Register
 
 from ..engine.kernel import Kernel
 

@@ -11,6 +11,7 @@ from typing import ClassVar
 import torch
 from msgspec.structs import asdict, replace
 
+from conformance.journals.run_log import Folding, write_folding
 from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
@@ -22,7 +23,6 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
-from ..journals.run_log import Folding, write_folding
 from .faults import DEVICE_ERRORS, OF_THE_NETWORK
 from .folded_ranks import FoldedLeader
 from .miniature import Miniature

@@ -22,12 +22,12 @@ from queue import SimpleQueue
 
 from msgspec.structs import replace
 
+from conformance.journals.run_log import FAULTS, INJECTED
 from ftruntime.driver import Settings
 from ftruntime.driver.process import AGAIN, OWN_FAULT
 from ftruntime.launch.parent_death import bound
 from ftruntime.observe import Observe, say
 
-from ..journals.run_log import FAULTS, INJECTED
 from .report import append_line
 from .settings import Rehearsal
 from .small_shard import BUCKET_BYTES, SmallShard

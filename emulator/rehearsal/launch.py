@@ -12,6 +12,7 @@ import time
 from functools import partial
 from typing import IO
 
+from conformance.journals.run_log import FAULTS
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 from ftruntime.launch.meeting import MeetingPoint
@@ -22,7 +23,6 @@ from ftruntime.wire import Loop
 
 from ..gpu.exchange import REAL_RANKS
 from ..gpu.models import parse_gpus
-from ..journals.run_log import FAULTS
 from .faults import struck_file
 from .forks import Forked, ForkServer
 from .program import preload

@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 
+from conformance.journals.run_log import FAULTS
 from faultinject import AnyFault, kind_of
 from faultinject.vocabulary import Pause, StoreRestart
 from ftruntime.observe import say
@@ -22,10 +23,9 @@ from ftruntime.protocol.ids import Address
 from ftruntime.protocol.store import CasDone
 from ftruntime.wire import Frame
 
-from ..journals.fault_points import PointedDriver
-from ..journals.run_log import FAULTS
 from .faults import is_shared, point_of, struck_file, victims
 from .network import STORE, DelayLines, Network
+from .pointed_driver import PointedDriver
 from .report import append_line
 from .settings import Rehearsal
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from conformance.journals.run_log import read_folding
 from faultinject import kind_of
 
 from ..gpu.models import format_bytes
-from ..journals.run_log import read_folding
 from .faults import struck_file, victims
 from .report import Failure, Finding, Report, Sizes, Usage
 from .settings import Rehearsal

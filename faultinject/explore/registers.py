@@ -10,7 +10,7 @@ from ftruntime.protocol.head import Fate, Head, Status
 from ftruntime.protocol.ids import Lineage, MemberId, Replica
 from ftruntime.protocol.ledger import Ledger
 from ftruntime.protocol.plan import Kind, Plan
-from ftruntime.store import Register
+from ftruntime.protocol.register import Register
 
 from .keys import key
 from .nodes import Nodes

@@ -20,8 +20,8 @@ from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Address, Lineage, MemberId, Replica, Step
 from ftruntime.protocol.plan import Target, lineage_root
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.register import Register
 from ftruntime.protocol.shrink import ShrunkLayout
-from ftruntime.store import Register
 
 from .world_device import WorldDevice
 

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from conformance.checker import BadEntry, CorruptLog, Result, check
-from emulator.journals.run_log import whole_log
+from conformance.journals.run_log import whole_log
 from emulator.results.summary import invariants_table
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import msgspec
 
 from conformance.checker import Entry, LogReader, Result, check
+from conformance.journals.run_log import CONFIG, whole_log
 from emulator.config.settings import RunSettings
-from emulator.journals.run_log import CONFIG, whole_log
 from emulator.results.run_folder import EVENTS, RunDir
 from emulator.runs.progress import Progress
 from emulator.runs.run import RunError, run

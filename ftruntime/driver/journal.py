@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.clock_names import record_clock
+from ftruntime.log.clock_names import record_clock
 from ftruntime.log.eventlog import Entry, whole_blocks
 from ftruntime.stores.wal import write_all
 from ftruntime.wire import closed_in_children

@@ -19,11 +19,11 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
 from ftruntime.observe import say
-from ftruntime.observe.store_query import Connect, kept_token
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim
+from ftruntime.stores.query import Connect, kept_token
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 

@@ -1,6 +1,6 @@
 """Tells a mistake in the script or the data from a failure of hardware: it comes back at the same place.
 
-A rank that dies of an exception names its step and its first sample (``ftruntime/train/membership/failure_report.py``).
+A rank that dies of an exception names its step and its first sample (``failure_report.py``).
 After the loop, after a hang, or when its device or all-reduce fails, it names only the step. One that calls
 ``sys.exit`` names nothing, so the launcher adds the step that the job has reached.
 

@@ -11,11 +11,11 @@ from typing import Final
 import click
 
 from ftruntime.driver.peers.operator import EVENTS, OPERATOR, OperatorReply, OperatorRequest, decode_reply
-from ftruntime.observe.store_query import Connect
-from ftruntime.observe.store_query import connect as known
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Replica
 from ftruntime.stores import RankEndpoint, StoreCallbacks, connect, where
+from ftruntime.stores.query import Connect
+from ftruntime.stores.query import connect as known
 from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, checked_token
 
 SECONDS: Final = 10.0  # for all answers

@@ -1,4 +1,4 @@
-"""Consensus stores that members reach over the network; ``ftruntime.store`` is the register they serve."""
+"""Consensus stores that members reach over the network. Each serves ``ftruntime.protocol.register``."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import msgspec
 
 from ftruntime.protocol import store
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.store import Register
+from ftruntime.protocol.register import Register
 
 from .claim import Claim
 from .messages import RankEndpoint

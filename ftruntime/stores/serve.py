@@ -11,8 +11,8 @@ import signal
 import sys
 from pathlib import Path
 
-from ftruntime.clock_names import record_clock
 from ftruntime.limits import notice_seconds
+from ftruntime.log.clock_names import record_clock
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 

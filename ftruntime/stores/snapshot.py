@@ -7,7 +7,7 @@ import msgspec
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.protocol.record import Record
-from ftruntime.store import Lease, Register
+from ftruntime.protocol.register import Lease, Register
 
 from .messages import RankEndpoint
 

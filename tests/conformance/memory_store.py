@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.stores import Served
 from ftruntime.protocol import store as s
-from ftruntime.store import Register
+from ftruntime.protocol.register import Register
 from ftruntime.stores import StoreCallbacks
 from ftruntime.stores.messages import Changed, CurrentState, RankEndpoints
 from ftruntime.stores.snapshot import sit

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 from conformance.broken import Misuse
 from conformance.stores import Place, Served
+from fthsdp.commands.status import status
 from ftruntime import plugins
-from ftruntime.observe.command import status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import StoreContent, StoreUnavailable, Where, where
 from ftruntime.wire import Endpoint

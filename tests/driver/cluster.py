@@ -10,7 +10,7 @@ import msgspec
 
 from conformance.checker import check
 from conformance.checker.reader import LogReader
-from emulator.journals.run_log import meta_of, state_of
+from conformance.journals.run_log import meta_of, state_of
 from ftruntime.driver import Settings
 from ftruntime.driver.journal import Journal
 from ftruntime.launch import Launcher

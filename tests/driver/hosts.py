@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from emulator.journals.heads import from_changes, heads
+from conformance.journals.heads import from_changes, heads
 from ftruntime.stores import Where
 from tests.stores.etcd import Etcd
 from tests.stores.served import TOKEN, start_store, start_tcpstore

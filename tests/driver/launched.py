@@ -11,9 +11,9 @@ import time
 
 import psutil
 
-from ftruntime.observe.store_query import Connect, look
 from ftruntime.protocol import store as s
 from ftruntime.stores import StoreCallbacks, connect, where
+from ftruntime.stores.query import Connect, look
 from ftruntime.stores.tcp.guarded import PRIVATE_NETWORK
 from ftruntime.wire import Loop, PeerIdentity
 from tests.stores.served import ROOT, TOKEN

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from ftruntime.observe import Observe
-from ftruntime.observe.store_query import Connect, look
+from ftruntime.stores.query import Connect, look
 from tests.stores.disk import fill, small_disk
 from tests.stores.served import TOKEN
 

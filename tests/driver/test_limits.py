@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from conformance.checker.reader import LogReader
-from emulator.journals.run_log import whole_log
+from conformance.journals.run_log import whole_log
 from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, watchdog
 from ftruntime.driver.handlers import wait_reports as waits
 from ftruntime.launch import preflight
@@ -23,9 +23,9 @@ from ftruntime.launch.error_output import ErrorOutput
 from ftruntime.limits import LIVES_KEPT
 from ftruntime.observe import Observe, ObservedEvent
 from ftruntime.observe.log import Log
-from ftruntime.observe.store_query import Connect, look
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import Where, where
+from ftruntime.stores.query import Connect, look
 from ftruntime.wire import Loop
 from tests.stores.served import ROOT, TOKEN, start_store
 from tests.wire.pair import turn_until

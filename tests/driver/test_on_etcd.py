@@ -7,8 +7,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from fthsdp.commands.status import status
 from ftruntime.observe import Observe
-from ftruntime.observe.command import status
 from tests.stores.etcd import needs_etcd
 from tests.stores.served import TOKEN
 

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from fthsdp.commands.status import status
 from ftruntime.observe import Observe
-from ftruntime.observe.command import status
 from tests.stores.served import TOKEN
 
 from .cluster import CONFIG, Cluster

@@ -12,7 +12,7 @@ import time
 
 import msgspec
 
-from emulator.journals.fault_points import PointedDriver
+from emulator.rehearsal.pointed_driver import PointedDriver
 from ftruntime.driver.journal import Journal
 
 

@@ -7,8 +7,8 @@ import random
 
 from conformance.checker import check
 from conformance.checker.run import STATE, WORK
-from emulator.journals.merge import Logs, merge
-from emulator.journals.run_log import framed
+from conformance.journals.merge import Logs, merge
+from conformance.journals.run_log import framed
 
 ONE = frozenset({"a"})
 SITES = ("cluster", "unrecorded", "etcd", "store_apart")

@@ -12,12 +12,12 @@ import pytest
 from click.testing import CliRunner
 
 from conformance.checker.reader import LogReader, write
-from emulator.journals.merge import merge
-from emulator.journals.run_log import entries_of
+from conformance.journals.merge import merge
+from conformance.journals.run_log import entries_of
 from faultinject.vocabulary import Crash
 from fthsdp.cli import main
-from ftruntime.clock_names import UNKNOWN, clock_name, recorded_clocks
 from ftruntime.driver.journal import Journal
+from ftruntime.log.clock_names import UNKNOWN, clock_name, recorded_clocks
 from ftruntime.protocol.errors import ConfigError
 
 from .skewed import SITES, judged, skewed, split, violated

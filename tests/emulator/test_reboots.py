@@ -1,6 +1,6 @@
 """Journals of a job that was continued after a reboot are merged in the order of their events."""
 
-from emulator.journals.reboots import join_boots
+from conformance.journals.reboots import join_boots
 
 
 def test_lives_of_a_later_boot_come_after_all_that_earlier_ones_wrote():

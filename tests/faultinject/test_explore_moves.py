@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from faultinject.explore import Bounds, explore, walk
+from ftruntime.protocol import register
 from ftruntime.protocol import store as s
 from ftruntime.protocol.client import StoreClient
-from ftruntime.store import register
 
 NOTHING = {"crashes": 0, "lost_answers": 0, "timers": 0, "rounds": 1}
 

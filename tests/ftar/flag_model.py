@@ -1,4 +1,4 @@
-"""A model of what host and kernel tell each other (ftruntime/ftar/device/flags.py), and a search of all it can do.
+"""A model of the flags between host and kernel (ftruntime/ftar/device/flags.py), and a search of its states.
 
 Memory is weak: a store waits in its writer's buffer and may overtake other stores, but a store with *release*
 comes after all that were before it. A load may have been made earlier than it stands, unless an *acquire* is

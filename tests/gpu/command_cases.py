@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 
 from conformance.checker import check
+from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
-from emulator.journals.run_log import whole_log
 from faultinject import load
 from fthsdp.cli import main
 

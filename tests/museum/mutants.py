@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from ftruntime.protocol import advance, intent, messages, planner, recovery, store
+from ftruntime.protocol import advance, intent, messages, planner, recovery, register, store
 from ftruntime.protocol.advance import Next
 from ftruntime.protocol.catch_up_path import CatchUpPath, Holding
 from ftruntime.protocol.client import StoreClient
@@ -24,13 +24,13 @@ from ftruntime.protocol.leader import Leader
 from ftruntime.protocol.member import ORDERS, Member
 from ftruntime.protocol.plan import Base
 from ftruntime.protocol.record import Held
+from ftruntime.protocol.register import Register
 from ftruntime.protocol.ring import Ring
 from ftruntime.protocol.ring_flow import Flow
 from ftruntime.protocol.run import RunState as RunState
 from ftruntime.protocol.session import Phase, Session
 from ftruntime.protocol.share import ShareState as ShareState
 from ftruntime.protocol.tap import TapSink, TapSource
-from ftruntime.store import Register, register
 
 
 @contextmanager

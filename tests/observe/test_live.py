@@ -15,9 +15,9 @@ import pytest
 from click.testing import CliRunner
 
 from emulator.workers.ports import free_port
+from fthsdp.commands.status import status
 from ftruntime.observe import Observe
-from ftruntime.observe.command import status
-from ftruntime.observe.store_query import Connect, look
+from ftruntime.stores.query import Connect, look
 from tests.driver.cluster import CONFIG, Cluster
 from tests.stores.served import TOKEN
 

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from emulator.results.lost_time import attribute
+from fthsdp.commands.status import status as status_command
 from ftruntime.observe import Board, Failure, Observe, Observer, Report, StallClock, observed
-from ftruntime.observe.command import status as status_command
 from ftruntime.observe.log import Log
 from ftruntime.observe.report import MOST_BYTES
 from ftruntime.observe.status import status

@@ -11,7 +11,7 @@ from threading import Thread
 import pytest
 
 from fthsdp.cli import main
-from ftruntime.observe.command import frame
+from fthsdp.commands.status import frame
 from ftruntime.observe.serve import LivePage, address
 from ftruntime.protocol.errors import ConfigError
 from tests.browser import needs_a_browser, opened

@@ -7,9 +7,9 @@ import os
 import pytest
 from rich.console import Console
 
+from fthsdp.commands.status import shown
 from ftruntime.observe import short
-from ftruntime.observe.command import shown
-from ftruntime.observe.store_query import CONNECT, Connect, kept_token
+from ftruntime.stores.query import CONNECT, Connect, kept_token
 
 TOKEN = "a token of sixteen and more"
 

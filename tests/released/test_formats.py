@@ -9,19 +9,19 @@ import pytest
 
 import faultinject
 from conformance.checker import LogReader
+from conformance.journals.run_log import Folding, read_config, read_folding, write_folding
 from conformance.results import load as load_report
 from emulator.config.settings_file import make_settings
-from emulator.journals.run_log import Folding, read_config, read_folding, write_folding
 from emulator.results.run_folder import RunDir
 from fthsdp.commands.faults import _reached
 from fthsdp.fuzz.replay import read_case
 from ftruntime.checkpoints import PlainShelf, manifest, newest
 from ftruntime.driver.journal import Journal
 from ftruntime.formats import header, refusal, refusal_of_json
-from ftruntime.observe.store_query import connect
 from ftruntime.protocol.config import LATER, JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DurableRegister, history_of
+from ftruntime.stores.query import connect
 from tests.released import surface
 from tests.released.test_surface import RELEASED
 

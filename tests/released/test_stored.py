@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 import faultinject
 from conformance.checker import LogReader
+from conformance.journals.run_log import read_config
 from conformance.results import load as load_report
-from emulator.journals.run_log import read_config
 from faultinject.recorded import read_events
 from fthsdp.cli import main
 from fthsdp.fuzz.replay import read_case
@@ -24,8 +24,8 @@ from fthsdp.validate.answer import Answer
 from fthsdp.validate.job_file import read_job
 from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.register import Register
 from ftruntime.protocol.store import View
-from ftruntime.store import Register
 from ftruntime.stores import DurableRegister, history_of
 
 HERE = Path(__file__).parent

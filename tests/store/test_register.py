@@ -8,8 +8,8 @@ from ftruntime.protocol import store
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import Held, Record, Stance
+from ftruntime.protocol.register import Register
 from ftruntime.protocol.registry import genesis, register
-from ftruntime.store import Register
 
 JOB = JobConfig(replicas=2, ranks_per_replica=1)
 OLD, NEW = MemberId(0, 1), MemberId(0, 2)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from ftruntime.observe import Failure, Report
-from ftruntime.observe.store_query import Unreachable
+from ftruntime.stores.query import Unreachable
 from tests.driver.launched import Launched
 
 from .etcd import Etcd, needs_etcd

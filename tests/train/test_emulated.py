@@ -16,7 +16,7 @@ import pytest
 pytest.importorskip("torch")
 
 from conformance.checker import check
-from emulator.journals.run_log import whole_log
+from conformance.journals.run_log import whole_log
 
 from .running import ROOT, TIMEOUTS, await_line, held, rank_of
 

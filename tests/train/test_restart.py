@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("torch")
 
 from conformance.checker import check
-from emulator.journals.run_log import FAULTS, whole_log
+from conformance.journals.run_log import FAULTS, whole_log
 from ftruntime.checkpoints import manifest, newest
 from ftruntime.wire import Loop
 from tests.wire.pair import turn_until

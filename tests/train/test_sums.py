@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("torch")
 
 from conformance.checker import check
-from emulator.journals.run_log import FAULTS, whole_log
+from conformance.journals.run_log import FAULTS, whole_log
 
 from .running import ROOT, SMALL, await_line, end_equal, held, rank_of
 

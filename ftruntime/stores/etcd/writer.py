@@ -1,4 +1,4 @@
-"""Register requests as etcd transactions, with the conditions of ``ftruntime.store.Register``.
+"""Register requests as etcd transactions, with the conditions of ``ftruntime.protocol.register.Register``.
 
 Superseded members are fenced by the condition that no key of a later incarnation exists. A compare-and-set
 needs the expected head beforehand: for its revision, and to find the incarnations that the new head adds.
@@ -14,7 +14,7 @@ from aetcd import rpc
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head, follows
 from ftruntime.protocol.ids import MemberId
-from ftruntime.store.register import EMPTY
+from ftruntime.protocol.register import EMPTY
 from ftruntime.stores.messages import RankEndpoint
 
 from .book import Book

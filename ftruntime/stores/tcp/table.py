@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ftruntime.store import Register
+from ftruntime.protocol.register import Register
 from ftruntime.stores.messages import Changed, RankEndpoints
 from ftruntime.stores.snapshot import Seats, Snapshot, snapshot
 

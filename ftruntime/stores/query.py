@@ -11,15 +11,14 @@ from typing import Any
 import msgspec
 
 from ftruntime.formats import refusal_of_json
+from ftruntime.observe.report import Report
+from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.store import View
 from ftruntime.stores import StoreUnavailable, read_status
 from ftruntime.stores import where as parsed
 from ftruntime.stores.messages import StatusReply, StatusRequest
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
-
-from .report import Report
-from .status import status
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner
 FORMAT = 1  # of that file, which has no number: the first release refuses keys that it does not know

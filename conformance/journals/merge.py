@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from conformance.checker import Entry, corrupt
 from conformance.checker.faults import touched
-from ftruntime.clock_names import UNKNOWN
+from ftruntime.log.clock_names import UNKNOWN
 from ftruntime.protocol.errors import ConfigError
 
 from .causes import TRAINED, WITHOUT_LIFE, Causes, life_of

@@ -13,11 +13,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ftruntime.observe.serve import LivePage
+from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
-
-from .serve import LivePage
-from .stderr import plain
-from .store_query import Connect, Unreachable, connect, look
+from ftruntime.stores.query import Connect, Unreachable, connect, look
 
 EXAMPLES = """\b
 Examples:

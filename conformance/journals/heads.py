@@ -9,12 +9,12 @@ import msgspec
 
 from conformance.checker import Entry
 from ftruntime.log import HeadLog
-from ftruntime.observe.store_query import CONNECT, Connect
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.record import Record
-from ftruntime.store import Lease, Register
+from ftruntime.protocol.register import Lease, Register
 from ftruntime.stores import history_of, where
+from ftruntime.stores.query import CONNECT, Connect
 
 Past = Iterable[tuple[float, s.Change]]
 

@@ -16,9 +16,9 @@ import msgspec
 from conformance.checker import BadEntry, Entry, LogReader
 from conformance.checker.entries import typed
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.clock_names import recorded_clocks
 from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
 from ftruntime.formats import refusal_of_json
+from ftruntime.log.clock_names import recorded_clocks
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning

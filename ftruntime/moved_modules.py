@@ -1,0 +1,48 @@
+"""Keeps the module names of earlier releases importable, as listed in ``moved_modules.txt``.
+
+An old name gives the very module that the new name gives, so classes and patches are shared. Nothing is
+imported before a program asks for an old name.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+PACKAGES: Final = ("ftruntime.", "emulator.")
+
+
+@cache
+def new_names() -> dict[str, str]:
+    """Return today's name for each old name of a module."""
+    lines = Path(__file__).with_suffix(".txt").read_text(encoding="ascii").splitlines()
+    return dict(line.split() for line in lines if not line.startswith("#"))
+
+
+class MovedModules:
+    """Finds and loads a module by its old name. It must be first in ``sys.meta_path``: otherwise the files of
+    a moved package would be found through its new path, and loaded a second time."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name.startswith(PACKAGES) and name in new_names():
+            return ModuleSpec(name, self)  # type: ignore[arg-type]
+        return None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Replace the empty ``module`` with the moved one. Python returns what ``sys.modules`` holds."""
+        moved = import_module(new_names()[module.__name__])
+        for old, new in new_names().items():
+            # A package that became one module has no path in which Python would look for its files.
+            if new == moved.__name__ and old.startswith(module.__name__):
+                sys.modules[old] = moved
+
+
+sys.meta_path.insert(0, MovedModules())
