@@ -1,1 +1,1 @@
-"""Event logs of real processes, joined to one."""
+"""Merges the event logs of a real job's processes into the single log that the checker reads."""

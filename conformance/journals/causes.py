@@ -1,4 +1,4 @@
-"""Between which entries of the store's log an entry of a rank must lie in a correct run.
+"""Finds the entries of the store's log between which each entry of a rank must lie in a correct run.
 
 | entry of a rank                              | after                 | before                      |
 |----------------------------------------------|-----------------------|-----------------------------|
@@ -32,11 +32,13 @@ LINEAGE_FIELD: Final = {"initial": 6, "installed": 6, "applied": 14, "shard": 7}
 
 
 def life_of(journal: Sequence[Entry]) -> Life | None:
+    """Return the (replica, incarnation) that wrote ``journal``, or None if the process never registered."""
     return next(((e[2], e[3]) for e in journal if e[0] not in WITHOUT_LIFE), None)
 
 
 class Causes:
-    """An index of the store's log, and of those entries of the launcher that are on the store's clock."""
+    """Indexes the store's log, and the launcher's entries that are on the store's clock, to bound the times
+    of ranks' entries."""
 
     def __init__(self, heads: Sequence[Entry], launcher: Sequence[Entry] = ()) -> None:
         self.registered: dict[Life, float] = {}
@@ -57,7 +59,8 @@ class Causes:
             elif e[0] == "register" and (e[2], e[3]) not in self.registered:
                 if e[2] in newest:
                     self.succeeded[newest[e[2]]] = e[1]
-                newest[e[2]], self.registered[e[2], e[3]] = (e[2], e[3]), e[1]
+                newest[e[2]] = (e[2], e[3])
+                self.registered[e[2], e[3]] = e[1]
             elif e[0] == "final":
                 final = e[3]
                 self._final[final] = self._final.get(final, (e[1], inf))[0], inf
@@ -65,7 +68,9 @@ class Causes:
                 self._final[final] = self._final[final][0], e[1]
 
     def _add_head(self, head: Entry) -> None:
-        time, closed, rollback = head[1], head[7], head[9]
+        time = head[1]
+        closed = head[7]
+        rollback = head[9]
         self._opened.setdefault(head[4], head)
         if closed and closed["outcome"] == "committed":
             self._committed.setdefault(closed["round"], time)
@@ -79,9 +84,12 @@ class Causes:
                 self._promised.setdefault(life, []).append((time, lineage))
 
     def bounds(self, life: Life, journal: Sequence[Entry]) -> tuple[list[float], list[float]]:
-        """The lower and the upper bound of each entry of one process, on the store's clock."""
-        began, ended = self.registered.get(life, -inf), self._exited.get(life, inf)
-        lower, upper = [], []
+        """Return the earliest and the latest possible time of each entry of one process, on the store's
+        clock."""
+        began = self.registered.get(life, -inf)
+        ended = self._exited.get(life, inf)
+        lower = []
+        upper = []
         for entry in journal:
             after, before = self._bounds_of(entry)
             lower.append(after if entry[0] in WITHOUT_LIFE else max(after, began))
@@ -102,14 +110,19 @@ class Causes:
 
 
 def with_own_order(lower: list[float], upper: list[float]) -> tuple[list[float], list[float]]:
-    """An entry also follows the causes of earlier ones, and precedes the effects of later ones."""
+    """Tighten the bounds by the order of the journal: an entry also follows the causes of earlier entries,
+    and precedes the effects of later ones."""
     return list(accumulate(lower, max)), list(accumulate(reversed(upper), min))[::-1]
 
 
 def _bound_by_rollbacks(
     promised: list[tuple[float, str]], journal: Sequence[Entry], lower: list[float], upper: list[float]
 ) -> None:
-    """A rank may hold a state several times. The bounds hold whichever of these times the promise meant."""
+    """Tighten ``lower`` and ``upper`` in place: a rank holds the state that it promised for a rollback at the
+    time of that rollback.
+
+    A rank may hold one state several times. The bounds are valid whichever of these times the promise meant.
+    """
     after, before = with_own_order(lower, [*upper, inf])
     changes = [i for i, e in enumerate(journal) if e[0] in LINEAGE_FIELD and e[0] != "shard"]
     held: dict[str, list[tuple[int, int]]] = {}
@@ -117,7 +130,8 @@ def _bound_by_rollbacks(
         held.setdefault(journal[reached][LINEAGE_FIELD[journal[reached][0]]], []).append((reached, left))
     for time, lineage in promised:
         if possible := [(i, j) for i, j in held.get(lineage, ()) if after[i] < time < before[j]]:
-            reached, left = possible[0][0], possible[-1][1]
+            reached = possible[0][0]
+            left = possible[-1][1]
             if journal[reached][0] != "initial":  # which is held before it is logged
                 upper[reached] = min(upper[reached], time)
             if left < len(journal):

@@ -1,4 +1,4 @@
-"""What became of the head of a job of real processes, as its store remembers it."""
+"""Rebuilds the history of a real job's head (design 3.2) from its store, as entries of the event log."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ Past = Iterable[tuple[float, s.Change]]
 
 
 def heads_of(folder: Path) -> list[Entry]:
-    """Of the run in ``folder``: from the write-ahead log there, or from the etcd that it used.
+    """Return the head entries of the run in ``folder``, read from the write-ahead log there or from the etcd
+    that the run used.
 
-    Raises OSError, DamagedLog, Away, and ConfigError for a store that remembers nothing.
+    Raises OSError, DamagedLog, Away, and ConfigError for a store that keeps no history.
     """
     if (folder / "store").exists():
         return heads(folder / "store")
@@ -36,8 +37,10 @@ def heads_of(folder: Path) -> list[Entry]:
 
 
 def heads(folder: Path) -> list[Entry]:
-    """What the log says of the head, from the store's own write-ahead log."""
-    register, log, found = Register(), HeadLog(), []
+    """Return the head entries by replaying the store's write-ahead log in ``folder``."""
+    register = Register()
+    log = HeadLog()
+    found = []
     for carried in history_of(folder):
         before = register.head
         register.execute(carried.request, carried.time)
@@ -47,8 +50,10 @@ def heads(folder: Path) -> list[Entry]:
 
 
 def from_changes(past: Past) -> list[Entry]:
-    """The same, from all changes that a watch would have brought."""
-    register, log, found = Register(), HeadLog(), []
+    """Return the head entries by replaying all changes that a watch on the store would have delivered."""
+    register = Register()
+    log = HeadLog()
+    found = []
     for when, change in past:
         if isinstance(change, s.RecordChanged):
             register.records[change.record.member] = change.record
@@ -67,5 +72,5 @@ def _live(register: Register) -> list[Record]:
 
 
 def _plain(entries: list[list[object]]) -> list[Entry]:
-    """As they would come from a file."""
+    """Convert ``entries`` to the plain lists and dicts that reading them from a file would give."""
     return [msgspec.msgpack.decode(msgspec.msgpack.encode(entry)) for entry in entries]

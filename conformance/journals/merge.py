@@ -44,8 +44,9 @@ _time = itemgetter(1)
 
 @dataclass
 class Logs:
-    """Each in the order of writing. ``noted``: faults, on the launcher's clock or else the store's.
+    """The logs of one job, each in the order in which it was written.
 
+    ``noted`` holds the faults that somebody recorded, on the launcher's clock or else on the store's.
     ``store_clocks`` is empty for etcd, where each head has the wall-clock time of its writer.
     """
 
@@ -63,7 +64,11 @@ class Logs:
 
 
 class Merged(NamedTuple):
-    """``timed``: differences of times are durations. ``caveats``: lines for whoever reads the verdict."""
+    """The entries of all logs in one order.
+
+    ``timed`` says whether differences of their times are real durations. ``caveats`` are lines to print with
+    the verdict.
+    """
 
     entries: list[Entry]
     timed: bool
@@ -71,7 +76,10 @@ class Merged(NamedTuple):
 
 
 def merge(logs: Logs) -> Merged:
-    """Changes the times in ``logs``. Raises ConfigError for noted faults that cannot be placed."""
+    """Merge ``logs`` into one order, changing the times of their entries in place.
+
+    Raises ConfigError for noted faults that cannot be placed.
+    """
     rebooted = bool(logs.store_clocks) and join_boots(logs.heads, logs.ranks, logs.launcher, logs.noted)
     processes = [process for journal in logs.ranks for process in _processes(journal)]
     if not logs.heads or _has_one_clock(logs, processes):
@@ -98,14 +106,17 @@ def merge(logs: Logs) -> Merged:
 
 
 def _processes(journal: list[Entry]) -> Iterator[tuple[Life, list[Entry]]]:
-    """Processes on different machines may have appended to one file. One that never registered is omitted."""
-    life, first = life_of(journal), 0
+    """Split a journal by process, since processes on different machines may have appended to one file. A
+    process that never registered is omitted."""
+    life = life_of(journal)
+    first = 0
     if life is None:
         return
     for i, entry in enumerate(journal):
         if entry[0] not in WITHOUT_LIFE and entry[3] != life[1]:
             yield life, journal[first:i]
-            life, first = (entry[2], entry[3]), i
+            life = (entry[2], entry[3])
+            first = i
     yield life, journal[first:]
 
 
@@ -115,7 +126,8 @@ def _has_one_clock(logs: Logs, processes: Processes) -> bool:
         return False
     if logs.store_clocks and UNKNOWN not in clocks:
         return True
-    causes, tolerance_s = Causes(logs.heads, logs.launcher), SAME_CLOCK_S if logs.store_clocks else 0.0
+    causes = Causes(logs.heads, logs.launcher)
+    tolerance_s = SAME_CLOCK_S if logs.store_clocks else 0.0
     steady = all(before[1] <= head[1] for before, head in pairwise(logs.heads))
     return steady and all(fits(life, journal, causes, tolerance_s) for life, journal in processes)
 
@@ -147,8 +159,13 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
 
 
 def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
-    """A life ends after its last entry. One that grows waits for a plan without it, and logs none of that."""
-    last, end_s = dict(causes.registered), logs.heads[-1][1]
+    """Place each of the launcher's entries directly after the last entry of its life.
+
+    A life that exits in order to grow is placed later, because it first waits for a plan without it and does
+    not log that wait.
+    """
+    last = dict(causes.registered)
+    end_s = logs.heads[-1][1]
     crashed = {(entry[2], entry[3]) for entry in logs.launcher if entry[0] == "crash"}
     for life, journal in processes:
         last[life] = max(last.get(life, -inf), journal[-1][1])
@@ -159,8 +176,11 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
 
 
 def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], causes: Causes) -> None:
-    """``references``: placed entries of the same clock, with their times as written. A fault keeps its
-    distance to the end of the life that it hit, or else to the next reference."""
+    """Estimate the times of noted faults from ``references``: placed entries of the same clock, each with its
+    time as written.
+
+    A fault keeps its distance to the end of the life that it hit, or else to the next reference.
+    """
     if noted and not references:
         raise ConfigError("no other log has the clock of faults.jsonl: move that file away to judge the rest")
     ends: dict[int, list[tuple[float, Entry]]] = {}
@@ -206,14 +226,16 @@ def _explain(conflict: Conflict) -> str:
 
 
 def _cut_short(processes: Processes, causes: Causes) -> Iterator[str]:
-    """Journals are not synced, so a machine that fails may lose the end of its own."""
+    """Yield a caveat if a journal ends before the last round that its life trained. Journals are not synced,
+    so a machine that fails may lose their ends."""
     short = causes.last_trained.keys() - {life for life, _ in processes}
     for life, journal in processes:
         last = next((e[5] for e in reversed(journal) if e[0] in (*TRAINED, "applied")), -1)
         if last < causes.last_trained.get(life, -1):
             short.add(life)
     if short:
-        life, more = min(short), f" (and of {len(short) - 1} more lives)" if len(short) > 1 else ""
+        life = min(short)
+        more = f" (and of {len(short) - 1} more lives)" if len(short) > 1 else ""
         yield (
             f"a journal of {life[0]}.{life[1]}{more} ends before its round {causes.last_trained[life]}: if "
             "its machine failed or did not share the folder, exactly_once and gradient cannot be judged there"

@@ -21,7 +21,8 @@ TICK_S: Final = 1e-6  # between a cause and its effect
 
 
 class Conflict(NamedTuple):
-    """``early`` precedes its cause, or ``late`` follows its effect, by ``seconds`` together."""
+    """Two entries of a process that no clock offset can place: ``early`` precedes its cause or ``late``
+    follows its effect, by ``seconds`` in total."""
 
     seconds: float
     early: Entry
@@ -31,29 +32,35 @@ class Conflict(NamedTuple):
 def earliest_times(
     life: Life, journal: Sequence[Entry], causes: Causes
 ) -> tuple[list[float], Conflict | None]:
-    """Also returns the largest conflict. A life without any cause in the store's log gets minus infinity."""
+    """Return the earliest possible time of each entry on the store's clock, and the largest conflict, if any.
+
+    The times are minus infinity for a life that has no cause in the store's log.
+    """
     lower, upper = causes.bounds(life, journal)
     times = [time + TICK_S for time in lower]
     decisive = list(journal)  # the entry whose cause determines each time
     for i in range(1, len(times)):
         time = times[i - 1] + max(0.0, journal[i][1] - journal[i - 1][1]) * (1 - DRIFT)
         if time > times[i]:
-            times[i], decisive[i] = time, decisive[i - 1]
+            times[i] = time
+            decisive[i] = decisive[i - 1]
     for i in reversed(range(len(times) - 1)):
         time = times[i + 1] - max(0.0, journal[i + 1][1] - journal[i][1]) * (1 + DRIFT)
         if time > times[i]:
-            times[i], decisive[i] = time, decisive[i + 1]
+            times[i] = time
+            decisive[i] = decisive[i + 1]
     seconds, worst = max((times[i] - upper[i], i) for i in range(len(times)))
     return times, Conflict(seconds, decisive[worst], journal[worst]) if seconds > 0 else None
 
 
 def causal_times(life: Life, journal: Sequence[Entry], causes: Causes) -> list[float]:
-    """For a store's log without a steady clock: each entry directly follows its last cause."""
+    """Return times that put each entry directly after its last cause. This is used when the store's log has
+    no steady clock."""
     lower, _ = with_own_order(*causes.bounds(life, journal))
     return [max(time, causes.registered.get(life, -inf)) + TICK_S for time in lower]
 
 
 def fits(life: Life, journal: Sequence[Entry], causes: Causes, tolerance_s: float) -> bool:
-    """Whether the times as written could be those of the store's clock."""
+    """Return whether the times in ``journal``, as they were written, could be times of the store's clock."""
     bounded = zip(journal, *causes.bounds(life, journal), strict=True)
     return all(lower - tolerance_s <= entry[1] <= upper + tolerance_s for entry, lower, upper in bounded)

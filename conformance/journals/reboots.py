@@ -1,4 +1,4 @@
-"""One time axis for a job that was continued after a reboot, which starts the monotonic clock again."""
+"""Builds one time axis for a job that was continued after a reboot, which resets the monotonic clock."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def join_boots(
 
 
 def _with_boots(entries: Sequence[Entry], lives: Mapping[Life, int]) -> Iterator[tuple[int, Entry]]:
-    boot, last_s = 0, float("-inf")
+    """Yield each entry with the number of the boot in which it was written."""
+    boot = 0
+    last_s = float("-inf")
     for entry in entries:
         boot += entry[1] < last_s - JITTER_S
         if lives and entry[0] not in ("fault", "heal"):
@@ -54,7 +56,11 @@ def _with_boots(entries: Sequence[Entry], lives: Mapping[Life, int]) -> Iterator
 def _nearest_boots(
     guessed: Iterable[tuple[int, Entry]], heads: Sequence[tuple[int, Entry]]
 ) -> Iterator[tuple[int, Entry]]:
-    """The boot whose times are nearest. A life ends after it registered, and before its successor does."""
+    """Yield each entry with the boot whose times are nearest to its own.
+
+    Only boots in which the entry is possible count: a life ends after it registered, and before its successor
+    registers.
+    """
     spans: dict[int, tuple[float, float]] = {}
     registered: dict[int, list[tuple[int, float, int]]] = {}
     for boot, head in heads:

@@ -1,8 +1,9 @@
-"""The one event log of a job of real processes, put together from what each of them wrote (docs/driver.md).
+"""Assembles the event log of a real job from what each of its processes wrote (docs/driver.md).
 
-Its folder has the journals of the processes, the store's write-ahead log, the job's configuration, and
-faults.jsonl if somebody noted what was done to the processes: entries of the log, one JSON array a line, as
-``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. Its times are the launcher's monotonic clock.
+The run folder holds the journals of the processes, the store's write-ahead log and the job's configuration.
+It may also hold faults.jsonl, in which a user records what was done to the processes, one log entry a line,
+such as ``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. The times in that file are those of the
+launcher's monotonic clock.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
 
 
 class Folding(msgspec.Struct, frozen=True):
-    """The ``positions`` that run, for how many ranks each stands, and those that the launcher starts."""
+    """Describes a folded job: the ``positions`` that run, how many ranks each of them stands for, and the
+    positions that the launcher starts."""
 
     positions: tuple[int, ...]
     counts: tuple[int, ...]
@@ -46,7 +48,7 @@ class Folding(msgspec.Struct, frozen=True):
 
 
 def write_folding(folder: Path, folding: Folding) -> None:
-    """All replicas write the same, perhaps at once."""
+    """Store ``folding`` in the run folder. All replicas write the same content, perhaps at the same time."""
     durable(folder / "journals" / FOLDING, msgspec.json.encode(folding))
 
 
@@ -56,8 +58,11 @@ def read_folding(folder: Path) -> Folding | None:
 
 
 def read_config(folder: Path) -> JobConfig:
-    """Raises OSError, ConfigError for a newer format, and msgspec.ValidationError or DecodeError for a file
-    that is none."""
+    """Read the job's configuration from the run folder.
+
+    Raises OSError, ConfigError for a newer format, and msgspec.ValidationError or DecodeError for a file that
+    is not a configuration.
+    """
     return msgspec.json.decode(_read_json(folder / "journals" / CONFIG, FORMAT), type=JobConfig)
 
 
@@ -69,7 +74,10 @@ def _read_json(path: Path, known_format: int) -> bytes:
 
 
 def whole_log(folder: Path) -> list[Entry]:
-    """Of a job that is over, or was ended. Raises OSError, CorruptLog, DamagedLog, msgspec.DecodeError."""
+    """Return the complete event log of a job that has finished or was stopped.
+
+    Raises OSError, CorruptLog, DamagedLog and msgspec.DecodeError.
+    """
     if (folder / "journals" / INCOMPLETE).exists():
         raise ConfigError(
             "its journals were shortened, or their disk was full: launch a long job with --history"
@@ -78,7 +86,8 @@ def whole_log(folder: Path) -> list[Entry]:
 
 
 def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> list[Entry]:
-    """With the first and last entries that the checker needs. The first also carries the ``caveats``."""
+    """Return the merged entries with the opening and closing entries that the checker needs. The opening
+    entry also carries the caveats."""
     entries = with_kills(merged.entries)
     began, end = (entries[0][1], entries[-1][1]) if entries else (0.0, 0.0)
     for entry in entries:
@@ -96,7 +105,8 @@ def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None)
 
 
 def _apply_folding(entries: list[Entry], folding: Folding) -> None:
-    """A rank reports its own resources only, and the launcher numbers its processes from 0."""
+    """Convert entries of a folded job to the whole job, in place: a rank reports only its own resources, and
+    the launcher numbers its processes from 0."""
     counts = dict(zip(folding.positions, folding.counts, strict=True))
     for entry in entries:
         if entry[0] == "resources":
@@ -107,18 +117,24 @@ def _apply_folding(entries: list[Entry], folding: Folding) -> None:
 
 
 def entries_of(folder: Path) -> list[Entry]:
-    """What all have written, by time."""
+    """Return the entries of all processes of the run in ``folder``, ordered by time."""
     return merge(read_logs(folder)).entries
 
 
 def read_logs(folder: Path) -> Logs:
-    """With their times as written. Raises BadEntry for an entry that is not of the schema."""
-    journals, store = folder / "journals", folder / "store"
+    """Read all logs of the run in ``folder``, with their times as written. Raises BadEntry for an entry that
+    does not match the schema."""
+    journals = folder / "journals"
+    store = folder / "store"
     logs = Logs(
-        heads_of(folder), [], [], _read_faults(folder / FAULTS),
+        heads_of(folder),
+        [],
+        [],
+        _read_faults(folder / FAULTS),
         recorded_clocks(store, "store") if store.exists() else frozenset(),
-        recorded_clocks(journals, "rank"), recorded_clocks(journals, "launcher"),
-    )  # fmt: skip
+        recorded_clocks(journals, "rank"),
+        recorded_clocks(journals, "launcher"),
+    )
     for path in sorted(journals.glob("*.log")):
         entries = _validated(path, list(LogReader(path, alone=True)))
         if path.name == LAUNCHER:
@@ -145,7 +161,8 @@ def _validated(path: Path, entries: list[Entry]) -> list[Entry]:
 
 
 def final_states(entries: list[Entry]) -> list[Entry]:
-    """For each replica: its last life, the state of that, and whether it still ran when the log ends."""
+    """Return for each replica its last life, the state of that life, and whether it was still running when
+    the log ends."""
     lives = {e[2]: e[3] for e in entries if e[0] == "register"}
     left = {(e[2], e[3]) for e in entries if e[0] in ("exit", "crash")}
     held = _leader_states(entries)
@@ -153,7 +170,7 @@ def final_states(entries: list[Entry]) -> list[Entry]:
 
 
 def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:
-    """(step, lineage) that the leader's own rank last had."""
+    """Return the last (step, lineage) that rank 0 of this life held."""
     return _leader_states(entries).get((replica, life), (0, ""))
 
 
@@ -163,17 +180,32 @@ def _leader_states(entries: list[Entry]) -> dict[tuple[int, int], tuple[int, str
 
 
 def meta_of(config: JobConfig) -> dict[str, Any]:
-    """The first entry of the log. Its bounds follow from the job's time-outs."""
-    c, t = config, config.timeouts
+    """Return the content of the log's first entry. The time bounds in it follow from the job's timeouts."""
+    c = config
+    t = config.timeouts
     stall = 2 * t.close + t.lease + t.rollback_grace
     return {
-        "schema": 1, "job": c.job, "replicas": c.replicas, "ranks_per_replica": c.ranks_per_replica,
-        "buckets": len(c.ftar.buckets), "min_replicas": c.min_replicas, "streams": c.stream_count,
-        "samples_per_step": c.samples_per_step, "max_stream_lag": c.max_stream_lag, "seed": 0,
-        "fidelity": "tensor", "catch_up": c.catch_up.mode,
-        "origin_step": c.origin.step, "origin_ledger": list(c.origin.ledger) or None,
-        "lineage_root": beginning(c).lineage, "divisor": c.divisor,
-        "lr_scaling": c.lr_scaling, "consensus_faults": False, "store_epoch": 1,
+        "schema": 1,
+        "job": c.job,
+        "replicas": c.replicas,
+        "ranks_per_replica": c.ranks_per_replica,
+        "buckets": len(c.ftar.buckets),
+        "min_replicas": c.min_replicas,
+        "streams": c.stream_count,
+        "samples_per_step": c.samples_per_step,
+        "max_stream_lag": c.max_stream_lag,
+        "seed": 0,
+        "fidelity": "tensor",
+        "catch_up": c.catch_up.mode,
+        "origin_step": c.origin.step,
+        "origin_ledger": list(c.origin.ledger) or None,
+        "lineage_root": beginning(c).lineage,
+        "divisor": c.divisor,
+        "lr_scaling": c.lr_scaling,
+        "consensus_faults": False,
+        "store_epoch": 1,
         **({"batch": c.batch} if c.batch == "constant" else {}),
-        "convergence_bound_s": SLACK_S + stall, "progress_bound_s": SLACK_S + stall, "stall_bound_s": stall,
-    }  # fmt: skip
+        "convergence_bound_s": SLACK_S + stall,
+        "progress_bound_s": SLACK_S + stall,
+        "stall_bound_s": stall,
+    }

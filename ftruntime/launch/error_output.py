@@ -31,14 +31,17 @@ CONTROL: Final = re.compile(r"(\x1b\[(?:[\d;]*m|A|2?K))|[\x00-\x08\x0b\x0c\x0e-\
 
 
 class _Output:
-    """The file of one process."""
+    """Reads the file to which one process writes its standard error."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.file, self.tail = path, path.open("rb", buffering=0), ""
+        self.path = path
+        self.file = path.open("rb", buffering=0)
+        self.tail = ""
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def read(self, limit_bytes: float) -> str:
-        """What is new. The writer cannot reopen its file, so a full one is copied and truncated."""
+        """Return the text that was written since the last call. The writer cannot reopen its file, so a file
+        beyond ``limit_bytes`` is copied and truncated."""
         data = self.file.read()
         if self.file.tell() > limit_bytes:
             with contextlib.suppress(OSError):
@@ -52,17 +55,22 @@ class _Output:
 
 
 class ErrorOutput:
-    """Files in ``folder``. ``keep_all``: none is rotated or deleted. Raises OSError, ConfigError."""
+    """Keeps the standard error of child processes in files in ``folder``, and forwards it to that of this
+    process.
+
+    With ``keep_all`` no file is rotated or deleted. Raises OSError and ConfigError.
+    """
 
     def __init__(self, loop: Loop, folder: Path, keep_all: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self._loop, self._folder = loop, folder
+        self._loop = loop
+        self._folder = folder
         self._limit_bytes = math.inf if keep_all else log_bytes()
         self._outputs: dict[str, _Output] = {}  # of the present lives
         self._timer = loop.after(POLL_S, self._poll)
 
     def file(self, name: str, life: int) -> IO[bytes]:
-        """Standard error for the process ``name`` in ``life``. The caller closes it."""
+        """Open the standard error file for the process ``name`` in ``life``. The caller closes it."""
         path, old = (self._folder / f"{name}-{number}.txt" for number in (life, life - LIVES_KEPT))
         if name in self._outputs:
             self._forward(self._outputs[name])
@@ -74,7 +82,7 @@ class ErrorOutput:
         return file
 
     def last(self, name: str) -> str:
-        """The last line of the process that looks like an error, or else its last line."""
+        """Return the last line of the process ``name`` that looks like an error, or else its last line."""
         if (output := self._outputs.get(name)) is None:
             return ""
         self._forward(output)
@@ -83,7 +91,7 @@ class ErrorOutput:
         return short((errors or lines or [""])[-1])
 
     def forward(self) -> None:
-        """Write what is new to this process's standard error."""
+        """Copy the children's new output to this process's standard error."""
         for output in self._outputs.values():
             self._forward(output)
 

@@ -26,7 +26,8 @@ StartRank = Callable[[list[str], dict[str, str], IO[bytes]], Process]  # script 
 
 
 class JobSpec(msgspec.Struct, frozen=True):
-    """What is the same for all ranks of a job. ``local_ranks``: how many share a machine."""
+    """Holds the settings that are the same for all ranks of a job. ``local_ranks`` is the number of ranks on
+    one machine."""
 
     name: str
     replicas: int
@@ -40,14 +41,16 @@ class JobSpec(msgspec.Struct, frozen=True):
 
 
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
-    """In a session of its own: Ctrl-C reaches only the launcher, which lets the ranks save their state."""
+    """Start a Python script in a session of its own, so that Ctrl-C reaches only the launcher, which lets the
+    ranks save their state."""
     return subprocess.Popen(
         bound([sys.executable, *command]), env=environment, stderr=stderr, start_new_session=True
     )
 
 
 def check_script(command: Sequence[str]) -> None:
-    """Raises ConfigError for a missing script, which would fail in every life."""
+    """Raise ConfigError unless ``command`` begins with a script that exists. A missing script would fail in
+    every life."""
     if not command:
         raise ConfigError("no script is given: name the training script after --")
     if re.fullmatch(r"python[\d.]*|torchrun", Path(command[0]).name):
@@ -57,7 +60,7 @@ def check_script(command: Sequence[str]) -> None:
 
 
 class LocalRanks:
-    """Runs ``command`` as ranks that listen at ``address``."""
+    """Starts ``command`` on this machine as ranks that listen at ``address``."""
 
     def __init__(
         self,
@@ -67,8 +70,11 @@ class LocalRanks:
         errors: ErrorOutput,
         start_rank: StartRank = start_python,
     ) -> None:
-        self._command, self._token, self._address = list(command), token, address
-        self._errors, self._start_rank = errors, start_rank
+        self._command = list(command)
+        self._token = token
+        self._address = address
+        self._errors = errors
+        self._start_rank = start_rank
 
     def start(
         self,
@@ -79,7 +85,11 @@ class LocalRanks:
         meeting: Endpoint,
         missing: Sequence[Position] = (),
     ) -> Process:
-        """``meeting``: the TCPStore of this life. ``missing``: positions without a rank. Raises OSError."""
+        """Start the process of one rank. Raises OSError.
+
+        ``meeting`` is the address of this life's TCPStore, and ``missing`` are the positions of the replica
+        that get no process.
+        """
         folder = Path(job.folder)
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),

@@ -1,4 +1,5 @@
-"""The TCPStore through which the ranks of a replica form their process groups, served as torchrun does.
+"""Serves the TCPStore through which the ranks of a replica form their process groups, as torchrun's agent
+does.
 
 Otherwise rank 0 would serve one to anybody, on every interface. Torch is imported when a rank connects.
 """
@@ -13,7 +14,7 @@ from ftruntime.wire import Endpoint, Loop
 
 
 class MeetingPoint:
-    """For one life of one replica, at a free port of ``address``. Raises OSError.
+    """Serves the TCPStore for one life of one replica, at a free port of ``address``. Raises OSError.
 
     It admits descendants of this process, and those of nodes that prove ``token``.
     """
@@ -27,7 +28,7 @@ class MeetingPoint:
         self._closed = False
 
     def _start(self) -> None:
-        """The import takes seconds, so it must not run on the loop."""
+        """Start serving on a thread. Importing torch takes seconds, so it must not run on the loop."""
         if self._may_start:
             self._may_start = False
             threading.Thread(target=self._serve, name="meeting", daemon=True).start()
@@ -40,5 +41,6 @@ class MeetingPoint:
                 say(f"the ranks of a replica cannot meet: {error}")
 
     def close(self) -> None:
-        self._may_start, self._closed = False, True
+        self._may_start = False
+        self._closed = True
         self._store.close()

@@ -1,4 +1,4 @@
-"""A process that ends with the one that started it, however that one ends: Linux sends it a SIGKILL.
+"""Starts a process that Linux kills with SIGKILL when its parent ends, however the parent ends.
 
 The setting survives ``exec``, so this file runs first and then executes the program. Setting it between fork
 and exec is not safe in a process with threads.
@@ -17,7 +17,8 @@ PR_SET_PDEATHSIG: Final = 1
 
 
 def bound(command: Sequence[str]) -> list[str]:
-    """``command``, ending with this process; to be started from the main thread, whose end is what counts."""
+    """Return ``command`` wrapped so that it ends with this process. Start it from the main thread, because
+    Linux watches the thread that started it."""
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *command]
 
 

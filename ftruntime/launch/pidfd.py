@@ -1,4 +1,4 @@
-"""A descriptor that is readable when a process has ended."""
+"""Opens a pidfd: a file descriptor that becomes readable when a process has ended."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SYSCALL: Final = 434  # on every architecture
 
 
 def pidfd(process: int) -> int:
-    """Of the process with this number. Raises OSError.
+    """Return a pidfd for the process with this id. Raises OSError.
 
     Some builds of Python, such as conda's, were made with headers too old to know ``os.pidfd_open``.
     """

@@ -1,4 +1,5 @@
-"""What a launcher needs of a process and of the hosts that run it, and both for this machine."""
+"""Defines the interfaces through which a launcher controls processes and hosts, and implements them for this
+machine."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ class Process(Protocol):
 
 
 class Hosts(Protocol):
-    """Where the ranks of replicas run."""
+    """Provides the machines on which the ranks of replicas run."""
 
     def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
         """Choose hosts for the next life of ``replica``. Returns "", or why it cannot start yet.
@@ -45,7 +46,7 @@ class Hosts(Protocol):
 
 
 class ThisMachine:
-    """``Hosts`` for children of this process."""
+    """Implements ``Hosts`` for ranks that are children of this process."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
@@ -54,7 +55,7 @@ class ThisMachine:
         return ""
 
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
-        """Without polling."""
+        """Call ``exited`` when ``process`` is gone. It waits on a pidfd, and does not poll."""
         descriptor = pidfd(process.pid)
 
         def readable(mask: int) -> None:
