@@ -1,4 +1,5 @@
-"""How the ``Trainer`` of a rehearsed program runs: audited, open to faults, and in miniature if need be."""
+"""Adapts the ``Trainer`` of a rehearsed program: it audits every step, injects faults, and exchanges a
+miniature in place of a model that is too large."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
-from .faults import DEVICE_ERRORS, OF_THE_NETWORK
+from .faults import DEVICE_ERRORS, NETWORK_KINDS
 from .folded_ranks import FoldedLeader
 from .miniature import Miniature
 from .report import Sizes, report
@@ -32,6 +33,8 @@ from .striking import StrikingDriver
 
 
 class RehearsedExecution(Execution):
+    """The ``Execution`` that a rehearsal installs in the ``Trainer``."""
+
     rehearsal: ClassVar[Rehearsal]
     machine: ClassVar[Machine]
     _miniature: Miniature | None = None
@@ -41,7 +44,7 @@ class RehearsedExecution(Execution):
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
         # Whole gradients travel beside the connections of the protocol, where no fault would reach them.
-        network_fails = any(kind_of(fault) in OF_THE_NETWORK for fault in self.rehearsal.faults)
+        network_fails = any(kind_of(fault) in NETWORK_KINDS for fault in self.rehearsal.faults)
         if self.rehearsal.folded or network_fails or not all(gathered(self._is_small())):
             self._miniature = Miniature(trainee, config.ftar.buckets)
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
@@ -53,8 +56,10 @@ class RehearsedExecution(Execution):
         return has_values and sum(self.config.ftar.buckets) <= self.machine.compute_bytes
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
-        """One that carries out faults. At rank 0 of a folded replica it also starts the folded ranks."""
-        settings, kind = replace(settings, config=self._protocol_config(settings.config)), StrikingDriver
+        """Create a driver that injects faults. At rank 0 of a folded replica it also starts the folded
+        ranks."""
+        settings = replace(settings, config=self._protocol_config(settings.config))
+        kind = StrikingDriver
         if self.rehearsal.folded:
             seating = self.rehearsal.seating(settings.config.fan_out)
             settings = replace(settings, positions=seating.positions)
@@ -73,7 +78,10 @@ class RehearsedExecution(Execution):
         self.machine.fault = threading.Event().wait if kind == "hang" else partial(_raise_device_error, kind)
 
     def _protocol_config(self, config: JobConfig) -> JobConfig:
-        """FTAR's kernels poll the device's memory, which a mock cannot do: something else sums."""
+        """Adapt the job's configuration to mock GPUs, and stretch its timeouts.
+
+        FTAR's kernels poll device memory, which a mock cannot do, so another back end sums the gradients.
+        """
         factor = self.rehearsal.timeout_factor if self.rehearsal.replicas else 1
         if self._miniature is not None:
             ftar = replace(config.ftar, sums="ring", wire_dtype="same", buckets=self._miniature.bucket_bytes)
@@ -84,7 +92,8 @@ class RehearsedExecution(Execution):
         return replace(config, timeouts=timeouts, stragglers="ignore")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """At full size. Raises ConfigError if the first shows that no step can end in time."""
+        """Yield each work at the model's full size. Raises ConfigError if the first one shows that no step
+        can end within the round's timeout."""
         for work in ordered:
             flops = self.machine.flops
             if self._miniature is None or work.plan is None:
@@ -95,7 +104,8 @@ class RehearsedExecution(Execution):
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
 
     def _measure(self, step_s: float) -> None:
-        self._measured, limit_s = True, self.config.timeouts.round
+        self._measured = True
+        limit_s = self.config.timeouts.round
         sizes = sum(self.config.ftar.buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
         report(self.rehearsal.folder, Sizes(*sizes, step_s, self._miniature is not None))
         if step_s > limit_s:

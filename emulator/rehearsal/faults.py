@@ -1,4 +1,4 @@
-"""Which faults of a schedule can strike a rehearsal, where, and random schedules of them."""
+"""Says which kinds of fault a rehearsal supports and where they strike, and draws random schedules."""
 
 from __future__ import annotations
 
@@ -16,22 +16,28 @@ DEVICE_ERRORS = {
     "uncorrectable_ecc": "CUDA error: uncorrectable ECC error encountered",
     "out_of_memory": "CUDA out of memory",
 }
-OF_THE_GPU = ("hang", *DEVICE_ERRORS)
-OF_A_RANK = ("crash", "pause", *OF_THE_GPU)
-OF_THE_NETWORK = ("partition", "link_flap", "message_loss", "message_delay", "message_reorder")
-OF_THE_STORE = ("store_away", "store_restart", "store_slow", "store_lost_answer")
-KINDS = (*OF_A_RANK, *OF_THE_NETWORK, *OF_THE_STORE)
+GPU_KINDS = ("hang", *DEVICE_ERRORS)
+RANK_KINDS = ("crash", "pause", *GPU_KINDS)
+NETWORK_KINDS = ("partition", "link_flap", "message_loss", "message_delay", "message_reorder")
+STORE_KINDS = ("store_away", "store_restart", "store_slow", "store_lost_answer")
+KINDS = (*RANK_KINDS, *NETWORK_KINDS, *STORE_KINDS)
 PHASE_POINTS = {
-    Phase.PLAN: "compute.launch", Phase.FORWARD: "compute.launch", Phase.BACKWARD: "compute.bucket",
-    Phase.FTAR: "compute.bucket", Phase.VOTE: "round.reduced", Phase.COMMIT: "round.measured",
-    Phase.APPLY: "apply.begin", Phase.FETCH: "fetch.ask", Phase.JOIN: "install.begin",
-}  # fmt: skip
+    Phase.PLAN: "compute.launch",
+    Phase.FORWARD: "compute.launch",
+    Phase.BACKWARD: "compute.bucket",
+    Phase.FTAR: "compute.bucket",
+    Phase.VOTE: "round.reduced",
+    Phase.COMMIT: "round.measured",
+    Phase.APPLY: "apply.begin",
+    Phase.FETCH: "fetch.ask",
+    Phase.JOIN: "install.begin",
+}
 STEP_POINTS = ("compute.launch", "compute.bucket", "round.measured", "apply.begin", "apply.done")
 STEPS_APART = 3
 
 
 def check_faults(faults: Sequence[AnyFault]) -> None:
-    """Raises ConfigError for one that only the emulator has."""
+    """Raise ConfigError if a fault has a kind or a point that only the emulator supports."""
     for index, fault in enumerate(faults):
         if kind_of(fault) not in KINDS:
             raise ConfigError(
@@ -42,35 +48,40 @@ def check_faults(faults: Sequence[AnyFault]) -> None:
 
 
 def is_shared(fault: AnyFault) -> bool:
-    """Whether it has one onset for the whole job, and not one for each replica that it hits."""
-    return kind_of(fault) not in OF_A_RANK
+    """Return whether the fault begins once for the whole job, rather than once in each replica that it
+    hits."""
+    return kind_of(fault) not in RANK_KINDS
 
 
 def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
-    """For each replica that is hit, the first position: the other ranks stop or end with that one.
+    """Map each replica that the fault hits to the position at which it begins.
 
-    A fault that hits no rank begins at any leader.
+    The replica's other ranks stop or end with that rank. A fault without a target begins at any leader.
     """
     return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
 def point_of(fault: AnyFault) -> str | None:
+    """Return the named point at which the fault begins, or None if it begins at a time."""
     return PHASE_POINTS[fault.phase] if fault.phase else fault.point
 
 
 def struck_file(folder: Path, index: int, replica: int | None = None) -> Path:
-    """It exists once the fault has struck the replica (None: the job), so that the next life is spared."""
+    """Return the file that marks a fault as having struck a replica, or the job if ``replica`` is None.
+
+    Restarted processes see the file and do not repeat the fault.
+    """
     return folder / "lives" / f"fault-{index}-{'all' if replica is None else replica}"
 
 
 def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
-    """At steps 1, 4, 7 and so on. Hangs are left out, since each takes a whole timeout."""
-    draw, faults = random.Random(seed), []
+    """Draw ``count`` faults of ranks, at steps 1, 4, 7 and so on. Hangs are left out, since each takes a
+    whole timeout."""
+    draw = random.Random(seed)
+    faults = []
     for index in range(count):
-        kind, rank = (
-            draw.choice([k for k in OF_A_RANK if k != "hang"]),
-            shape.rank_at(draw.randrange(shape.ranks)),
-        )
+        kind = draw.choice([k for k in RANK_KINDS if k != "hang"])
+        rank = shape.rank_at(draw.randrange(shape.ranks))
         fault = {
             "kind": kind,
             "rank": rank,

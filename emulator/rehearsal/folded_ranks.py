@@ -38,7 +38,8 @@ FINISH_S = 60.0
 
 
 class FoldedLeader(StrikingDriver):
-    """The driver of rank 0. It starts the folded ranks, and ends with them."""
+    """The driver of rank 0 in a folded replica. It starts the process of the folded ranks, and exits if that
+    process fails."""
 
     _loop_left = False
 
@@ -81,19 +82,24 @@ class FoldedLeader(StrikingDriver):
 
 
 class FoldedRank(StrikingDriver):
-    """``digests`` has an item for each work of the program: all ranks of a replica get the same works."""
+    """The driver of a rank that runs the protocol but not the program.
+
+    ``digests`` receives one item for each work of the program, since all ranks of a replica get the same
+    works.
+    """
 
     def __init__(self, rehearsal: Rehearsal, leader: Settings, position: int) -> None:
         config = replace(leader.config, ftar=replace(leader.config.ftar, buckets=(BUCKET_BYTES,)))
         journal = leader.journal and leader.journal.with_stem(f"{leader.replica}-{position}-{leader.life}")
         settings = replace(leader, config=config, position=position, journal=journal, observe=Observe())
-        self._shard, self.digests = SmallShard(position, 1), SimpleQueue[int]()
+        self._shard = SmallShard(position, 1)
+        self.digests = SimpleQueue[int]()
         super().__init__(settings, self._shard)
         self.arm(rehearsal)
         self.watchdog.paused = True  # it waits for the program, which has its own watchdog
 
     def train(self) -> None:
-        """To the end of the job."""
+        """Compute a small gradient for every work until the job ends."""
         try:
             for work in self.worker.works():
                 work.corpus_digest = self.digests.get()
@@ -105,7 +111,8 @@ class FoldedRank(StrikingDriver):
             os._exit(OWN_FAULT)
 
     def crash(self) -> None:
-        """With all ranks of this process. The launcher does not watch it, so the crash is noted here."""
+        """Kill this process with all its ranks. The launcher does not watch it, so the crash is logged
+        here."""
         me = self.rank.member.me
         if me.incarnation:
             entry = ["crash", time.monotonic(), me.replica, me.incarnation, self.address[1], INJECTED]
@@ -113,12 +120,12 @@ class FoldedRank(StrikingDriver):
         super().crash()
 
     def stand_still(self, seconds: float) -> None:
-        """The other ranks of this process go on."""
+        """Block this rank's thread, while the other ranks of the process go on."""
         time.sleep(seconds)
 
 
 def main() -> None:
-    """The child process: runs all folded ranks of one replica until the job is over."""
+    """Run all folded ranks of one replica in this child process until the job is over."""
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # four for each rank and peer
     rehearsal, leader = pickle.load(sys.stdin.buffer)

@@ -29,7 +29,7 @@ ADOPTION_POLL_S = 0.002
 
 
 class Forked:
-    """A child process, with the methods that a launcher uses."""
+    """A forked child process, with the methods of ``subprocess.Popen`` that a launcher uses."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -42,7 +42,7 @@ class Forked:
         return self._status
 
     def wait(self, timeout: float, /) -> int:
-        """Raises subprocess.TimeoutExpired."""
+        """Wait for the process and return its exit status. Raises subprocess.TimeoutExpired."""
         if self.poll() is None:
             descriptor = pidfd(self.pid)
             select.select([descriptor], [], [], timeout)
@@ -56,16 +56,18 @@ class Forked:
             os.kill(self.pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        """With the processes that it has started, such as those of a DataLoader."""
+        """Kill the process and those that it has started, such as the workers of a DataLoader."""
         if self.poll() is None:
             os.killpg(self.pid, signal.SIGKILL)
 
 
 class ForkServer:
-    """Each process runs ``main(argument)``, and exits with its result. All end with this process."""
+    """Forks processes on request. Each runs ``main(argument)`` and exits with its result, and all end when
+    this process does."""
 
     def __init__(self, main: Callable[[Any], int]) -> None:
-        self._main, self._launcher = main, os.getpid()
+        self._main = main
+        self._launcher = os.getpid()
         self._connection, other = Pipe()
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         sys.stdout.flush()
@@ -77,7 +79,7 @@ class ForkServer:
         other.close()
 
     def start(self, argument: object, environment: dict[str, str], stderr: int) -> Forked:
-        """Raises OSError."""
+        """Fork a process with the given environment and standard error. Raises OSError if the fork fails."""
         self._connection.send((argument, environment))
         send_handle(self._connection, stderr, self._pid)
         try:
@@ -96,7 +98,8 @@ class ForkServer:
             finalizer.atexit = False
         while True:
             try:
-                request, stderr = connection.recv(), recv_handle(connection)
+                request = connection.recv()
+                stderr = recv_handle(connection)
             except EOFError:
                 return 0
             if (between := os.fork()) == 0:
@@ -121,7 +124,7 @@ class ForkServer:
         return self._main(argument)
 
     def _detach(self) -> None:
-        """Ctrl-C reaches only the launcher, and its death ends this process."""
+        """Start a session, so that Ctrl-C reaches only the launcher, and arrange to die with the launcher."""
         os.setsid()
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != self._launcher:
@@ -129,7 +132,8 @@ class ForkServer:
 
 
 def _exit_with(function: Callable[[], int]) -> NoReturn:
-    """A fork must never return into the launcher's code."""
+    """Run ``function`` and exit with its result, because a fork must never return into the launcher's
+    code."""
     status = 1
     try:
         status = function()

@@ -1,4 +1,4 @@
-"""Settings with which ``fthsdp emulate`` runs a folded rehearsal again, in virtual time."""
+"""Writes the settings with which ``fthsdp emulate`` repeats a folded rehearsal in virtual time."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ PHASE_OF = {point: phase for phase, point in PHASE_POINTS.items()}
 
 
 def write_emulation(rehearsal: Rehearsal, sizes: Sizes) -> Path:
-    """With the measured sizes and the same faults. Times are the emulator's: a rehearsal measures none."""
-    settings, schedule = rehearsal.folder / "emulate.json", rehearsal.folder / "emulate-schedule.json"
+    """Write settings with the rehearsal's faults and measured sizes, and return their file.
+
+    Step times keep the emulator's defaults, because a rehearsal measures none.
+    """
+    settings = rehearsal.folder / "emulate.json"
+    schedule = rehearsal.folder / "emulate-schedule.json"
     dump(Schedule(job=rehearsal.shape, faults=tuple(map(_at_a_phase, rehearsal.faults))), schedule)
     content = {
         "replicas": rehearsal.replicas,
@@ -36,7 +40,7 @@ def write_emulation(rehearsal: Rehearsal, sizes: Sizes) -> Path:
 
 
 def _at_a_phase(fault: AnyFault) -> AnyFault:
-    """A folded emulation has no named points."""
+    """Replace a fault's named point by the nearest phase, since a folded emulation has no named points."""
     if not fault.point:
         return fault
     phase = PHASE_OF.get(fault.point, Phase.FORWARD)

@@ -36,18 +36,24 @@ JOB_STATE = ("journals", "checkpoints", "lives", "store", "errors")  # folders t
 INTERRUPT_S = 5.0
 GRACE_S = 1.0  # after a rank has failed, for the one that caused it to say why
 # Left in a shell, these would make placeholders join a real job.
-OF_ANOTHER_JOB = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH INTERFACE EMULATE".split()
+JOB_VARIABLES = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH INTERFACE EMULATE".split()
 
 
 class Launch:
-    """``rehearsal`` is the one that runs now: it starts again if its program needs more ranks unfolded."""
+    """Runs a rehearsal, and starts it again if its program needs more ranks unfolded.
+
+    ``rehearsal`` holds the settings of the current attempt.
+    """
 
     def __init__(self, rehearsal: Rehearsal) -> None:
         self.rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic(), launcher_pid=os.getpid())
 
     def run(self) -> int:
-        """Returns the exit status. This process has mock GPUs afterwards. Raises ConfigError, BuildError."""
-        for name in OF_ANOTHER_JOB:
+        """Run the rehearsal and return its exit status. Mock GPUs stay installed in this process.
+
+        Raises ConfigError or BuildError.
+        """
+        for name in JOB_VARIABLES:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         machine = prepare(self.rehearsal)
@@ -93,10 +99,14 @@ def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
 
 
 def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
+    """Run a fault-tolerant job under the real launcher, with forked ranks."""
+
     def start(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
         rank = rehearsal.real_ranks[int(environment["RANK"])]
-        replica, life = int(environment["FTHSDP_REPLICA"]), int(environment["FTHSDP_LIFE"])
-        folder, indices = rehearsal.folder, range(len(rehearsal.faults))
+        replica = int(environment["FTHSDP_REPLICA"])
+        life = int(environment["FTHSDP_LIFE"])
+        folder = rehearsal.folder
+        indices = range(len(rehearsal.faults))
         struck = sum(struck_file(folder, index, replica).exists() for index in indices)
         if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
             text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
@@ -104,17 +114,26 @@ def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
         return server.start(rehearsal, environment | _rank_variables(rehearsal, rank), stderr.fileno())
 
     options = Options(
-        command=rehearsal.command, replicas=rehearsal.replicas, ranks=len(rehearsal.real_ranks),
-        folder=rehearsal.folder, history=True, rest=0.1, tries=1 + len(rehearsal.faults),
-    )  # fmt: skip
+        command=rehearsal.command,
+        replicas=rehearsal.replicas,
+        ranks=len(rehearsal.real_ranks),
+        folder=rehearsal.folder,
+        history=True,
+        rest=0.1,
+        tries=1 + len(rehearsal.faults),
+    )
     return run_job(options, start)
 
 
 def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
-    """The first failure ends all ranks. A single rank gets none of torchrun's variables."""
-    loop, processes = Loop(), dict[int, Forked]()
+    """Run a job without fault tolerance, as torchrun would: the first failure ends all ranks.
+
+    A job of a single rank gets none of torchrun's variables.
+    """
+    loop = Loop()
+    processes = dict[int, Forked]()
     meeting = MeetingPoint(loop, LOOPBACK)
-    of_torchrun = {
+    torchrun_variables = {
         "MASTER_ADDR": LOOPBACK,
         "MASTER_PORT": str(meeting.endpoint.port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
@@ -130,7 +149,7 @@ def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
 
     try:
         for rank in rehearsal.real_ranks:
-            own = of_torchrun | _rank_variables(rehearsal, rank) if rehearsal.ranks > 1 else {}
+            own = torchrun_variables | _rank_variables(rehearsal, rank) if rehearsal.ranks > 1 else {}
             processes[rank] = server.start(rehearsal, {**os.environ, **own}, 2)
             ThisMachine(loop).watch(processes[rank], partial(exited, rank))
         loop.run()

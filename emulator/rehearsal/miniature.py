@@ -1,4 +1,4 @@
-"""What travels between replicas in place of a model that is too large to have values.
+"""A small stand-in that replicas exchange in place of a model that is too large to have values.
 
 The Trainer collects gradients and runs the optimizer on the mock GPU, at full size. The driver sees a few
 numbers for each bucket, whose gradient follows from the step's samples: they are summed, applied, fetched,
@@ -22,19 +22,24 @@ from .small_shard import BUCKET_BYTES, SmallShard
 
 
 class Miniature(SmallShard):
-    """A ``Trainee`` for ``trainee``, whose buckets have ``full_bytes``. ``bucket_bytes`` are its own."""
+    """A small ``Trainee`` that stands in for ``trainee`` towards the driver.
+
+    ``full_bytes`` are the sizes of the real buckets, and ``bucket_bytes`` those of the miniature's.
+    """
 
     def __init__(self, trainee: TorchTrainee, full_bytes: Sequence[int]) -> None:
         super().__init__(trainee.address[1], len(trainee.groups))
-        self._trainee, self._full_bytes = trainee, full_bytes
+        self._trainee = trainee
+        self._full_bytes = full_bytes
         self.bucket_bytes = (*[BUCKET_BYTES] * self._count, *full_bytes[self._count :])
         self._grads: list[Tensor] = []
         self._sums: list[Tensor] = []
 
     def full_size(self, work: Work, first_ready: Callable[[int], object]) -> Work:
-        """``work`` for the body of the step. As in a real job, the GPU holds its gradients and their sums.
+        """Return a copy of ``work`` with buckets of the full size, for the body of the step.
 
-        first_ready:  called with the digest of the samples when bucket 0 is there
+        As in a real job, the GPU holds the gradients and their sums. ``first_ready`` is called with the
+        digest of the samples when bucket 0 is complete.
         """
 
         def ready(full: Work, bucket: int, event: Any) -> None:
@@ -48,9 +53,12 @@ class Miniature(SmallShard):
             work.ready(bucket)
 
         self._release()
-        self._grads, self._sums = self._buckets(), self._buckets()
+        self._grads = self._buckets()
+        self._sums = self._buckets()
         full = Work(work.base, work.step, work.ranges, work.round, self._grads, ready)
-        full.plan, full.discarded, full.repeated = work.plan, work.discarded, work.repeated
+        full.plan = work.plan
+        full.discarded = work.discarded
+        full.repeated = work.repeated
         return full
 
     def _buckets(self) -> list[Tensor]:

@@ -1,4 +1,4 @@
-"""Faults of the network and of the store, as one rank of a rehearsal meets them.
+"""Applies faults of the network and of the store to the messages of one rehearsed rank.
 
 Connections between ranks behave as TCP does: a message that cannot pass is sent when the fault is over, and
 order is kept. Requests to a store that cannot be reached are lost, and so are its answers.
@@ -28,10 +28,14 @@ Party: TypeAlias = Address | Literal["store"]
 
 
 class Network:
-    """A fault begins for all processes when one of them creates its ``struck_file``."""
+    """Tells one rank which of its messages the active faults delay or drop.
+
+    A fault begins for all processes when one of them creates its ``struck_file``.
+    """
 
     def __init__(self, rehearsal: Rehearsal) -> None:
-        self._shape, self._random = rehearsal.shape, random.Random(0)
+        self._shape = rehearsal.shape
+        self._random = random.Random(0)
         self._faults = {
             struck_file(rehearsal.folder, index): fault
             for index, fault in enumerate(rehearsal.faults)
@@ -39,7 +43,7 @@ class Network:
         }
 
     def _active(self) -> Iterator[tuple[Any, float]]:
-        """With the seconds that each has left."""
+        """Yield each active fault with the seconds that it has left."""
         for file, fault in list(self._faults.items()):
             if hasattr(fault, "duration") and file.exists():
                 if (left_s := file.stat().st_mtime + fault.duration - time.time()) > 0:
@@ -48,7 +52,8 @@ class Network:
                     del self._faults[file]
 
     def delay_s(self, source: Party, target: Party) -> float:
-        """Of a message that is sent now."""
+        """Return the longest delay, in seconds, that an active fault adds to a message from ``source`` to
+        ``target``."""
         hits = ((f, left_s) for f, left_s in self._active() if affects(f, self._shape, source, target))
         return max((self._delay_s(fault, left_s) for fault, left_s in hits), default=0.0)
 
@@ -68,12 +73,15 @@ class Network:
         return left_s
 
     def cut(self, source: Party, target: Party) -> bool:
-        """Whether a request to the store, or an answer, is lost."""
+        """Return whether an active fault drops a request to the store, or an answer from it."""
         outages = (fault for fault, _ in self._active() if not isinstance(fault, v.StoreSlow))
         return any(affects(fault, self._shape, source, target) for fault in outages)
 
     def loses_answer(self) -> bool:
-        """To a write. The leaders count the lost answers together, with a file for each."""
+        """Return whether the store's answer to a write is lost.
+
+        All leaders share the count of lost answers by creating one file for each.
+        """
         for file, fault in list(self._faults.items()):
             if isinstance(fault, v.StoreLostAnswer) and file.exists():
                 for number in range(fault.count):
@@ -85,7 +93,7 @@ class Network:
 
 
 def affects(fault: AnyFault, shape: JobShape, source: Party, target: Party) -> bool:
-    """Whether ``fault`` hits what ``source`` sends to ``target``."""
+    """Return whether ``fault`` hits the messages that ``source`` sends to ``target``."""
     name, value = hit = fault.target()
     if not name:
         return STORE in (source, target)
@@ -113,7 +121,7 @@ def _separates(fault: v.Partition, shape: JobShape, source: Party, target: Party
 
 
 class DelayLines:
-    """Carries out actions late, those of one line in their order."""
+    """Runs actions after a delay, and keeps the order of the actions that share a line."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop

@@ -1,4 +1,4 @@
-"""A rank as a real process that knows at which named fault point it is (``faultinject.points``)."""
+"""A driver for real processes that reports each named fault point (``faultinject.points``) it reaches."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from ftruntime.protocol import events as e
 
 
 class PointedDriver(Driver):
-    """Who derives from it says in ``reached`` what happens at a point, before the rank acts on it."""
+    """A driver that calls ``reached`` before it acts on a named point. Subclasses override ``reached``."""
 
     def reached(self, name: str) -> None:
-        """The rank is at the point ``name``, and nothing of that has happened yet. Here that is all."""
+        """Called just before the rank acts on the point ``name``. The base class does nothing."""
 
     def handle(self, event: e.Event) -> None:
-        """As the driver's, with the point that the event is."""
+        """Report the point that corresponds to the event, if there is one, and then handle the event."""
         if name := point_of_event(self.rank, event):
             self.reached(name)
         super().handle(event)
 
     def _carry_out(self, effects: Sequence[f.Effect]) -> None:
-        """One by one: what comes before a point has happened, and nothing after it."""
+        """Carry out the effects one by one, so that at a point all earlier effects have happened and no later
+        one has."""
         for effect in effects:
             if name := point_of_effect(self.rank, effect):
                 self.reached(name)

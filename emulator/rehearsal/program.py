@@ -22,7 +22,7 @@ SHARED = set("torch torchvision torchtitan transformers datasets accelerate peft
 
 
 def check_command(command: Sequence[str]) -> None:
-    """Raises ConfigError."""
+    """Raise ConfigError unless the command names a script or a module that can be run."""
     if command and command[0] in ("python", "python3", "torchrun"):
         raise ConfigError(f"leave {command[0]} out: name the script after --, and its processes with --ranks")
     if command and command[0].startswith("-") and (command[0] != "-m" or len(command) < 2):
@@ -55,7 +55,10 @@ def _module_file(name: str) -> str:
 
 
 def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> int:
-    """Returns the exit status, after the interpreter's usual clean-up."""
+    """Run the program, perform the interpreter's usual clean-up, and return the exit status.
+
+    ``on_error`` receives a description of an uncaught exception.
+    """
     status = 0
     try:
         if command[0] == "-m":

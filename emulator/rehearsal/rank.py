@@ -29,9 +29,11 @@ def prepare(rehearsal: Rehearsal) -> Machine:
     """Install mock GPUs here and in all processes that ``multiprocessing`` starts. Raises BuildError."""
     torch.set_num_threads(1)  # OpenMP does not survive a fork
     machine = install(
-        rehearsal.gpus, memory_bytes=rehearsal.memory_bytes, compute_bytes=rehearsal.compute_bytes,
+        rehearsal.gpus,
+        memory_bytes=rehearsal.memory_bytes,
+        compute_bytes=rehearsal.compute_bytes,
         order_seed=rehearsal.order_seed,
-    )  # fmt: skip
+    )
 
     def found(text: str) -> None:
         say(f"rank {own_rank()}: {text}")
@@ -42,8 +44,10 @@ def prepare(rehearsal: Rehearsal) -> Machine:
         report(rehearsal.folder, Unfold(ranks))
         os._exit(FOR_GOOD)
 
-    machine.on_finding, machine.on_folded_peer = found, unfold
-    RehearsedExecution.rehearsal, RehearsedExecution.machine = rehearsal, machine
+    machine.on_finding = found
+    machine.on_folded_peer = unfold
+    RehearsedExecution.rehearsal = rehearsal
+    RehearsedExecution.machine = machine
     Trainer.execution = RehearsedExecution
     if rehearsal.folded:
         save = refused("torch.distributed.checkpoint with --fold, which lacks the shards of folded ranks,")
@@ -58,7 +62,7 @@ def prepare(rehearsal: Rehearsal) -> Machine:
 
 
 def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
-    """In a fork of the prepared process. Returns the program's exit status."""
+    """Run the program as one rank, in a fork of the prepared process, and return its exit status."""
 
     def failed(text: str) -> None:
         report(rehearsal.folder, Failure(own_rank(), text))
@@ -75,6 +79,8 @@ def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
 
 
 class _PreparesWhenUnpickled:
+    """Installs mock GPUs in a process that ``multiprocessing`` spawns, when that process unpickles it."""
+
     def __init__(self, rehearsal: Rehearsal) -> None:
         self._rehearsal = rehearsal
 

@@ -1,4 +1,5 @@
-"""What the processes of a rehearsal tell the command, through a file that it deletes at the end."""
+"""Reports that the processes of a rehearsal send to the command, through a file that it deletes at the
+end."""
 
 from __future__ import annotations
 
@@ -19,12 +20,15 @@ class Finding(msgspec.Struct, tag=True):
 
 
 class Failure(msgspec.Struct, tag=True):
+    """The error or exit status with which a rank ended."""
+
     rank: str
     text: str
 
 
 class Usage(msgspec.Struct, tag=True):
-    """Of one process: its fullest GPU, and its operations."""
+    """The peak memory of a process's fullest GPU, and the number of operations that it computed and
+    skipped."""
 
     rank: str
     peak_bytes: int
@@ -34,7 +38,10 @@ class Usage(msgspec.Struct, tag=True):
 
 
 class Sizes(msgspec.Struct, tag=True):
-    """Of one rank of a Trainer. ``step_s``: its matrix products at the GPU's peak rate."""
+    """The sizes of the gradients and the state at one rank of a Trainer.
+
+    ``step_s`` is the time that the matrix products of a step need at the GPU's peak rate.
+    """
 
     gradient_bytes: int
     state_bytes: int
@@ -43,7 +50,7 @@ class Sizes(msgspec.Struct, tag=True):
 
 
 class Unfold(msgspec.Struct, tag=True):
-    """The program sends to these ranks or receives from them, so they must run it too."""
+    """A request to run the program at more ranks, because it sends to them or receives from them."""
 
     ranks: list[int]
 
@@ -56,7 +63,8 @@ def own_rank() -> str:
 
 
 def append_line(file: Path, content: object) -> None:
-    """In one write, since all processes share the file."""
+    """Append ``content`` to a file as a line of JSON. It takes one write, since all processes share the
+    file."""
     with file.open("ab", buffering=0) as lines:
         lines.write(msgspec.json.encode(content) + b"\n")
 

@@ -1,4 +1,4 @@
-"""What a rehearsal runs, and which of its ranks run the program."""
+"""The settings of a rehearsal: its program, its faults, and the ranks that run the program."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ MAX_PROCESSES = 256
 
 @dataclass(frozen=True)
 class Rehearsal:
-    """See ``fthsdp run --help``.
+    """The settings of one rehearsal. ``fthsdp run --help`` describes most of them.
 
-    replicas:    0 for a program without fault tolerance
-    real_ranks:  those that run the program in each replica, ascending; the others are folded
-    started_s:   on the monotonic clock; the ``at`` of a fault counts from it
-    launcher_pid: of the process that starts ranks and store
+    replicas:      0 for a program without fault tolerance
+    real_ranks:    the ranks of each replica that run the program, ascending; the others are folded
+    started_s:     the start on the monotonic clock; the ``at`` of a fault counts from it
+    launcher_pid:  the process that starts the ranks and the store
     """
 
     command: tuple[str, ...]
@@ -48,8 +48,11 @@ class Rehearsal:
         return len(self.real_ranks) < self.ranks
 
     def seating(self, fan_out: int) -> Seating:
-        """The ranks that run the protocol: those that run the program or at which a fault begins, and one of
-        each class of the others. The parent of each is among them."""
+        """Return the ranks that run the protocol.
+
+        They are those that run the program or at which a fault begins, one rank of each class of the others,
+        and the parents of all these.
+        """
         return _seating(self, fan_out)
 
     @property
@@ -58,13 +61,15 @@ class Rehearsal:
 
     @property
     def timeout_factor(self) -> float:
-        """For the protocol's timeouts: ranks that share a core are not stragglers."""
+        """The factor by which the protocol's timeouts are stretched, so that ranks that share a core are not
+        taken for stragglers."""
         return self.slowdown or max(1.0, self.processes / len(os.sched_getaffinity(0)))
 
 
 @lru_cache(1)
 def _seating(rehearsal: Rehearsal, fan_out: int) -> Seating:
-    shape, faults = rehearsal.shape, rehearsal.faults
+    shape = rehearsal.shape
+    faults = rehearsal.faults
     alone = {*rehearsal.real_ranks, *(p for fault in faults for p in victims(fault, shape).values())}
     cut_off = [fault.target().positions(shape) for fault in faults if is_shared(fault)]
     colours = [(p if p in alone else None, *(p in hit for hit in cut_off)) for p in range(rehearsal.ranks)]

@@ -17,10 +17,13 @@ RATE = 0.1
 
 
 class SmallShard:
+    """Trains a few numbers for each bucket towards a target that is derived from the step's samples."""
+
     dtype = "float32"
 
     def __init__(self, position: int, buckets: int) -> None:
-        self._position, self._count = position, buckets
+        self._position = position
+        self._count = buckets
         self._numbers = np.zeros((buckets, ELEMENTS), np.float32)
 
     def write_gradient(self, work: Work, bucket: int) -> None:
@@ -45,7 +48,7 @@ class SmallShard:
         self._numbers -= RATE * plan.lr_factor / plan.divisor * self._floats(sums)
 
     def installed(self) -> None:
-        """Nothing is derived from the state."""
+        """Do nothing, since no other value is derived from the state."""
 
     def warm_up(self) -> None:
-        """Its first step is as fast as any."""
+        """Do nothing, since the first step is as fast as any other."""

@@ -1,4 +1,4 @@
-"""The driver of a rehearsed rank: it carries out the faults that hit this rank."""
+"""The driver of a rehearsed rank, which injects the faults that hit this rank."""
 
 from __future__ import annotations
 
@@ -33,9 +33,15 @@ POLL_S = 0.05
 
 
 class StrikingDriver(PointedDriver):
+    """A driver that injects a rehearsal's faults at their named points."""
+
     def arm(self, rehearsal: Rehearsal, fail_device: Callable[[str], object] | None = None) -> None:
-        """Call it before ``start``. ``fail_device`` gets the kind of a fault of this rank's GPU."""
-        self.rehearsal, self._fail_device = rehearsal, fail_device
+        """Select the faults that begin at this rank. Call it before ``start``.
+
+        ``fail_device`` is called with the kind of the fault when this rank's GPU is to fail.
+        """
+        self.rehearsal = rehearsal
+        self._fail_device = fail_device
         replica, position = self.address
         self._faults = {
             struck_file(rehearsal.folder, index, None if is_shared(fault) else replica): fault
@@ -44,16 +50,18 @@ class StrikingDriver(PointedDriver):
         }
         if rehearsal.folded:
             self.rank.member.hear_only(rehearsal.seating(self.config.fan_out).family(position))
-        self._network, self._delayed = Network(rehearsal), DelayLines(self.loop)
+        self._network = Network(rehearsal)
+        self._delayed = DelayLines(self.loop)
         links: Any = self.links
         links.transfer = partial(self._transfer, links.transfer)
         self._acts[f.StoreCall] = self._ask_store
 
     def gradient_ready(self, corpus_digest: int) -> None:
-        """The program has the first bucket of a work. Only a leader of folded ranks needs to know."""
+        """Called when the program has computed the first bucket of a work. Only a leader of folded ranks acts
+        on it."""
 
     def stop(self, seconds: float = 5.0) -> None:
-        """Delayed messages are delivered first, as the kernel would do after the process has ended."""
+        """Deliver the delayed messages, as the kernel would after the process has ended, and then stop."""
         while not self._delayed.empty:
             time.sleep(POLL_S)
         super().stop(seconds)
@@ -61,7 +69,8 @@ class StrikingDriver(PointedDriver):
     # -- onset ---------------------------------------------------------------------------------
 
     def reached(self, name: str) -> None:
-        """A fault with a time strikes at the first point after it."""
+        """Inject the faults that are due at this point. A fault with a time is due at the first point after
+        that time."""
         for file, fault in list(self._faults.items()):
             late = fault.at is not None and time.monotonic() >= self.rehearsal.started_s + fault.at
             if late or (name == point_of(fault) and self.host.step >= (fault.step or 0)):
@@ -91,11 +100,13 @@ class StrikingDriver(PointedDriver):
         os.kill(os.getpid(), signal.SIGKILL)
 
     def stand_still(self, seconds: float) -> None:
-        """This call keeps the interpreter lock, so every thread of Python stands still."""
+        """Freeze every Python thread of the process, by sleeping in a call that keeps the interpreter
+        lock."""
         ctypes.PyDLL(None).poll(None, 0, int(1000 * seconds))
 
     def _begin_shared(self, fault: AnyFault) -> None:
-        """Its end is noted in advance, since this process may not live to see it."""
+        """Begin a fault of the network or the store. Its end is logged in advance, since this process may not
+        live to see it."""
         self._note_fault("fault", fault)
         if hasattr(fault, "duration"):
             self._note_fault("heal", fault, fault.duration + getattr(fault, "seconds", 0.0))

@@ -1,4 +1,4 @@
-"""The lines that end a rehearsal: what was real, what the GPUs held, and what went wrong."""
+"""Writes the lines that end a rehearsal: which ranks were real, what the GPUs held, and what went wrong."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ MAX_FINDINGS = 10
 
 
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
-    """Memory and operations are those of processes that were not killed."""
+    """Yield the lines with the rehearsal's figures. Memory and operations count only processes that were not
+    killed."""
     if rehearsal.folded and reports:
         real = ", ".join(map(str, rehearsal.real_ranks))
         yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} had a process (position {real})"
@@ -26,13 +27,16 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
             yield f"the other {others:,} ran only the protocol, folded into {classes:,} state machines"
     if usages := [report for report in reports if isinstance(report, Usage)]:
         most = max(usages, key=lambda usage: usage.peak_bytes)
-        peak, capacity = format_bytes(most.peak_bytes), format_bytes(most.capacity_bytes)
+        peak = format_bytes(most.peak_bytes)
+        capacity = format_bytes(most.capacity_bytes)
         yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
-        computed, skipped = sum(usage.computed for usage in usages), sum(usage.skipped for usage in usages)
+        computed = sum(usage.computed for usage in usages)
+        skipped = sum(usage.skipped for usage in usages)
         meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
         yield f"operations: {computed:,} computed, {skipped:,} skipped{meaning}"
     if sizes := largest_sizes(reports):
-        gradients, state = format_bytes(sizes.gradient_bytes), format_bytes(sizes.state_bytes)
+        gradients = format_bytes(sizes.gradient_bytes)
+        state = format_bytes(sizes.state_bytes)
         how = "in miniature" if sizes.miniature else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matrix products need {sizes.step_s:.2g} s at the GPU's peak rate"
@@ -44,7 +48,10 @@ def largest_sizes(reports: Sequence[Report]) -> Sizes | None:
 
 
 def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> Iterator[str]:
-    """Of findings, those of the first rank that had any: the others mostly repeat them."""
+    """Yield a line for each problem: findings, failures, and faults that never struck.
+
+    Only the findings of the first rank that had any are listed, since the other ranks mostly repeat them.
+    """
     findings = [report for report in reports if isinstance(report, Finding)]
     texts = list(dict.fromkeys(finding.text for finding in findings if finding.rank == findings[0].rank))
     yield from (f"rank {findings[0].rank}: {text}" for text in texts[:MAX_FINDINGS])

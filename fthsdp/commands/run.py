@@ -14,7 +14,7 @@ import click
 
 from emulator.gpu.models import COMPUTE_BYTES, GIB, MIB, MODELS, parse_gpus
 from emulator.rehearsal import summary
-from emulator.rehearsal.faults import OF_THE_GPU, check_faults, draw_faults, victims
+from emulator.rehearsal.faults import GPU_KINDS, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.program import check_command
 from emulator.rehearsal.report import take_reports
@@ -109,7 +109,7 @@ def _real_ranks(
 ) -> tuple[int, ...]:
     if unfold and not (fold and max(unfold) < shape.ranks_per_replica):
         raise ConfigError(f"--unfold {max(unfold)} needs --fold, and --ranks above {max(unfold)}")
-    of_gpus = (fault for fault in faults if kind_of(fault) in OF_THE_GPU)
+    of_gpus = (fault for fault in faults if kind_of(fault) in GPU_KINDS)
     hit = (position for fault in of_gpus for position in victims(fault, shape).values())
     real = sorted({0, *unfold, *hit}) if fold else range(shape.ranks_per_replica)
     if (processes := shape.replicas * len(real)) > MAX_PROCESSES:
