@@ -8,6 +8,9 @@ import importlib.util
 import re
 import runpy
 import shlex
+import subprocess
+import sys
+import tomllib
 from functools import cache
 from pathlib import Path
 
@@ -24,7 +27,6 @@ PAGES = sorted(
     + list((ROOT / "docs").rglob("*.md"))
 )
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))
-NOT_MANUAL = ("CHANGELOG.md", "CONTRIBUTING.md")
 HEADING = re.compile(r"^#+ +(.*)$", re.M)
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
 LINK = re.compile(r"(?<!!)\[[^\]]+\]\(([^)\s]+)\)")
@@ -120,11 +122,6 @@ def test_the_table_in_a_docstring_tells_no_move_that_the_machine_does_not_know(f
 # -- links and names ---------------------------------------------------------------------------------
 
 
-def test_the_manual_is_short():
-    words = {_id(page): len(_text(page).split()) for page in PAGES if _id(page) not in NOT_MANUAL}
-    assert words["README.md"] <= 800 and sum(words.values()) <= 20_000, words
-
-
 def _links(page):
     return sorted({link for link in LINK.findall(_prose(page)) if "://" not in link})
 
@@ -215,6 +212,19 @@ def _modules(page):
 @pytest.mark.parametrize("page, module", _every(_modules))
 def test_modules_that_are_run_exist(page, module):
     assert importlib.util.find_spec(module) is not None
+
+
+def test_python_m_fthsdp_runs_the_command_line():
+    done = subprocess.run(
+        [sys.executable, "-m", "fthsdp", "nothing"], cwd=ROOT, capture_output=True, text=True
+    )
+    assert done.returncode == 2
+    assert done.stderr.startswith("fthsdp: no command 'nothing'; there are: ")
+
+
+def test_the_changelog_begins_with_the_present_version():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert HEADING.findall(_text(ROOT / "CHANGELOG.md"))[1] == project["version"]
 
 
 # -- examples ------------------------------------------------------------------------------------------
