@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 from .catalogue import BadCheckpoint, Manifest, folder_of, manifest, newest
-from .plain import PlainShelf
-from .shelf import Shelf
+from .plain import PlainShelf, PlainStorage
+from .shelf import CheckpointStorage, Shelf
 
-__all__ = ["BadCheckpoint", "Manifest", "PlainShelf", "Shelf", "folder_of", "manifest", "newest"]
+__all__ = [
+    "BadCheckpoint",
+    "CheckpointStorage",
+    "Manifest",
+    "PlainShelf",
+    "PlainStorage",
+    "Shelf",
+    "folder_of",
+    "manifest",
+    "newest",
+]

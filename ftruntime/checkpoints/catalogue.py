@@ -1,4 +1,6 @@
-"""The checkpoint folder. A checkpoint is valid once the head has listed it; obsolete ones are deleted.
+"""The layout of the checkpoint folder, and the functions that mark, find, verify and delete checkpoints.
+
+A checkpoint is valid once the head has listed it. Obsolete checkpoints are deleted.
 
     checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
                                      recorded.json   added once the head lists the checkpoint
@@ -35,7 +37,8 @@ class BadCheckpoint(ValueError):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The head's entry for a checkpoint: enough to resume from it without the head."""
+    """A copy of the head's entry for a checkpoint. It is enough to resume from the checkpoint without the
+    head."""
 
     step: Step
     lineage: Lineage
@@ -43,7 +46,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 def folder_of(checkpoints: Path, root: Lineage) -> Path:
-    """The folder of the job whose lineage begins with ``root``."""
+    """Return the folder below ``checkpoints`` that belongs to the job with the lineage root ``root``."""
     return checkpoints / root[:12]
 
 
@@ -68,7 +71,7 @@ def durable(path: Path, *parts: Any) -> None:
 
 
 def flush(folder: Path) -> None:
-    """Make the names in ``folder`` durable."""
+    """Sync the directory ``folder``, so that files created or renamed in it survive a power loss."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -86,20 +89,23 @@ def settle(folder: Path, recorded: Sequence[Checkpoint], kept: int) -> None:
         if (folder / c.name).is_dir() and not (folder / c.name / RECORDED).exists():
             durable(folder / c.name / RECORDED, msgspec.json.encode(Manifest(c.step, c.lineage, c.ledger)))
     if len(recorded) >= kept:
-        oldest, names = min(c.step for c in recorded), {c.name for c in recorded}
+        oldest = min(c.step for c in recorded)
+        names = {c.name for c in recorded}
         for path in folder.glob("step-*"):
             if path.name not in names and int(path.name.split("-")[1]) < oldest:
                 delete(path)
 
 
 def delete(path: Path) -> None:
-    """Remove the marker first, so that a half-deleted checkpoint is never taken as valid."""
+    """Delete a checkpoint. Its marker goes first, so that a half-deleted checkpoint is never taken as
+    valid."""
     (path / RECORDED).unlink(missing_ok=True)
     shutil.rmtree(path, ignore_errors=True)
 
 
 def newest(path: Path) -> Path:
-    """The checkpoint at ``path``, or the intact recorded one with the highest step below it.
+    """Return the checkpoint at ``path``, or else the intact recorded checkpoint with the highest step below
+    it.
 
     Raises BadCheckpoint if there is none.
     """
@@ -131,19 +137,19 @@ def write_format(path: Path) -> None:
 
 
 def check_format(path: Path) -> None:
-    """Raises BadCheckpoint if the checkpoint at ``path`` has a newer format than this release reads."""
+    """Verify that this release can read the format of the checkpoint at ``path``. Raises BadCheckpoint."""
     file = path / NUMBER
     if file.exists() and (why := refusal_of_json(file.read_bytes(), FORMAT)):
         raise BadCheckpoint(f"{file}: {why}")
 
 
 def sums_of(rank: int) -> str:
-    """The file with the checksums of what ``rank`` has written."""
+    """Return the name of the file that holds the checksums of the files that ``rank`` has written."""
     return f"sums-{rank:05d}.json"
 
 
 def checksum(file: Path) -> str:
-    """Raises OSError."""
+    """Return the BLAKE2b checksum of a file's content, in hexadecimal. Raises OSError."""
     with file.open("rb") as content:
         return hashlib.file_digest(content, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
 

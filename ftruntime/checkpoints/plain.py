@@ -1,4 +1,5 @@
-"""Checkpoints as bare bytes, a file for each rank: for trainees whose state has no names."""
+"""Checkpoints as raw bytes, one file for each rank. They serve trainees whose state is not made of named
+tensors."""
 
 from __future__ import annotations
 
@@ -20,11 +21,13 @@ NAME = b"FTSHARD"  # the number of the format follows, as a digit
 MAGIC = NAME + b"%d" % FORMAT
 
 
-class PlainShelf:
-    """Files below ``folder``, which is this job's own. See ``Shelf``."""
+class PlainStorage:
+    """A ``CheckpointStorage`` that keeps one rank's state in one file for each checkpoint, below the job's
+    own ``folder``."""
 
     def __init__(self, folder: Path, position: Position) -> None:
-        self._folder, self._position = folder, position
+        self._folder = folder
+        self._position = position
 
     def _path(self, name: str) -> Path:
         return self._folder / name / f"rank-{self._position:05d}.shard"
@@ -36,7 +39,7 @@ class PlainShelf:
         durable(self._path(name), head, state)
 
     def read(self, name: str, size: int) -> Bytes:
-        """Verified by length and checksum."""
+        """Read this rank's state, and verify its length and checksum. Raises BadCheckpoint."""
         path = self._path(name)
         try:
             content = path.read_bytes()
@@ -54,3 +57,6 @@ class PlainShelf:
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
         settle(self._folder, recorded, kept)
+
+
+PlainShelf = PlainStorage  # the released name

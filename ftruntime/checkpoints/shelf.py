@@ -1,4 +1,4 @@
-"""The interface of the storage for one rank's part of each checkpoint."""
+"""The interface through which a rank writes and reads its part of each checkpoint."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Bytes = npt.NDArray[np.uint8]
 NO_COPY = "there is no copy of the state"
 
 
-class Shelf(Protocol):
+class CheckpointStorage(Protocol):
     """Checkpoint storage of one rank. ``state`` is the rank's whole state as bytes, in the order of
     ``Trainee.state``.
 
@@ -20,15 +20,23 @@ class Shelf(Protocol):
     """
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
-        """Return when this rank's part is durable. ``state`` None: this rank skips the checkpoint, for the
-        reason ``why``, and so must its whole replica.
+        """Write this rank's part of the checkpoint ``name``, and return when it is durable.
 
-        Raises OSError; the checkpoint is then invalid, even if files were written.
+        If ``state`` is None, this rank skips the checkpoint for the reason ``why``, and so must its whole
+        replica. Raises OSError; the checkpoint is then invalid, even if files were written.
         """
 
     def read(self, name: str, size: int) -> Bytes:
-        """The state, ``size`` bytes. Raises BadCheckpoint if missing, partial, damaged or of another
-        model."""
+        """Read this rank's state of ``size`` bytes from the checkpoint ``name``.
+
+        Raises BadCheckpoint if the checkpoint is missing, partial, damaged or belongs to another model.
+        """
 
     def settle(self, recorded: Any, kept: int) -> None:
-        """Called with the ``head.Checkpoint``s that the head lists, at most ``kept``. Raises OSError."""
+        """Mark the checkpoints that the head lists as valid, and delete obsolete ones. Raises OSError.
+
+        ``recorded`` holds the head's ``Checkpoint`` entries, and ``kept`` is how many of them the job keeps.
+        """
+
+
+Shelf = CheckpointStorage  # the released name

@@ -30,15 +30,18 @@ from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process, ThisMachine, kill_all, raise_file_limit
 
-SILENT_S: Final = 10.0  # without acknowledgement from the launcher's host, before it is dialled again
-REPEAT_S: Final = 10.0  # between messages about an unreachable launcher
+SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
+REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
 _decode = decoder(NodeOrder, JobOver)
 
 
 class Node:
-    """Stops ``loop`` at the end, with the exit status in ``status``. Raises ConfigError, also in the loop.
+    """The agent on one host: it starts, watches and ends the ranks that the launcher assigns to it.
 
-    interface:  where ranks listen; "": the address from which the launcher is reached
+    When it is done, it sets ``status`` to the exit status and stops ``loop``. Bad settings raise ConfigError,
+    from the constructor or from the running loop.
+
+    interface:  the network interface on which ranks listen; "" means the one that reaches the launcher
     """
 
     def __init__(
@@ -54,17 +57,22 @@ class Node:
         check_script(command)
         raise_file_limit()  # a meeting point takes three descriptors for each client
         self._key = checked_token(token)
-        self._loop, self._launcher, self._token, self._command = loop, launcher, token, command
-        self._who, self._start_rank = PeerIdentity("node", job), start_rank
+        self._loop = loop
+        self._launcher = launcher
+        self._token = token
+        self._command = command
+        self._who = PeerIdentity("node", job)
+        self._start_rank = start_rank
         self._address = local_address(interface) if interface else ""
-        self._hang_s, self._notice_s = hang_seconds(), notice_seconds()
+        self._hang_s = hang_seconds()
+        self._notice_s = notice_seconds()
         self.name = f"{socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
         self._contact_at = self._warn_at = loop.now()
-        self._meeting: MeetingPoint | None = None  # of the present assignment
+        self._meeting: MeetingPoint | None = None  # the TCPStore of the present assignment
         self._next_meeting: MeetingPoint | None = None
-        self._sponsor: Sponsor | None = None  # of its ranks, at the meeting point of another node
+        self._sponsor: Sponsor | None = None  # admits this node's ranks to the TCPStore of another node
         self._errors: ErrorOutput | None = None
         self._order: NodeOrder | None = None
         self._assignment: Assignment | None = None
@@ -100,7 +108,8 @@ class Node:
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
         if who.kind != "launcher":
             raise ConfigError(f"{self._launcher} is a {who.kind}: name the --port of fthsdp launch")
-        connection.on_message, connection.on_lost = self._received, self._disconnected
+        connection.on_message = self._received
+        connection.on_lost = self._disconnected
         connection.lose_after(SILENT_S)
         self._connection = connection
         self._address = self._address or connection.sock.getsockname()[0]
@@ -108,9 +117,11 @@ class Node:
         self._report()
 
     def _disconnected(self, reason: str) -> None:
-        now, problem = self._loop.now(), f"the launcher at {self._launcher}: {reason}"
+        now = self._loop.now()
+        problem = f"the launcher at {self._launcher}: {reason}"
         if self._connection is not None or self._alive:
-            self._connection, self._contact_at = None, now
+            self._connection = None
+            self._contact_at = now
         if is_refusal(reason) and not self._alive:
             raise ConfigError(problem)
         if now - self._contact_at > self._hang_s:
@@ -147,7 +158,8 @@ class Node:
 
     def _follow(self, order: NodeOrder) -> None:
         if order.assignment != self._assignment and not self._alive:
-            self._assignment, self._exits = order.assignment, []
+            self._assignment = order.assignment
+            self._exits = []
             if order.assignment is not None:
                 self._start(self._job_here(order), order.assignment)
             self._report()
@@ -158,7 +170,11 @@ class Node:
                 process.terminate()
 
     def _job_here(self, order: NodeOrder) -> JobSpec:
-        """The launcher's store goes by the launcher's name, so that ranks follow it to another address."""
+        """Return the job's settings as ranks on this host must see them.
+
+        A store on the launcher's host is addressed by the launcher's host name, so that ranks still find it
+        when the launcher moves to another address.
+        """
         if not Path(order.job.folder, "lives").is_dir():
             raise ConfigError(f"{order.job.folder} is missing here: --folder must be on a shared file system")
         if not order.store_port:
@@ -169,7 +185,8 @@ class Node:
         for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()
-        self._meeting, self._next_meeting = self._next_meeting, None
+        self._meeting = self._next_meeting
+        self._next_meeting = None
         if work.count and not work.serves_meeting:
             self._sponsor = Sponsor(work.meeting, self._key, descendants=True, redial=True)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)

@@ -1,4 +1,5 @@
-"""Messages between a launcher and its nodes. Each carries the whole state, so none needs to be repeated."""
+"""Messages between a launcher and its nodes. Each carries the sender's whole state, so a lost message is made
+up for by the next one."""
 
 from __future__ import annotations
 
@@ -16,9 +17,10 @@ Action = Literal["run", "notice", "kill"]
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """``count`` ranks from ``first`` on of one life of a replica, whose TCPStore is at ``meeting``.
+    """The ranks that one node runs: ``count`` positions, starting at ``first``, of one life of a replica.
 
-    missing:  positions of the whole replica that get no process
+    meeting:  the address of the replica's TCPStore
+    missing:  positions of the whole replica that get no process, because their GPUs are lost
     """
 
     replica: Replica
@@ -34,24 +36,26 @@ class Assignment(msgspec.Struct, frozen=True):
 
     @property
     def serves_meeting(self) -> bool:
-        """Whether no node has ranks before these."""
+        """Whether this node hosts the replica's TCPStore, which is so if it runs the lowest position."""
         return sum(position < self.first for position in self.missing) == self.first
 
 
 class RankExit(msgspec.Struct, frozen=True):
+    """The exit status of a rank, with the last error that it printed."""
+
     position: Position
     status: int
     error: str
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag=True):
-    """From a node, at each change and as a heartbeat.
+    """A node's state, which it sends to the launcher at each change and as a heartbeat.
 
-    name:     differs for each start of the node's process
-    meeting:  where it will serve the TCPStore if its next assignment includes rank 0
-    pids:     of the ranks that are alive
-    exits:    of the other ranks of the assignment, in the order in which they happened
-    leaving:  the node was given notice
+    name:     identifies the node; it differs for each start of the node's process
+    meeting:  where the node will serve the TCPStore if its next assignment includes rank 0
+    pids:     the process ids of the ranks that are alive
+    exits:    how the other ranks of the assignment ended, earliest first
+    leaving:  whether the node has received a termination notice
     """
 
     name: str
@@ -63,7 +67,11 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):
-    """What a node is to run; None: nothing. ``store_port``: of a store on the launcher's host, or 0."""
+    """Tells a node which ranks to run, and whether to end them.
+
+    store_port:  the port of the store on the launcher's host, or 0 if the store is elsewhere
+    assignment:  the ranks to run, or None for a spare
+    """
 
     job: JobSpec
     store_port: int
@@ -72,6 +80,6 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
 
 
 class JobOver(msgspec.Struct, frozen=True, tag=True):
-    """The node is to exit with ``status``."""
+    """Tells a node that the job has ended and that it must exit with ``status``."""
 
     status: int

@@ -31,16 +31,17 @@ from .local_ranks import JobSpec
 from .node_messages import HEARTBEAT_S, Action, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process
 
-SILENT_TICKS: Final = 10  # of HEARTBEAT_S. Ticks, because they stand still while the launcher is suspended
-JOIN_TICKS: Final = 60  # without a new node, before a replica that lacks nodes starts shrunk
-FINISH_S: Final = 3.0  # for nodes to hang up at the end of the job
+# Time is counted in ticks of HEARTBEAT_S, because ticks stand still while the launcher is suspended.
+SILENT_TICKS: Final = 10  # a node that has not reported for this long counts as silent
+JOIN_TICKS: Final = 60  # a replica that lacks nodes starts shrunk if no node has joined for this long
+FINISH_S: Final = 3.0  # how long nodes may take to disconnect at the end of the job
 Adopt = Callable[[Replica, int, dict[Position, Process]], bool]
 _decode = decoder(NodeReport)
 
 
 @dataclass(eq=False)
 class _Node:
-    """A node that is connected."""
+    """The launcher's record of one connected node."""
 
     connection: Connection
     report: NodeReport
@@ -53,7 +54,10 @@ class _Node:
 
 @dataclass(eq=False)
 class _Part:
-    """The ranks of one life on one node. ``node``: its name; "" until the node of an adopted life reports."""
+    """The ranks of one life of a replica that run on one node.
+
+    node:  the node's name; in an adopted life it is "" until that node has reported
+    """
 
     assignment: Assignment
     node: str
@@ -64,11 +68,13 @@ class _Part:
 
 
 class RemoteRank:
-    """A ``Process`` on a node. Signals reach all ranks of that node."""
+    """A rank on a node, with the interface of a local ``Process``. A signal reaches all ranks of that
+    node."""
 
     def __init__(self, order: Callable[[Action], None]) -> None:
         self._order = order
-        self.pid, self.error = 0, ""
+        self.pid = 0
+        self.error = ""
         self.status: int | None = None
         self.exited: Callable[[], object] = lambda: None
 
@@ -76,7 +82,7 @@ class RemoteRank:
         return self.status
 
     def wait(self, timeout: float) -> int:
-        """Returns at once: the node waits for its own children."""
+        """Return the exit status without waiting, because the node waits for its own child processes."""
         return -signal.SIGKILL if self.status is None else self.status
 
     def terminate(self) -> None:
@@ -87,11 +93,13 @@ class RemoteRank:
 
 
 class NodePool:
-    """``Hosts`` made of the nodes that connect to ``at``. Raises OSError if it cannot listen there.
+    """Places replicas on the nodes that connect to ``at``. It implements the launcher's ``Hosts`` interface.
 
-    store_port:  of the store on this host; 0: ``job.store`` is elsewhere
-    adopt:       offered the ranks of a life that an earlier launcher started; None: there was none
-    growing:     whether a replica was told to restart with more ranks
+    Raises OSError if it cannot listen at that address.
+
+    store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
+    adopt:       is offered the ranks that an earlier launcher started; None if there was no earlier launcher
+    growing:     tells whether a replica was asked to restart with more ranks
     """
 
     def __init__(
@@ -105,13 +113,16 @@ class NodePool:
         growing: Callable[[Replica], bool] = lambda replica: False,
     ) -> None:
         self._growing = growing
-        self._loop, self._job, self._store_port, self._adopt = loop, job, store_port, adopt
+        self._loop = loop
+        self._job = job
+        self._store_port = store_port
+        self._adopt = adopt
         self._nodes: dict[str, _Node] = {}
-        self._busy: dict[str, _Part] = {}  # by node
-        self._parts: dict[Replica, list[_Part]] = {}  # of the newest life
-        self._failed: set[Replica] = set()  # a rank of the newest life has failed
+        self._busy: dict[str, _Part] = {}  # by the name of the node
+        self._parts: dict[Replica, list[_Part]] = {}  # the parts of each replica's newest life
+        self._failed: set[Replica] = set()  # replicas in whose newest life a rank has failed
         self._reserved: list[_Node] = []
-        self._missing: tuple[Position, ...] = ()  # in the life for which those are reserved
+        self._missing: tuple[Position, ...] = ()  # positions that get no process on the reserved nodes
         self._tick = self._joined_tick = 0
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
@@ -122,15 +133,20 @@ class NodePool:
     # -- for the launcher ----------------------------------------------------------------------
 
     def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
-        """A replica's first life waits for all of its nodes as long as nodes keep joining."""
+        """Reserve nodes for the next life of ``replica``. Returns "" on success, or else what it waits for.
+
+        A replica's first life waits for all of its nodes as long as nodes keep joining.
+        """
         if self._adopt is not None and self._tick < SILENT_TICKS:
             return "waits for nodes that may still be running it"
-        needed, nodes = self._job.ranks // self._job.local_ranks, self._choose(replica, lost)
+        needed = self._job.ranks // self._job.local_ranks
+        nodes = self._choose(replica, lost)
         settled = replica in self._parts or self._tick - self._joined_tick >= JOIN_TICKS
         if len(nodes) < needed and not (missing and settled):
             self.release(replica)  # two incomplete replicas may make a whole one
             return f"waits for nodes: {len(nodes)} of {needed} are free"
-        self._reserved, self._missing = nodes, missing
+        self._reserved = nodes
+        self._missing = missing
         return ""
 
     def gpu(self, replica: Replica, position: Position) -> str:
@@ -148,9 +164,12 @@ class NodePool:
                 node.home = None
 
     def spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        """Called for all positions that get a process, in order, after ``reserve``."""
+        """Start one rank on its reserved node. The launcher calls this after ``reserve``, for each position
+        that gets a process, in order."""
         if self._reserved:
-            nodes, self._reserved, count = self._reserved, [], self._job.local_ranks
+            nodes = self._reserved
+            self._reserved = []
+            count = self._job.local_ranks
             meeting = nodes[position // count].report.meeting
             self._parts[replica] = self._split(Assignment(replica, life, 0, count, meeting, self._missing))
             self._failed.discard(replica)
@@ -189,8 +208,11 @@ class NodePool:
         return [node for node in idle if not (node.report.pids or node.report.leaving)]
 
     def _choose(self, replica: Replica, lost: frozenset[str]) -> list[_Node]:
-        """Nodes with the fewest lost GPUs. Among equals its own first, then spares by name, and last those on
-        which a rank failed most recently."""
+        """Choose the nodes for the next life of ``replica``, preferring those with the fewest lost GPUs.
+
+        Among equals, the replica's own nodes come first, then spares by name, and last the nodes on which a
+        rank failed most recently.
+        """
 
         def preference(node: _Node) -> tuple[int, bool, int, str]:
             broken = len(lost.intersection(self._gpus(node))) if lost else 0
@@ -217,12 +239,14 @@ class NodePool:
         return [part_from(first) for first in range(0, self._job.ranks, self._job.local_ranks)]
 
     def _attach(self, part: _Part, node: _Node) -> None:
-        part.node, node.home = node.report.name, part.assignment.replica
+        part.node = node.report.name
+        node.home = part.assignment.replica
         self._busy[part.node] = part
 
     def _order(self, part: _Part, action: Action) -> None:
         if part.action not in (action, "kill"):
-            part.action, part.action_tick = action, self._tick
+            part.action = action
+            part.action_tick = self._tick
             if part.node in self._nodes:
                 self._send(self._nodes[part.node])
 
@@ -245,7 +269,8 @@ class NodePool:
         node = self._nodes.get(report.name)
         if node is None or node.connection is not connection:
             node = self._joined(connection, report)
-        node.report, node.seen_tick = report, self._tick
+        node.report = report
+        node.seen_tick = self._tick
         if (part := self._busy.get(report.name)) is not None:
             part.seen_tick = self._tick
             if part.assignment == report.assignment:
@@ -285,18 +310,24 @@ class NodePool:
             self._exited(part, ended.position, ended.status, ended.error)
 
     def _blame(self, replica: Replica, node: _Node, ended: RankExit) -> None:
-        """For the first failure of a life. A dead node reports none: its peers fail in its place."""
+        """Find the node that caused the first failure of a life, and put it behind all spares.
+
+        A dead node reports no failure, and its peers fail instead. So if a node of the replica is gone, that
+        node is blamed.
+        """
         gone = [part for part in self._parts[replica] if _alive(part) and part.node not in self._nodes]
         for part in gone:
             self._give_up(part)
         if not gone and not (ended.status == AGAIN and self._growing(replica)):
             say(f"rank {replica}/{ended.position} failed first, on node {node.report.name}")
-            node.home, node.failed_tick = None, self._tick
+            node.home = None
+            node.failed_tick = self._tick
 
     def _exited(self, part: _Part, position: Position, status: int, error: str) -> None:
         rank = part.ranks[position]
         if rank.status is None:
-            rank.status, rank.error = status, error
+            rank.status = status
+            rank.error = error
             if status:
                 self._failed.add(part.assignment.replica)
             if not _alive(part):
@@ -331,13 +362,14 @@ class NodePool:
     def _give_up(self, part: _Part) -> None:
         if (node := self._nodes.get(part.node)) is not None:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
-            node.home, node.failed_tick = None, self._tick
+            node.home = None
+            node.failed_tick = self._tick
         for position in part.ranks:
             self._exited(part, position, -signal.SIGKILL, f"node {part.node or '(unknown)'} does not answer")
 
 
 def _gpu(node: str, index: int) -> str:
-    """A node that is started again has another name, so its GPUs count as repaired."""
+    """Return the name of a node's GPU. A restarted node has a new name, so its GPUs count as repaired."""
     return f"{node.replace('/', '-')}-gpu{index}"
 
 

@@ -1,4 +1,4 @@
-"""``fthsdp tell``: an operator's word to the leaders of a job of real processes."""
+"""``fthsdp tell``: sends an operator's request to the leaders of a running job."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from ftruntime.stores.query import Connect
 from ftruntime.stores.query import connect as known
 from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, checked_token
 
-SECONDS: Final = 10.0  # for all answers
-HEARD_S: Final = 5.0  # in which everybody who is there says what it knows of a store's loss
-SETTLED_S: Final = 2.0  # after which nobody more is expected to say where it listens
+SECONDS: Final = 10.0  # how long to wait for all replies
+HEARD_S: Final = 5.0  # time for every live replica to report what it knows after the store was lost
+SETTLED_S: Final = 2.0  # after this time, no further leader is expected to register its address
 EXAMPLES = """\b
 Examples:
   fthsdp tell run leave --replica 2        # it leaves between two rounds, and is started anew
@@ -32,14 +32,16 @@ Examples:
 def tell_leader(
     loop: Loop, token: bytes, job: str, leader: RankEndpoint, word: str, done: Callable[[str], object]
 ) -> None:
-    """``done`` gets the reason why nothing comes of ``word``, or ""."""
+    """Send the request ``word`` to one leader. ``done`` receives "" if the leader accepts it, and otherwise
+    the reason why it did not."""
 
     def met(connection: Connection, who: PeerIdentity) -> None:
         def answered(message: OperatorReply, payload: object) -> None:
             connection.close()
             done(message.refusal)
 
-        connection.on_message, connection.on_lost = answered, done
+        connection.on_message = answered
+        connection.on_lost = done
         connection.send(Frame(OperatorRequest(word)))
 
     def failed(reason: str) -> None:
@@ -49,47 +51,57 @@ def tell_leader(
 
 
 class Teller:
-    """Says ``word`` to the leaders of ``replicas``; to all that can be found where there are none.
+    """Sends the request ``word`` to the leaders of ``replicas``, or to all known leaders if ``replicas`` is
+    empty.
 
-    answers: by replica: why not, or "" where the leader acts on it
+    answers:  for each replica, "" if its leader accepted the request, and otherwise the reason why it did not
     """
 
     def __init__(self, at: Connect, word: str, replicas: Collection[Replica]) -> None:
-        self._loop, self._at, self._word, self._wanted = Loop(), at, word, set(replicas)
+        self._loop = Loop()
+        self._at = at
+        self._word = word
+        self._wanted = set(replicas)
         self._token = checked_token(at.token)
         self.answers: dict[Replica, str] = {}
         self._asked: dict[Replica, RankEndpoint] = {}
-        callbacks = StoreCallbacks(lambda call, answer: None, None, self._seated)
+        callbacks = StoreCallbacks(lambda call, answer: None, None, self._found)
         self._store = connect(
             self._loop, where(at.store), self._token, PeerIdentity("observer", at.job), callbacks
         )
 
     def tell(self) -> dict[Replica, str]:
-        """Returns ``answers``, at most ``SECONDS`` later."""
+        """Send the request, wait at most ``SECONDS`` for the replies, and return ``answers``."""
         self._loop.after(SECONDS, self._loop.stop)
         self._loop.run()
         self._store.close()
         return self.answers
 
-    def _seated(self, seats: tuple[RankEndpoint, ...]) -> None:
-        """Of a replica that was started anew the last life counts."""
-        for seat in seats:
-            wanted = not self._wanted or seat.replica in self._wanted
-            known = self._asked.get(seat.replica)
-            if seat.position == 0 and wanted and (known is None or known.life < seat.life):
-                self._asked[seat.replica] = seat
+    def _found(self, endpoints: tuple[RankEndpoint, ...]) -> None:
+        """Send the request to each leader that the store reports. Only the newest life of a replica is
+        asked."""
+        for leader in endpoints:
+            wanted = not self._wanted or leader.replica in self._wanted
+            known = self._asked.get(leader.replica)
+            if leader.position == 0 and wanted and (known is None or known.life < leader.life):
+                self._asked[leader.replica] = leader
                 tell_leader(
-                    self._loop, self._token, self._at.job, seat, self._word, partial(self._note, seat)
+                    self._loop,
+                    self._token,
+                    self._at.job,
+                    leader,
+                    self._word,
+                    partial(self._record_reply, leader),
                 )
-        self._loop.after(0.0 if self._wanted else SETTLED_S, self._look)
+        self._loop.after(0.0 if self._wanted else SETTLED_S, self._stop_if_answered)
 
-    def _note(self, seat: RankEndpoint, refusal: str) -> None:
-        """The first word counts: a leader that leaves hangs up."""
-        if self._asked[seat.replica] is seat:
-            self.answers.setdefault(seat.replica, refusal)
-        self._look()
+    def _record_reply(self, leader: RankEndpoint, refusal: str) -> None:
+        """Record a leader's first reply. A leader that leaves then disconnects, which is not a refusal."""
+        if self._asked[leader.replica] is leader:
+            self.answers.setdefault(leader.replica, refusal)
+        self._stop_if_answered()
 
-    def _look(self) -> None:
+    def _stop_if_answered(self) -> None:
         if self._wanted <= self._asked.keys() and self._asked.keys() <= self.answers.keys():
             self._loop.stop()
 
@@ -115,7 +127,7 @@ def tell(where: str, word: str, replicas: tuple[int, ...], job: str) -> None:
     try:
         at = known(where, job)
         if word == "rebuild":
-            time.sleep(HEARD_S)  # whoever has not spoken by the time this is told is given up (!)
+            time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
         answers = Teller(at, word, replicas).tell()
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
