@@ -9,7 +9,7 @@ of several ranks (the store, a report) sorts them by (replica, position) first.
 
 Speed. All events of one time lie in one flat list [handler, event, handler, event, ...], so a wave
 of 98,304 equal arrivals costs one heap operation, and an event costs no tuple: 0.11 us here against
-0.19 us with a tuple for each (`benchmarks/kernel.py`). Handlers should be bound methods made once
+0.19 us with a tuple for each. Handlers should be bound methods made once
 per rank and kept, not made anew for each event.
 """
 

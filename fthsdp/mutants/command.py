@@ -78,7 +78,7 @@ def hunt_all(
     Examples:
       fthsdp mutants --jobs 2
       fthsdp mutants --only yes-without-acknowledgement --schedules 5000
-      fthsdp mutants --jobs 2 --schedules 1000 --count 600 --markdown benchmarks/mutants.md
+      fthsdp mutants --jobs 2 --schedules 1000 --count 600 --markdown benchmarks/suites/mutants.md
     """
     _check(schedules, states, jobs, seed)
     chosen = _chosen(only)

@@ -21,7 +21,7 @@ def survivors(table: Sequence[Mutant], found: Sequence[Hunted]) -> list[str]:
 
 
 def page(table: Mapping[str, Mutant], found: Sequence[Hunted], command: str) -> str:
-    """Markdown, all of ``benchmarks/mutants.md``: what caught each mutant, after how much, and how many
+    """Markdown, all of the mutants page: what caught each mutant, after how much, and how many
     schedules would have. ``command`` made it."""
     rows = [_row(table[hunted.name], hunted, found) for hunted in found]
     caught = sum(bool(hunted.labels) for hunted in found)

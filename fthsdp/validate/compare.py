@@ -116,7 +116,7 @@ def systems(job: Job, effective: float, missing: float, gap: float) -> list[Syst
         System(PUBLISHED, published, stalled, 1 - published - stalled,
                f"all wait {stall:,.0f} s, one replica is away {away:,.0f} s: {notes}"),
         System(TORCHFT, torchft, 1 - torchft - (1 - limit) if torchft else 1.0, 1 - limit if torchft else 0.0,
-               f"{TORCHFT_S:g} s without heartbeats (benchmarks/vs_torchft.md), and the step again"),
+               f"{TORCHFT_S:g} s without heartbeats (benchmarks/comparison), and the step again"),
         System(LIMIT, limit, 0.0, 1 - limit, "replicas are away as long as emulated here, and nobody waits"),
         System(OURS, effective, 1 - effective - missing, missing, "emulated"),
     ]  # fmt: skip

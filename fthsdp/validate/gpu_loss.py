@@ -2,8 +2,8 @@
 
 Spares run out over days, and the report has over fifty points, so this is a model and no part of the verdict.
 It shares the emulator's failures, its decisions (``emulator/job/gpu_pool.py``) and the planner's shares, but
-charges a fixed time for a restart instead of running the protocol. ``benchmarks/gpu_loss.py`` compares it
-with emulated runs.
+charges a fixed time for a restart instead of running the protocol. ``benchmarks/forecasts/gpu_loss.py``
+compares it with emulated runs.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import hardware
+from benchmarks.ftar import hardware
 
 ROOT = Path(__file__).resolve().parents[2]
 pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
@@ -16,7 +16,7 @@ pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
 
 @pytest.mark.slow
 def test_it_runs_without_hardware():
-    words = [sys.executable, "benchmarks/hardware.py", "--quick", "--json"]
+    words = [sys.executable, "benchmarks/ftar/hardware.py", "--quick", "--json"]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     found = json.loads(ended.stdout.splitlines()[-1])
@@ -42,6 +42,6 @@ def test_what_fails_is_said_in_a_line_and_the_rest_goes_on(monkeypatch, capsys):
 
 @pytest.mark.slow
 def test_one_member_is_refused():
-    words = [sys.executable, "benchmarks/hardware.py", "--members", "1"]
+    words = [sys.executable, "benchmarks/ftar/hardware.py", "--members", "1"]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=100)
     assert ended.returncode != 0 and "write 2 or more" in ended.stderr and "Traceback" not in ended.stderr

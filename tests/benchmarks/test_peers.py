@@ -7,8 +7,8 @@ import sys
 import psutil
 import pytest
 
-from benchmarks.peer_attempts import Limits, attempt
-from benchmarks.peer_figures import (
+from benchmarks.scale.peer_attempts import Limits, attempt
+from benchmarks.scale.peer_figures import (
     HEADINGS,
     Row,
     bytes_text,

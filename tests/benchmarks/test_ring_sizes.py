@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.ring_sizes import HOST, LARGEST, Link, card, choose, seconds
+from benchmarks.ftar.ring_sizes import HOST, LARGEST, Link, card, choose, seconds
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry

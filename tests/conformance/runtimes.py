@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import signal
 
-from benchmarks.vs_jobs import Shape
+from benchmarks.comparison.jobs import Shape
 from conformance.runtime import Commit
 
 STREAM = 4000  # samples of a replica that have a place among the parameters: more than any test trains
 
 
 class Compared:
-    """A job of ``benchmarks/vs_jobs.py``. ``make`` starts one of either system."""
+    """A job of ``benchmarks/comparison/jobs.py``. ``make`` starts one of either system."""
 
     replicas = streams = 3
     patience_s = 90.0

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from benchmarks.conformance_runtimes import TestFthsdp
+from benchmarks.suites.runtimes import TestFthsdp
 
 __all__ = ["TestFthsdp"]

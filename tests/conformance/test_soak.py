@@ -12,7 +12,12 @@ from .mutants import ROOT
 
 @pytest.mark.slow
 def test_a_soak_continues_and_keeps_its_failures(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.conformance_soak", "tests/conformance/broken_samples.py"]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.suites.false_failures",
+        "tests/conformance/broken_samples.py",
+    ]
     command += ["-k", "TestGood or TestRepeatsASample", "--folder", str(tmp_path), "--runs"]
     for runs in (2, 3):
         ran = subprocess.run([*command, str(runs)], cwd=ROOT, capture_output=True, text=True, timeout=300)

@@ -10,7 +10,7 @@ import pytest
 
 @pytest.mark.slow
 def test_the_job_ends_when_each_readable_sample_is_in_the_model_once(tmp_path):
-    measure = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/data_reads.py"))["measure"]
+    measure = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/training/data_reads.py"))["measure"]
     counts = measure("map", tmp_path, steps=90)
     assert counts["once"] == counts["samples"] == counts["size"] - 1
     assert (counts["repeated"], counts["damaged"]) == (0, 1) and counts["steps_alone"] > 0

@@ -1,4 +1,4 @@
-"""The examples for schedulers. ``benchmarks/schedulers.py`` runs those that need Slurm or Ray."""
+"""The examples for schedulers. ``benchmarks/cluster/schedulers.py`` runs those that need Slurm or Ray."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from functools import cache
 
 import pytest
 
-from benchmarks.ring_sizes import Link, card, seconds
+from benchmarks.ftar.ring_sizes import Link, card, seconds
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.geometry import geometry
 

@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_
 from torch.distributed.fsdp import fully_shard
 from torch.optim.swa_utils import AveragedModel
 
-from benchmarks.layout_jobs import TIMEOUTS, Forked
+from benchmarks.training.layout_jobs import TIMEOUTS, Forked
 from fthsdp import Trainer, replica_mesh
 from ftruntime.launch.job import Job, Options
 from ftruntime.train import configure

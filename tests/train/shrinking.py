@@ -14,9 +14,9 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.testing import assert_close
 
-from benchmarks import shrink_jobs as jobs
-from benchmarks.layout_jobs import TIMEOUTS
-from benchmarks.shrink_jobs import Case
+from benchmarks.training import shrink_jobs as jobs
+from benchmarks.training.layout_jobs import TIMEOUTS
+from benchmarks.training.shrink_jobs import Case
 from examples.shrink import Block
 from fthsdp import Trainer, replica_mesh
 

@@ -13,7 +13,7 @@ import torch._dynamo  # before the ranks are forked: each of them would import i
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from benchmarks.layout_jobs import TIMEOUTS, run_job
+from benchmarks.training.layout_jobs import TIMEOUTS, run_job
 from fthsdp import Trainer, replica_mesh
 
 from .scripts import loader, loss_of, network

@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.vs_hsdp import compare
+from benchmarks.training.vs_hsdp import compare
 
 
 @pytest.mark.slow

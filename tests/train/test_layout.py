@@ -18,7 +18,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # noqa: E
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module  # noqa: E402
 from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
 
-from benchmarks.layout_model import Model, parallelize  # noqa: E402
+from benchmarks.training.layout_model import Model, parallelize  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import replica_mesh  # noqa: E402
 from ftruntime.train.model.bucket_groups import groups_of, one_module  # noqa: E402

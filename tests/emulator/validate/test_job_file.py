@@ -46,7 +46,7 @@ def test_the_page_of_all_keys_is_up_to_date():
 
 
 def test_the_table_of_published_runs_is_what_the_program_prints():
-    program = [sys.executable, "benchmarks/published_clusters.py"]
+    program = [sys.executable, "benchmarks/forecasts/published_clusters.py"]
     printed = subprocess.run(
         program, cwd=DOCS.parent, env={**os.environ, "PYTHONPATH": "."}, stdout=-1, text=True
     )

@@ -1,0 +1,153 @@
+"""Replicas of two nodes lose a GPU and whole nodes, and grow again.
+
+    python -m benchmarks.training.shrink_nodes
+
+``fthsdp launch`` and each ``fthsdp node`` are processes on this machine. Ranks train over gloo with a
+constant batch, and the last checkpoint is compared with plain torch in one process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import psutil
+
+from benchmarks.training import shrink_jobs as jobs
+from benchmarks.training.shrink import MESHES, TOLERANCE
+from ftruntime.checkpoints import manifest, newest
+from ftruntime.launch.processes import kill_all
+
+FTHSDP = (sys.executable, "-c", "from fthsdp.cli import main; main()")
+WAIT_S = 400.0
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+class Cluster:
+    """Of a job with two replicas of four ranks, two on a node."""
+
+    def __init__(self, layout: str, folder: Path) -> None:
+        self._layout, self._folder, self._port, self._store_port = layout, folder, free_port(), free_port()
+        self._environment = {**os.environ, "FTHSDP_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
+        self._processes: list[subprocess.Popen[bytes]] = []
+        (folder / "commits").touch()
+
+    def _start(self, arguments: str) -> subprocess.Popen[bytes]:
+        command = [*FTHSDP, *arguments.split(), "--folder", str(self._folder)]
+        with (self._folder / "output").open("a") as output:
+            self._processes.append(subprocess.Popen(command, env=self._environment, stderr=output))
+        return self._processes[-1]
+
+    def launch(self, nodes: int) -> None:
+        self.launcher = self._start(
+            "launch --replicas 2 --ranks 4 --ranks-per-node 2 --on-gpu-loss shrink --history --interface lo "
+            f"--port {self._port} --store-port {self._store_port}"
+        )
+        for _ in range(nodes):
+            self.add_node()
+
+    def add_node(self) -> None:
+        script = f"-m benchmarks.training.shrink_nodes --as-rank --layout {self._layout}"
+        self._start(f"node 127.0.0.1:{self._port} -- {script}")
+
+    def rank(self, number: int) -> psutil.Process:
+        """Of replica 1."""
+        wanted = {"FTHSDP_REPLICA": "1", "RANK": str(number)}.items()
+        running = (psutil.Process(process.pid) for process in self._processes if process.poll() is None)
+        return next(rank for node in running for rank in node.children() if wanted <= rank.environ().items())
+
+    @contextmanager
+    def event(self, name: str, ranks: int) -> Iterator[None]:
+        """Afterwards, wait for a step that one replica trains whole and the other on ``ranks``."""
+        began_s = time.monotonic()
+        yield
+        seen = max((commit.step for commit in jobs.commits(self._folder)), default=0) + 1
+        while [ranks, 4] not in self._sizes_after(seen):
+            if time.monotonic() > began_s + WAIT_S or self.launcher.poll() is not None:
+                sys.exit(f"{(self._folder / 'output').read_text()[-4000:]}\n{name}: no step on {ranks} ranks")
+            time.sleep(0.5)
+        print(f"{name}: trains on {ranks} ranks after {time.monotonic() - began_s:.0f} s", flush=True)
+
+    def _sizes_after(self, step: int) -> list[list[int]]:
+        sizes: dict[int, dict[int, int]] = {}
+        for commit in jobs.commits(self._folder):
+            if commit.step > step and commit.samples:
+                sizes.setdefault(commit.step, {})[commit.replica] = commit.ranks
+        return [sorted(by_replica.values()) for by_replica in sizes.values()]
+
+    def stop(self) -> None:
+        """With a checkpoint."""
+        self.launcher.terminate()
+        for process in self._processes:
+            process.wait(WAIT_S)
+
+    def close(self) -> None:
+        kill_all(self._processes)
+
+
+def disturb(cluster: Cluster, folder: Path, without_a_gpu: int) -> None:
+    with cluster.event("start", 4):
+        cluster.launch(nodes=4)
+    with cluster.event("kill -9 of rank 0", without_a_gpu):
+        cluster.rank(0).kill()
+    with cluster.event("kill -9 of the launcher, and a new one", without_a_gpu):
+        cluster.launcher.kill()
+        cluster.launcher.wait()
+        cluster.launch(nodes=0)
+    with cluster.event("the GPU is repaired", 4):
+        (lost,) = folder.glob("lost-gpus/*")
+        lost.unlink()
+    with cluster.event("kill -9 of the first node", 2):
+        psutil.Process(cluster.rank(0).ppid()).kill()
+    with cluster.event("a node joins", 4):
+        cluster.add_node()
+    with cluster.event("SIGTERM to the second node", 2):
+        psutil.Process(cluster.rank(3).ppid()).terminate()
+    with cluster.event("the job is stopped, and resumed on three nodes", 2):
+        cluster.stop()
+        cluster.launch(nodes=3)
+    cluster.stop()
+
+
+def judge(folder: Path) -> None:
+    equality = jobs.checked(folder)["invariants"]["equality"]
+    print(f"equal bits at each commit: {equality['checked']} checks, {equality['violated']} violated")
+    steps, size = manifest(newest(folder / "checkpoints")).step, len(jobs.samples_by_step(folder)[0])
+    expected = jobs.plain([list(range(step * size, (step + 1) * size)) for step in range(steps)])
+    difference = jobs.difference(jobs.saved(folder), expected)
+    print(f"largest difference from one plain process after {steps} steps: {difference:.1e}")
+    assert difference < TOLERANCE
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--layout", choices=MESHES, default="fsdp")
+    parser.add_argument("--folder", type=Path, help="a new one that is kept; else a temporary one")
+    parser.add_argument("--as-rank", action="store_true", help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.as_rank:
+        jobs.train(jobs.Case(MESHES[given.layout], 1000, replicas=2, step_s=2.0), given.folder)
+        return
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = given.folder or Path(temporary, "run")
+        folder.mkdir(parents=True)
+        with closing(Cluster(given.layout, folder)) as cluster:
+            disturb(cluster, folder, 2 if given.layout == "fsdp+tp" else 3)
+        judge(folder)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,129 @@
+"""torchtitan's debug models in 2 replicas on CPUs, with kills, against torchtitan alone on as many ranks.
+
+    python -m benchmarks.training.titan                              each model with each kind of parallelism
+    python -m benchmarks.training.titan llama3 --kills 20 --steps 100 --layers 1 --undisturbed
+
+What is compared is the loss and gradient norm that torchtitan logs. Other flags are passed on to torchtitan.
+Its pipeline parallelism needs torch 2.14.
+"""
+
+from __future__ import annotations
+
+from benchmarks.training.titan_cpu import debug_config  # isort: skip
+
+import argparse
+import json
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torchtitan.components.metrics import BaseLogger
+
+from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from fthsdp.titan import FaultTolerantTrainer
+from ftruntime.train.model.fsdp import fsdp_groups
+
+DEGREES = {
+    "fsdp": "data_parallel_shard_degree",
+    "tp": "tensor_parallel_degree",
+    "pp": "pipeline_parallel_degree",
+    "cp": "context_parallel_degree",
+    "ep": "expert_parallel_degree",
+}
+CASES = [f"{model},{kind}" for model in ("llama3", "deepseek_v3") for kind in ("fsdp", "tp", "pp", "cp")]
+CASES += ["deepseek_v3,fsdp,ep"]
+TOLERANCE = 1e-3
+
+
+class Curve(BaseLogger):
+    """Takes the place of TensorBoard."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / "curve.jsonl"
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        if "grad_norm" in metrics and torch.distributed.get_rank() == torch.distributed.get_world_size() - 1:
+            with self._path.open("a") as file:
+                file.write(
+                    json.dumps([step, metrics["loss_metrics/global_avg_loss"], metrics["grad_norm"]]) + "\n"
+                )
+
+    def read(self) -> torch.Tensor:
+        """Step, loss and norm. Replicas that disagree give more rows than there are steps."""
+        return torch.tensor(sorted(map(json.loads, set(self._path.read_text().splitlines()))))
+
+
+def stock_main(config: Any, folder: Path) -> None:
+    """torchtitan's own HSDP."""
+    config.parallelism.data_parallel_replicate_degree = REPLICAS
+    trainer = config.build()
+    for group in (group for part in trainer.model_parts for group in fsdp_groups(part)):
+        group.set_force_sum_reduction_for_comms(True)  # gloo has no other reduction
+    trainer.metrics_processor.logger = Curve(folder)
+    trainer.train()
+
+
+def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
+    killer = Kills(folder, kills)
+
+    class Killed(FaultTolerantTrainer):
+        def train_step(self, data_iterator: object) -> None:
+            super().train_step(data_iterator)
+            killer.after_backward(self.attempt)
+
+    settings = {"timeouts": TIMEOUTS, "checksum_every": 1, "min_replicas": REPLICAS if wait else 1}
+    trainer = Killed(config, config=settings)
+    trainer.metrics_processor.logger = Curve(folder)
+    trainer.train()
+
+
+def compare(case: str, folder: Path, given: argparse.Namespace, flags: list[str]) -> bool:
+    """Prints one line, and returns whether the curves agree."""
+    model, *kinds = case.split(",")
+    ranks = 2 ** len(set(kinds) - {"ep"})
+    config = debug_config(model, given.layers, [
+        *(f"--parallelism.{DEGREES[kind]}=2" for kind in kinds), f"--training.steps={given.steps}",
+        f"--training.seq_len={256 if 'cp' in kinds else 32}", f"--dump_folder={folder}",
+        f"--training.local_batch_size={2 if 'pp' in kinds else 1}",
+        "--parallelism.pipeline_parallel_schedule=1F1B", *flags,
+    ])  # fmt: skip
+    base, killed = folder / "base", folder / "killed"
+    if given.undisturbed:
+        run_job(partial(rank_main, config, base, 0, given.wait), ranks, base)
+    else:
+        run_job(partial(stock_main, config, base), REPLICAS * ranks, base, replicas=1)
+    restarts = run_job(partial(rank_main, config, killed, given.kills, given.wait), ranks, killed)
+    expected, found = Curve(base).read(), Curve(killed).read()
+    assert len(found) == len(expected) == given.steps, "each step has one loss, at both replicas"
+    _, loss, norm = (found / expected - 1).abs().amax(0).tolist()
+    print(
+        f"{case:20} {given.steps} steps, {restarts} kills; loss {found[0, 1]:.4f} to {found[-1, 1]:.4f}; "
+        f"largest relative difference: loss {loss:.1e}, gradient norm {norm:.1e}",
+        flush=True,
+    )
+    return restarts == given.kills and loss < TOLERANCE and norm < TOLERANCE
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=CASES, help="a model and its dimensions of two ranks")
+    parser.add_argument("--steps", type=int, default=4)
+    parser.add_argument("--kills", type=int, default=1)
+    parser.add_argument("--layers", type=int, default=2, help="of the debug models' six")
+    parser.add_argument("--wait", action="store_true", help="the survivor does not train alone")
+    parser.add_argument("--undisturbed", action="store_true", help="compare with fthsdp without kills")
+    parser.add_argument("--folder", type=Path, help="keep the runs here")
+    given, flags = parser.parse_known_args()
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as temporary:
+        passed = [
+            compare(case, (given.folder or Path(temporary)) / case, given, flags) for case in given.cases
+        ]
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
