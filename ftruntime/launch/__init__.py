@@ -1,4 +1,4 @@
-"""Starts the processes of replicas, and starts them anew when they die."""
+"""Starts the processes of replicas, and restarts them when they die."""
 
 from __future__ import annotations
 

@@ -27,33 +27,44 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
 @click.option("--replicas", type=click.IntRange(1), default=Options.replicas, help="Replicas of the job.")
 @click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks of each replica.")
 @click.option(
-    "--folder", type=click.Path(file_okay=False, path_type=Path), default=Options.folder,
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Options.folder,
     help="For the store, journals and checkpoints. The same folder again continues the job.",
-)  # fmt: skip
+)
 @click.option(
-    "--begin-with", type=click.Path(path_type=Path),
+    "--begin-with",
+    type=click.Path(path_type=Path),
     help="A checkpoint of another job, or a folder of them. Replicas and ranks may differ from that job.",
-)  # fmt: skip
+)
 @job_option
 @click.option("--store", default="", help=f"Use this store instead of serving one: {FORMS}.")
 @click.option(
-    "--store-port", type=click.IntRange(0, 65535), default=0,
+    "--store-port",
+    type=click.IntRange(0, 65535),
+    default=0,
     help="Port of the store. 0: any free one; with nodes, --port plus 1.",
-)  # fmt: skip
+)
 @click.option("--history", is_flag=True, help="Keep all logs, so that fthsdp check can judge a long job.")
 @click.option("--rest", type=click.FloatRange(0), default=Options.rest, help="Seconds before a restart.")
 @click.option(
-    "--tries", type=click.IntRange(0), default=Options.tries,
+    "--tries",
+    type=click.IntRange(0),
+    default=Options.tries,
     help="Give up a replica or the store that fails this often at its start, or at one step. 0: never.",
-)  # fmt: skip
+)
 @click.option(
-    "--ranks-per-node", type=click.IntRange(0), default=0,
+    "--ranks-per-node",
+    type=click.IntRange(0),
+    default=0,
     help="Run this many ranks on each host that joins with fthsdp node. 0: all on this machine.",
-)  # fmt: skip
+)
 @click.option(
-    "--on-gpu-loss", type=click.Choice(["restart", "shrink"]), default=Options.on_gpu_loss,
+    "--on-gpu-loss",
+    type=click.Choice(["restart", "shrink"]),
+    default=Options.on_gpu_loss,
     help="shrink: without a spare, the replica trains on with fewer ranks until the GPU is back.",
-)  # fmt: skip
+)
 @click.option("--interface", default="", help="Interface, network or address to listen at; else loopback.")
 @click.option("--port", type=click.IntRange(1, 65534), default=Options.port, help="Where nodes join.")
 @click.argument("command", nargs=-1, metavar="-- SCRIPT [ARGUMENTS]")
@@ -72,7 +83,7 @@ def launch(**options: Any) -> int:
 
 
 def run_job(options: Options, start_rank: StartRank = start_python) -> int:
-    """Returns the exit status."""
+    """Run the job that ``options`` describe, and return the command's exit status."""
     try:
         return 0 if Job(options, start_rank).run() else 1
     except (ConfigError, OSError) as error:
@@ -101,7 +112,8 @@ def node(launcher: str, job: str, interface: str, command: tuple[str, ...]) -> i
         raise click.UsageError(f"{launcher!r} is no HOST:PORT: name the launcher, as head:{Options.port}")
     if not (token := os.environ.get("FTHSDP_TOKEN")):
         raise click.UsageError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")
-    loop, at = Loop(), Endpoint(host.strip("[]"), int(port))
+    loop = Loop()
+    at = Endpoint(host.strip("[]"), int(port))
     try:
         with contextlib.closing(Node(loop, at, token, job, command, interface)) as this:
             for number in (signal.SIGINT, signal.SIGTERM):

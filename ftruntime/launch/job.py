@@ -1,4 +1,5 @@
-"""One launched job: its folder, its store, and its replicas on this machine or on nodes (docs/launch.md)."""
+"""Runs one launched job: its folder, its store, and its replicas on this machine or on nodes
+(docs/launch.md)."""
 
 from __future__ import annotations
 
@@ -36,14 +37,14 @@ from .node_pool import NodePool
 from .parent_death import bound
 from .preflight import refuse_second
 from .processes import Process, raise_file_limit
-from .store import KeptStore
+from .store import SupervisedStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 
 
 @dataclass(frozen=True)
 class Options:
-    """The command line of ``fthsdp launch``, which explains them."""
+    """The options of ``fthsdp launch``. Its help text in ``command.py`` explains each one."""
 
     command: tuple[str, ...] = ()
     replicas: int = 2
@@ -63,14 +64,20 @@ class Options:
 
 
 class Job:
-    """``start_rank`` makes the process of a rank on this machine. Raises OSError, ConfigError."""
+    """A job that this process launches and supervises. ``start_rank`` starts the process of a rank on this
+    machine.
+
+    The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
+    """
 
     def __init__(self, options: Options, start_rank: StartRank = start_python) -> None:
         external = where(options.store) if options.store else None
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
-        self._options, folder = options, options.folder
-        self._address, self._notice_s = local_address(options.interface), notice_seconds()
+        self._options = options
+        folder = options.folder
+        self._address = local_address(options.interface)
+        self._notice_s = notice_seconds()
         for name in ("journals", "checkpoints"):
             (folder / name).mkdir(parents=True, exist_ok=True)
         self._claim = Claim(folder)
@@ -85,28 +92,48 @@ class Job:
         self._store_port = 0 if external else self._choose_store_port()
         store = external or Where((Endpoint(self._address, self._store_port),))
         self._spec = JobSpec(
-            options.job, options.replicas, options.ranks,
-            options.ranks_per_node or options.replicas * options.ranks, str(store), str(folder.absolute()),
-            _first_checkpoint(folder, options.begin_with), options.history, options.on_gpu_loss == "shrink",
-        )  # fmt: skip
-        self._loop, self._was_interrupted = Loop(), False
+            options.job,
+            options.replicas,
+            options.ranks,
+            options.ranks_per_node or options.replicas * options.ranks,
+            str(store),
+            str(folder.absolute()),
+            _first_checkpoint(folder, options.begin_with),
+            options.history,
+            options.on_gpu_loss == "shrink",
+        )
+        self._loop = Loop()
+        self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
         self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, start_rank)
         self._pool = pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
         journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
         self._launcher = Launcher(
-            self._loop, list(range(options.replicas)), options.ranks, pool.spawn if pool else self._spawn,
-            store, key, options.job, folder / "lives", rest_s=options.rest,
-            journal=journal, changed=self._changed,
-            tries=options.tries, error=(pool or self._ranks).last_error, hosts=pool,
+            self._loop,
+            list(range(options.replicas)),
+            options.ranks,
+            pool.spawn if pool else self._spawn,
+            store,
+            key,
+            options.job,
+            folder / "lives",
+            rest_s=options.rest,
+            journal=journal,
+            changed=self._changed,
+            tries=options.tries,
+            error=(pool or self._ranks).last_error,
+            hosts=pool,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
-        )  # fmt: skip
+        )
         Connect(str(store), options.job, self._token).write(folder)
-        self._store = None if external else self._keep_store()  # last, so that no error leaves it running
+        self._store = (
+            None if external else self._supervise_store()
+        )  # last, so that no error leaves it running
 
     def run(self) -> bool:
-        """Until the job ends or is interrupted. Returns whether every replica trained to the end."""
+        """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
+        end."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: self._loop.call(self._interrupted))
         try:
@@ -120,11 +147,13 @@ class Job:
         return self._succeeded()
 
     def _succeeded(self) -> bool:
-        """A script with a handler of its own may exit with 0 at an interruption."""
+        """Return whether the job trained to the end. Exit statuses are not enough: a script with its own
+        signal handler may exit with 0 when interrupted."""
         return self._states() == {ProcessState.DONE} and not self._was_interrupted
 
     def _never_joined(self) -> bool:
-        """A short job may end before this process hears from the store, so the folder is asked too."""
+        """Return whether no rank has made a Trainer. A short job may end before this process hears from the
+        store, so the folder is checked too."""
         configured = (self._options.folder / "journals" / "job.json").exists()
         return self._launcher.head is None and not configured
 
@@ -141,11 +170,14 @@ class Job:
         reserved.bind((self._address, 0))
         return int(reserved.getsockname()[1])
 
-    def _keep_store(self) -> KeptStore:
-        return KeptStore(
-            self._loop, self._start_store, self._options.tries, lambda: self._errors.last("store"),
+    def _supervise_store(self) -> SupervisedStore:
+        return SupervisedStore(
+            self._loop,
+            self._start_store,
+            self._options.tries,
+            lambda: self._errors.last("store"),
             self._store_failed,
-        )  # fmt: skip
+        )
 
     def _start_store(self, life: int) -> subprocess.Popen[bytes]:
         options = self._options
@@ -154,9 +186,12 @@ class Job:
         command += ["--history"] if options.history else []
         with self._errors.file("store", life) as stderr:
             return subprocess.Popen(
-                bound(command), env={**os.environ, "FTHSDP_TOKEN": self._token}, stdout=subprocess.DEVNULL,
-                stderr=stderr, start_new_session=True,
-            )  # fmt: skip
+                bound(command),
+                env={**os.environ, "FTHSDP_TOKEN": self._token},
+                stdout=subprocess.DEVNULL,
+                stderr=stderr,
+                start_new_session=True,
+            )
 
     def _store_failed(self, reason: str) -> None:
         say(f"the job has failed: its store was {reason}")
@@ -168,9 +203,14 @@ class Job:
         at = Endpoint(self._address, self._options.port)
         try:
             pool = NodePool(
-                self._loop, at, key, self._spec, self._store_port, self._adopt if resumes else None,
+                self._loop,
+                at,
+                key,
+                self._spec,
+                self._store_port,
+                self._adopt if resumes else None,
                 lambda replica: self._launcher.growing(replica),
-            )  # fmt: skip
+            )
         except OSError as error:
             raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
         say(f"run on each host: fthsdp node {at} --job {self._options.job} -- SCRIPT")
@@ -193,7 +233,8 @@ class Job:
         return {self._launcher.state(replica) for replica in range(self._options.replicas)}
 
     def _changed(self, replica: Replica) -> None:
-        launcher, state = self._launcher, self._launcher.state(replica)
+        launcher = self._launcher
+        state = self._launcher.state(replica)
         why = f", {launcher.reason(replica)}" if state in (ProcessState.RESTING, ProcessState.AWAY) else ""
         if state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
             why = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
@@ -207,9 +248,11 @@ class Job:
             self._interrupted()
 
     def _cannot_go_on(self) -> str:
-        """Why the replicas that are left would wait for ever, or fail one by one; "" if they can train."""
+        """Return why the remaining replicas would wait for ever or fail one by one, or "" if they can
+        train."""
         states = [self._launcher.state(replica) for replica in range(self._options.replicas)]
-        left, needed = len(states) - states.count(ProcessState.AWAY), _min_replicas(self._options.folder)
+        left = len(states) - states.count(ProcessState.AWAY)
+        needed = _min_replicas(self._options.folder)
         if left < needed and ProcessState.DONE not in states:
             return f"min_replicas is {needed}, and {left} are left"
         return self._launcher.repeated.fatal
@@ -233,7 +276,7 @@ class Job:
             self._pool.finish(0 if self._succeeded() else 1, self._loop.stop)
 
     def _explain_failures(self) -> None:
-        """One line for all replicas that were given up for the same reason."""
+        """Print why replicas were given up, in one line for all that share a reason."""
         if self._states() == {ProcessState.DONE} and self._never_joined():
             say("warning: the script made no fthsdp.Trainer, so replicas shared nothing (docs/train.md)")
         away: dict[str, list[str]] = {}
@@ -262,7 +305,7 @@ def _check(options: Options) -> None:
 
 
 def _min_replicas(folder: Path) -> int:
-    """As the ranks have written it down; 1 if none has."""
+    """Return the ``min_replicas`` that the ranks have recorded in ``folder``, or 1 if none has."""
     try:
         return int(json.loads((folder / "journals" / "job.json").read_bytes())["min_replicas"])
     except (OSError, ValueError, KeyError):
@@ -270,8 +313,11 @@ def _min_replicas(folder: Path) -> int:
 
 
 def _first_checkpoint(folder: Path, given: Path | None) -> str:
-    """The checkpoint that the job in ``folder`` begins with, or "". It is chosen once: every later life must
-    begin with the same, also when there are newer ones. Raises ConfigError, OSError."""
+    """Return the checkpoint that the job in ``folder`` begins with, or "" if it begins with none.
+
+    It is chosen once, because every later life must begin with the same one even if newer ones exist by then.
+    Raises ConfigError and OSError.
+    """
     chosen = folder / "begins-with"
     if chosen.exists():
         return chosen.read_text()

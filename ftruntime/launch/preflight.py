@@ -17,11 +17,15 @@ LEAVING_S: Final = 5.0  # for the processes of a launcher that has just ended
 POLL_S: Final = 0.25
 
 
-class _Search:
-    """Dials the leaders that the store lists. ``found``: those that answer. Raises ConfigError."""
+class _LeaderSearch:
+    """Dials the leaders that the store lists, and collects those that answer in ``found``. Raises ConfigError
+    if the store refuses the token or the job's name."""
 
     def __init__(self, store: Where, token: bytes, job: str, only: Replica | None) -> None:
-        self._loop, self._token, self._who, self._only = Loop(), token, PeerIdentity(OPERATOR, job), only
+        self._loop = Loop()
+        self._token = token
+        self._who = PeerIdentity(OPERATOR, job)
+        self._only = only
         self._pending = 0
         self.found: dict[Replica, Endpoint] = {}
         callbacks = StoreCallbacks(lambda call, answer: None, None, self._listed)
@@ -54,9 +58,14 @@ class _Search:
             self._finished_one()
 
         Dial(
-            self._loop, leader.endpoint, self._token, self._who, decode_reply, connected,
+            self._loop,
+            leader.endpoint,
+            self._token,
+            self._who,
+            decode_reply,
+            connected,
             lambda reason: self._finished_one(),
-        )  # fmt: skip
+        )
 
     def _finished_one(self) -> None:
         self._pending -= 1
@@ -65,10 +74,10 @@ class _Search:
 
 
 def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = None) -> None:
-    """Raises ConfigError if leaders of the job (or ``only`` that one) keep answering: new lives would fence
-    healthy replicas. A store that is unreachable raises nothing."""
+    """Raise ConfigError if leaders of the job, or of replica ``only``, keep answering, because new lives
+    would fence those healthy replicas. An unreachable store is no error."""
     deadline = time.monotonic() + LEAVING_S
-    while found := _Search(store, token, job, only).found:
+    while found := _LeaderSearch(store, token, job, only).found:
         if time.monotonic() >= deadline:
             places = ", ".join(f"replica {replica} at {at}" for replica, at in sorted(found.items()))
             raise ConfigError(

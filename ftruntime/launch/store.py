@@ -1,4 +1,4 @@
-"""The store that a launcher serves: it is restarted when it dies, and recovers from its log."""
+"""Supervises the store that a launcher serves. It is restarted when it dies, and recovers from its log."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from .processes import kill_all
 from .restart_policy import QUICK_S, RestartPolicy
 
 POLL_S: Final = 0.2
-LONGEST_S: Final = 6.2  # before it is started again
+LONGEST_S: Final = 6.2  # the longest delay before a restart
 
 
-class KeptStore:
-    """Runs the store that ``spawn(life)`` starts, until ``close``.
+class SupervisedStore:
+    """Runs the store process that ``spawn(life)`` starts, and restarts it until ``close`` is called.
 
-    tries:    lives in a row that may fail at once before it is given up, if none before had lasted; 0: any
-    error:    the last error of the present life
-    given_up: called with the reason when there is no use in starting it again
+    tries:     how many lives in a row may fail at once, if none has lasted yet; 0 means any number
+    error:     returns the last error of the present life
+    given_up:  is called with the reason when another restart would be useless
     """
 
     def __init__(
@@ -32,8 +32,11 @@ class KeptStore:
         error: Callable[[], str],
         given_up: Callable[[str], object],
     ) -> None:
-        self._loop, self._spawn, self._policy = loop, spawn, RestartPolicy(tries)
-        self._error, self._given_up = error, given_up
+        self._loop = loop
+        self._spawn = spawn
+        self._policy = RestartPolicy(tries)
+        self._error = error
+        self._given_up = given_up
         self._life = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._start()
@@ -56,7 +59,8 @@ class KeptStore:
             self._ended(status, self._error())
 
     def _ended(self, status: int, reason: str) -> None:
-        """One that was killed may come back at once; one that fails again and again does so for a reason."""
+        """Restart the store, at once after a kill and with growing delays after quick failures, or give it
+        up."""
         short = self._loop.now() - self._since < QUICK_S
         self._policy.proved |= not short
         if given_up := self._policy.failed(reason, short and status > 0):

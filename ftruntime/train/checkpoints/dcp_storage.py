@@ -1,7 +1,8 @@
-"""Checkpoints through torch.distributed.checkpoint: whole or not there (docs/driver.md).
+"""Writes and reads checkpoints with torch.distributed.checkpoint, atomically (docs/driver.md).
 
-A replica writes one together, into a folder that has another name until all of it is on the disk. Beside the
-files of torch lie the checksums of each rank's; ``dcp.load`` and its tools take no notice of them.
+All ranks of a replica write one checkpoint together, into a temporary folder that is renamed once everything
+is on disk. Each rank adds a file with the checksums of the files that it wrote. ``dcp.load`` and torch's
+other tools ignore those.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from ftruntime.checkpoints.catalogue import (
     settle,
     sums_of,
     write_format,
-)  # fmt: skip
+)
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
@@ -42,28 +43,34 @@ from ftruntime.train.state.training_state import used_bytes
 from .restore import first_line, read_state
 from .state_dicts import Names
 
-THERE = "there"  # status of a checkpoint that needs no writing
+EXISTS = "exists"  # status of a checkpoint that needs no writing
 
 
 class TorchShelf:
-    """See ``Shelf``. ``folder`` is the job's own; ``writer`` is REPLICA-LIFE.
+    """Stores one rank's part of a job's checkpoints in torch's distributed format. It implements ``Shelf``.
 
-    Made at all ranks of a replica alike, since they get a process group for it.
+    ``folder`` belongs to this job alone, and ``writer`` names this process start as REPLICA-LIFE. All ranks
+    of a replica must construct it together, because it creates a process group.
     """
 
     def __init__(self, folder: Path, trainee: TorchTrainee, position: int, ranks: int, writer: str) -> None:
-        self.folder, self._position, self._ranks, self._writer = folder, position, ranks, writer
+        self.folder = folder
+        self._position = position
+        self._ranks = ranks
+        self._writer = writer
         self._names = Names(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         _refuse_newer(folder)
         if position == 0:
-            for left in folder.glob(f"*.part-{writer.split('-')[0]}-*"):  # by an earlier life
+            for left in folder.glob(f"*.part-{writer.split('-')[0]}-*"):  # left unfinished by an earlier life
                 delete(left)
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
-        """All ranks of the replica together; what one cannot do, none has done."""
-        final, part = self.folder / name, self.folder / f"{name}.part-{self._writer}"
-        if THERE in self._agree(self._status(final, state, why)):
+        """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
+        OSError."""
+        final = self.folder / name
+        part = self.folder / f"{name}.part-{self._writer}"
+        if EXISTS in self._agree(self._status(final, state, why)):
             return  # equal names are equal states, whoever wrote them
         assert state is not None, "a rank without a copy refuses"
         try:
@@ -71,13 +78,16 @@ class TorchShelf:
             if self._position == 0:
                 _publish(part, final)
         finally:
-            if self._position == 0:  # every rank has come to an end with it, good or bad
+            if self._position == 0:  # every rank has finished with it, successfully or not
                 delete(part)
 
     def _status(self, final: Path, state: Bytes | None, why: str) -> str:
-        """Whatever its disk does, each rank reports on ``final``: the others wait for it (!)."""
+        """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
+
+        It never raises, whatever the disk does, because the other ranks wait for this rank's status (!).
+        """
         try:
-            return THERE if final.exists() else self._refusal(state, why)
+            return EXISTS if final.exists() else self._refusal(state, why)
         except OSError as error:
             return str(error)
 
@@ -85,19 +95,20 @@ class TorchShelf:
         if state is None:
             return why or NO_COPY
         self.folder.mkdir(parents=True, exist_ok=True)
-        needed, free = len(state) * self._ranks, shutil.disk_usage(self.folder).free
+        needed = len(state) * self._ranks
+        free = shutil.disk_usage(self.folder).free
         if free < needed:
             return f"{self.folder} has {free >> 20} MiB left, and a checkpoint takes {needed >> 20}"
         return ""
 
     def _agree(self, status: str) -> list[str]:
-        """The status of every rank. Raises OSError if one of them refuses."""
+        """Gather the status of every rank. Raises OSError at all ranks if any of them reports a failure."""
         statuses: list[Any] = [status]
         if self._group is not None:
             statuses = [""] * self._ranks
             dist.all_gather_object(statuses, status, self._group)
         for rank, reported in enumerate(statuses):
-            if reported not in ("", THERE):
+            if reported not in ("", EXISTS):
                 raise OSError(f"rank {rank}: {reported}" if rank else reported)
         return statuses
 
@@ -115,10 +126,10 @@ class TorchShelf:
             )
         except CheckpointException as error:
             raise OSError(first_line(error)) from None
-        self._seal(folder)
+        self._write_checksums(folder)
 
-    def _seal(self, folder: Path) -> None:
-        """Checksums of what this rank wrote. Returns when all have theirs on the disk."""
+    def _write_checksums(self, folder: Path) -> None:
+        """Write the checksums of this rank's files, and wait until every rank has written its own."""
         reason = ""
         try:
             files = list(folder.glob(f"__{self._position}_*"))
@@ -132,7 +143,7 @@ class TorchShelf:
         self._agree(reason)
 
     def read(self, name: str, size: int) -> Bytes:
-        """This rank's part of a checkpoint of this job."""
+        """Read this rank's part of checkpoint ``name``, which has ``size`` bytes. Raises BadCheckpoint."""
         return read_state(
             self._names, self.folder / name, np.zeros(size, np.uint8), self._position, self._ranks
         )
@@ -142,14 +153,17 @@ class TorchShelf:
 
 
 def content_of(names: Names, state: Bytes, position: int) -> dict[str, Any]:
-    """What ``position`` puts into a checkpoint."""
+    """Return the state_dict that the rank at ``position`` contributes to a checkpoint."""
     values = state[-names.values_bytes :]
     extras = {str(position): torch.from_numpy(values[: used_bytes(values)].copy())}
     return {**names.whole(state, position), "fthsdp": {"extras": extras}}
 
 
 def _refuse_newer(folder: Path) -> None:
-    """The job would go back to an older checkpoint, and lose the steps between. Raises ConfigError."""
+    """Raise ConfigError if ``folder`` has a checkpoint in a format that is too new for this release.
+
+    The job could not continue from that checkpoint, and an older one would lose the steps in between.
+    """
     try:
         for path in folder.glob(f"*/{NUMBER}"):
             check_format(path.parent)
@@ -158,7 +172,8 @@ def _refuse_newer(folder: Path) -> None:
 
 
 def _publish(part: Path, final: Path) -> None:
-    """All is on the disk: give it its name. Another replica may have been first with the same."""
+    """Rename the complete folder ``part`` to ``final``, unless another replica has already written the same
+    checkpoint."""
     flush(part)
     try:
         os.rename(part, final)

@@ -1,13 +1,14 @@
-"""Replicas that were initialised differently begin with the state of the first, so no seed is needed.
+"""Gives all replicas the initial state of the first one, so that a script needs no seed.
 
-A job keeps its initial state as a checkpoint anyway. The first replica to have written one claims it for the
-job, and the others load it unless they hold the same. In the folder of checkpoints:
+A job keeps its initial state as a checkpoint anyway. The first replica that has written one claims it for the
+job, and the others load it unless they already hold the same state. The folder of checkpoints contains:
 
-    starts/KEY/N/claim.json    names that checkpoint. KEY: the job's name, token, replicas and tensors
-    starts/KEY/N/REPLICA-LIFE  one for each process start that has used the claim
+    starts/KEY/N/claim.json    names that checkpoint; KEY hashes the job's name, token, replicas and tensors
+    starts/KEY/N/REPLICA-LIFE  marks each process start that has used the claim
 
-No job has the same life twice. A process that finds its own is therefore of a new job, and goes on to N + 1.
-Safety does not depend on any of this: the store admits only replicas with equal states.
+A job never uses a life number twice. A process that finds its own mark therefore belongs to a new job, and
+continues with N + 1. Safety does not depend on any of this, because the store admits only replicas with equal
+states.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ INITIAL: Final = "initial"
 
 
 class Claim(msgspec.Struct):
-    """``folder``: of the job, in the folder of checkpoints."""
+    """Names the initial state of a job: the ``folder`` that holds it, within the folder of checkpoints, and
+    the ``replica`` that made it."""
 
     folder: str
     replica: int
@@ -46,15 +48,20 @@ class Claim(msgspec.Struct):
 
 
 def adopt_initial_state(trainee: TorchTrainee, me: Environment, job: str, shelf: TorchShelf) -> bool:
-    """Whether ``trainee`` was given the tensors of another replica. ``shelf``: that of its own state.
+    """Claim the state of ``trainee`` as the job's initial state, or load the state that another replica has
+    claimed. Returns True if it loaded one.
 
-    All ranks of the replica call it together. Raises ConfigError.
+    ``shelf`` is the storage that belongs to this replica's own state. All ranks of the replica must call it.
+    Raises ConfigError.
     """
-    checkpoints, own = shelf.folder.parent, Claim(shelf.folder.name, me.replica)
+    checkpoints = shelf.folder.parent
+    own = Claim(shelf.folder.name, me.replica)
     shapes = [(part.name, tuple(part.tensor.shape)) for part in trainee.content.parts]
     key = hashlib.blake2b(repr((job, me.token, me.replicas, me.ranks, shapes)).encode(), digest_size=8)
     try:
-        file = Path(_at_first_rank(me, lambda: str(_enter(checkpoints / "starts" / key.hexdigest(), me))))
+        file = Path(
+            _at_first_rank(me, lambda: str(_mark_start(checkpoints / "starts" / key.hexdigest(), me)))
+        )
         content = _at_first_rank(me, lambda: file.read_text() if file.exists() else "")
         if not content:
             new = not shelf.folder.exists()
@@ -79,7 +86,7 @@ def adopt_initial_state(trainee: TorchTrainee, me: Environment, job: str, shelf:
 
 
 def _at_first_rank(me: Environment, act: Callable[[], str]) -> str:
-    """Every rank gets its result, or its OSError."""
+    """Run ``act`` at rank 0 only, and return its result, or raise its OSError, at every rank."""
     result: str | OSError
     try:
         result = act() if me.position == 0 else ""
@@ -91,19 +98,18 @@ def _at_first_rank(me: Environment, act: Callable[[], str]) -> str:
     return result
 
 
-def _enter(starts: Path, me: Environment) -> Path:
-    """Note this life; returns where the claim of its job is, or will be."""
-    newest, life = (
-        max((int(path.name) for path in starts.glob("[0-9]*")), default=0),
-        f"{me.replica}-{me.life}",
-    )
+def _mark_start(starts: Path, me: Environment) -> Path:
+    """Mark this life as started, and return the path of its job's claim, which may not exist yet."""
+    newest = max((int(path.name) for path in starts.glob("[0-9]*")), default=0)
+    life = f"{me.replica}-{me.life}"
     folder = starts / str(newest + (starts / str(newest) / life).exists())
     durable(folder / life)
     return folder / "claim.json"
 
 
 def _claim(file: Path, own: Claim) -> str:
-    """The claim that holds. A link fails where the name exists, so the first one does."""
+    """Try to write the claim ``own``, and return the content of the claim that won. A hard link fails if its
+    name exists, so the first writer wins."""
     offer = file.with_name(f"offer-{own.replica}")
     durable(offer, msgspec.json.encode(own))
     with contextlib.suppress(FileExistsError):

@@ -1,4 +1,5 @@
-"""Reading checkpoints of torch.distributed.checkpoint: verified, and by as many ranks as there are now."""
+"""Reads checkpoints of torch.distributed.checkpoint, verifies their checksums, and reshards them to the
+present number of ranks."""
 
 from __future__ import annotations
 
@@ -25,8 +26,8 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 from .state_dicts import Names, nested
 
-EXTRA = "fthsdp.extras."  # what is not a tensor, of each rank
-# A rank that reads, or trains, by itself means to.
+EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
+# Reading or training without a process group is intended here.
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
 
 
@@ -49,8 +50,10 @@ def begin_with(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> 
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:
-    """Those at ``path``; learning rates and other plain values stay. Raises BadCheckpoint."""
-    values, size = trainee.content.values, sum(len(view) for view in trainee.state())
+    """Load the tensors of the checkpoint at ``path`` into ``trainee``. Learning rates and other plain values
+    keep their present values. Raises BadCheckpoint."""
+    values = trainee.content.values
+    size = sum(len(view) for view in trainee.state())
     state = read_state(Names(trainee), path, np.zeros(size, np.uint8), position, ranks)
     state[-len(values) :] = values
     trainee.place.load(trainee.state(), state)
@@ -58,18 +61,19 @@ def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -
 
 
 def copy_of(trainee: TorchTrainee) -> Bytes:
-    """Its state, in one block on the host."""
+    """Return a copy of the state of ``trainee`` as one block of host memory."""
     return np.concatenate([trainee.place.fetch(view) for view in trainee.state()])
 
 
 def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "") -> Bytes:
-    """Fill ``state``, that of ``position`` of ``ranks``, from ``path``, however many ranks have written it.
+    """Fill ``state``, the state of rank ``position`` of ``ranks``, from the checkpoint at ``path``, and
+    return it.
 
-    skip:  tensors under this key are left as they are
-    Raises BadCheckpoint.
+    The checkpoint may have been written by any number of ranks. Tensors under the key ``skip`` are left as
+    they are. Raises BadCheckpoint.
     """
-    reader = _Verified(path)
-    extras = _room(reader.read_metadata(), position, ranks)
+    reader = _VerifyingReader(path)
+    extras = _value_buffers(reader.read_metadata(), position, ranks)
     (first, values), *others = extras.items()
     parts = [part for part in names.parts(state) if skip not in part.path[:-1]]
     _load({**nested(parts, int(first)), "fthsdp": {"extras": extras}}, reader)
@@ -87,7 +91,8 @@ def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int
     if len(values) > names.values_bytes:
         raise BadCheckpoint(f"{path}: its plain values need values_bytes={len(values)} or more")
     room = state[-names.values_bytes :]
-    room[: len(values)], room[len(values) :] = values.numpy(), 0
+    room[: len(values)] = values.numpy()
+    room[len(values) :] = 0
     return state
 
 
@@ -98,8 +103,8 @@ def _load(content: dict[str, Any], reader: FileSystemReader) -> None:
         raise BadCheckpoint(f"{reader.path}: {first_line(error)}") from None
 
 
-class _Verified(FileSystemReader):
-    """Reads no file that is not just what was written."""
+class _VerifyingReader(FileSystemReader):
+    """A checkpoint reader that verifies the checksum of each file before it reads the file."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -109,28 +114,32 @@ class _Verified(FileSystemReader):
         file = self._folder / name
         try:
             sums = msgspec.json.decode((self._folder / sums_of(rank)).read_bytes(), type=dict[str, str])
-            sound = (optional and name not in sums) or sums.get(name) == checksum(file)
+            intact = (optional and name not in sums) or sums.get(name) == checksum(file)
         except (OSError, ValueError) as error:
             raise BadCheckpoint(f"{file} cannot be read: {error}") from None
-        if not sound:
+        if not intact:
             raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        """It is a pickle, so it is looked at before it is opened."""
+        """Verify the index and then read it. The order matters, because the index is a pickle."""
         check_format(self._folder)
         self._verify(".metadata", 0)
         self._verify(NUMBER, 0, optional=True)  # the first release wrote none
         return super().read_metadata(*args, **kwargs)
 
     def read_data(self, plan: Any, planner: Any) -> Any:
-        """Only the files that ``plan`` needs; each has its writer's number in its name."""
+        """Verify and read the files that ``plan`` needs. The name of each file contains the rank that wrote
+        it."""
         for name in {self.storage_data[item.storage_index].relative_path for item in plan.items}:
             self._verify(name, int(name.split("_")[2]))
         return super().read_data(plan, planner)
 
 
-def _room(metadata: Metadata, position: int, ranks: int) -> dict[str, torch.Tensor]:
-    """For what is not a tensor: of this rank, or of all where there were more ranks or fewer."""
+def _value_buffers(metadata: Metadata, position: int, ranks: int) -> dict[str, torch.Tensor]:
+    """Allocate buffers for the checkpoint's plain values, by the rank that wrote them.
+
+    If the number of ranks is unchanged, only this rank's values are needed. Otherwise those of all ranks are.
+    """
     found = {
         key.removeprefix(EXTRA): torch.zeros(kept.size, dtype=torch.uint8)
         for key, kept in metadata.state_dict_metadata.items()
@@ -140,7 +149,7 @@ def _room(metadata: Metadata, position: int, ranks: int) -> dict[str, torch.Tens
 
 
 def first_line(error: CheckpointException) -> str:
-    """What went wrong at the first rank that says so."""
+    """Return the first line of the error of the lowest rank that failed."""
     rank, (cause, _) = min(error.failures.items())
     line = next(iter(str(cause).splitlines()), "") or type(cause).__name__
     return f"rank {rank}: {line}" if rank else line

@@ -1,4 +1,4 @@
-"""The bytes of a rank's state, and the state_dicts of a checkpoint: the same memory, with names.
+"""Presents the bytes of a rank's state as the state_dicts of a checkpoint, without copying them.
 
 "model" and "optimizer" are laid out as by ``torch.distributed.checkpoint.state_dict.get_state_dict``, so
 whatever reads such checkpoints reads these.
@@ -23,13 +23,17 @@ from ftruntime.train.state.training_state import unpack_values
 
 
 class Names:
-    """Of the state of ``trainee``. All ranks of a replica make it together; any thread may use it."""
+    """Knows the name, shape and sharding of each tensor in the state of ``trainee``.
+
+    All ranks of a replica must construct it together. Afterwards any thread may use it.
+    """
 
     def __init__(self, trainee: TorchTrainee) -> None:
-        self._optimizers, self._names = trainee.optimizers, trainee.content.param_names
+        self._optimizers = trainee.optimizers
+        self._names = trainee.content.param_names
         self._parts = [part._replace(tensor=part.tensor.detach()) for part in trainee.content.parts]
         self.values_bytes = len(trainee.content.values)
-        # Now, and not when somebody saves: it makes FSDP give up what a forward pass has gathered (!).
+        # Called now, not during a save: state_dict() makes FSDP free what a forward pass has gathered (!).
         every = {WRAPPERS.sub("", name): value for name, value in trainee.model.state_dict().items()}
         tied = trainee.model.named_parameters(remove_duplicate=False)
         self._aliases = {WRAPPERS.sub("", name): self._names[param] for name, param in tied}
@@ -37,7 +41,7 @@ class Names:
         self._groups_key = _groups_key(list(self._aliases))
 
     def parts(self, state: Bytes) -> Iterator[Part]:
-        """With tensors that lie in ``state``."""
+        """Yield the parts of the state, with tensors that are views of the bytes in ``state``."""
         at = 0
         for part in self._parts:
             shard = local(part.tensor)
@@ -46,7 +50,8 @@ class Names:
             at += size
 
     def whole(self, state: Bytes, position: int) -> dict[str, Any]:
-        """The tensors of ``state``, and all else that the state_dicts have."""
+        """Return complete state_dicts for ``state``: its tensors, the parameter groups, and the model's
+        constants and tied names."""
         found = nested(self.parts(state), position)
         numbers = unpack_values(state[-self.values_bytes :])[0]
         found["optimizer"][self._groups_key] = [
@@ -58,12 +63,13 @@ class Names:
         return found
 
     def _names_in(self, group: dict[str, Any]) -> list[str]:
-        """Each once: a shrunk replica has a parameter for each position."""
+        """Return the names of the parameters in ``group``, without the repetitions that a shrunk replica has
+        (one for each position)."""
         return list(dict.fromkeys(self._names[p] for p in group["params"] if p in self._names))
 
 
 def nested(parts: Iterable[Part], position: int) -> dict[str, Any]:
-    """``parts`` of the rank at ``position``, as a checkpoint has them."""
+    """Arrange ``parts``, which belong to the rank at ``position``, as the nested dicts of a checkpoint."""
     found: dict[str, Any] = {"model": {}, "optimizer": {"state": {}}}
     for _, (*folders, key), tensor in parts:
         if folders[0] == PER_RANK:
@@ -76,13 +82,18 @@ def nested(parts: Iterable[Part], position: int) -> dict[str, Any]:
 
 
 def _groups_key(params: list[str]) -> str:
-    """Pipeline stages have different parameter groups, and a checkpoint keeps one value for each key."""
+    """Return the key under which this rank stores its parameter groups.
+
+    Pipeline stages have different groups, and a checkpoint keeps only one value for each key, so each stage
+    needs its own.
+    """
     first = gathered(params[:1]).index(params[:1])
     return f"param_groups_of_rank_{first}" if first else "param_groups"
 
 
 def _shaped(block: Bytes, like: Tensor, shard: Tensor) -> Tensor:
-    """``block`` as a tensor like ``like``, whose part here is ``shard``."""
+    """View the bytes ``block`` as a tensor with the type, shape and sharding of ``like``, whose local part is
+    ``shard``."""
     tensor = torch.from_numpy(block).view(shard.dtype) if len(block) else torch.empty(0, dtype=shard.dtype)
     tensor = tensor.view(shard.shape)
     if not isinstance(like, DTensor):

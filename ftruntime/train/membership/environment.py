@@ -1,4 +1,5 @@
-"""Who this process is, from its environment: set by ``ftruntime.launch``, or by torchrun and a person."""
+"""Reads a process's identity from its environment variables, which ``fthsdp launch`` sets, or torchrun and
+the user."""
 
 from __future__ import annotations
 
@@ -18,12 +19,15 @@ EXAMPLE = "export FTHSDP_REPLICA=0 FTHSDP_REPLICAS=3 FTHSDP_STORE=host:29600 FTH
 
 
 class Environment(msgspec.Struct, frozen=True):
-    """position, ranks:  rank and world size within the replica, as torchrun sets them
-    life:  how often this replica was started before
-    sums:  who sums gradients between replicas (``Ftar.sums``); "": what suits the device
-    begin_with:  the checkpoint of another job that this one goes on from
-    layouts:  the folder of a job whose replicas may shrink
-    missing:  positions without a GPU; ``position`` and ``ranks`` then count the processes that are left"""
+    """The identity of one rank, and the addresses and folders of its job.
+
+    position, ranks:  rank and world size within the replica, as torchrun sets them
+    life:             how often this replica was started before
+    sums:             the all-reduce between replicas (``Ftar.sums``); "" selects the device's default
+    begin_with:       the checkpoint of another job from which this job starts
+    layouts:          the folder that describes the whole layout, if replicas may shrink
+    missing:          positions without a GPU; ``position`` and ``ranks`` then count the remaining processes
+    """
 
     replica: int
     replicas: int
@@ -43,11 +47,13 @@ class Environment(msgspec.Struct, frozen=True):
 
 
 def environment(variables: Mapping[str, str] = os.environ) -> Environment:
-    """Read it. Raises ConfigError with one line that names the variable and the mend."""
-    replica, replicas = _number(variables, "FTHSDP_REPLICA"), _number(variables, "FTHSDP_REPLICAS")
+    """Parse ``variables``. Raises ConfigError with one line that names the bad variable and the remedy."""
+    replica = _number(variables, "FTHSDP_REPLICA")
+    replicas = _number(variables, "FTHSDP_REPLICAS")
     if not 0 <= replica < replicas:
         raise ConfigError(f"FTHSDP_REPLICA is {replica}: it must be 0 to FTHSDP_REPLICAS - 1, {replicas - 1}")
-    position, ranks = int(variables.get("RANK", "0")), int(variables.get("WORLD_SIZE", "1"))
+    position = int(variables.get("RANK", "0"))
+    ranks = int(variables.get("WORLD_SIZE", "1"))
     return Environment(
         replica=replica,
         replicas=replicas,
@@ -68,7 +74,8 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
 
 
 def job_name(given: str, variables: Mapping[str, str] = os.environ) -> str:
-    """The launcher's FTHSDP_JOB where the script names none; raises ConfigError if it names another."""
+    """Return the job's name: FTHSDP_JOB if it is set, otherwise the name ``given`` by the script. Raises
+    ConfigError if the two disagree."""
     launched = variables.get("FTHSDP_JOB", "")
     if launched and given not in ("job", launched):
         raise ConfigError(
@@ -78,7 +85,7 @@ def job_name(given: str, variables: Mapping[str, str] = os.environ) -> str:
 
 
 def life_of(variables: Mapping[str, str] = os.environ) -> int:
-    """How often this replica was started before: by whoever starts torchrun, and by torchrun itself."""
+    """Return how often this replica was started before, adding torchrun's own restarts to FTHSDP_LIFE."""
     return sum(int(variables.get(name) or 0) for name in ("FTHSDP_LIFE", "TORCHELASTIC_RESTART_COUNT"))
 
 

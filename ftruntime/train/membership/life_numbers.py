@@ -35,7 +35,10 @@ POLL_S: Final = 0.02
 
 
 def replica_store() -> tuple[PrefixStore, int, int]:
-    """(store, rank, ranks) of this life alone: torchrun's store keeps the keys of dead ranks."""
+    """Return a torch store that only this life uses, with this process's rank and the world size.
+
+    The keys get a prefix, because torchrun's store keeps those of dead ranks.
+    """
     if TORCHRUN in os.environ:
         return _torchrun_store()
     store, rank, ranks = next(dist.rendezvous("env://"))
@@ -49,7 +52,8 @@ def _torchrun_store() -> tuple[PrefixStore, int, int]:
 
 
 def agree_on_prefix(store: Store, rank: int, ranks: int) -> str:
-    """A fresh name that all ranks get, whatever earlier lives left in ``store``. Raises ConfigError.
+    """Return a new key prefix, the same at all ranks, whatever earlier lives have left in ``store``. Raises
+    ConfigError.
 
     Each rank asks under a random key, so it cannot read an old answer. Rank 0 answers until each has
     confirmed the name, because a request that it sees may be an old one.
@@ -60,7 +64,9 @@ def agree_on_prefix(store: Store, rank: int, ranks: int) -> str:
         prefix = store.get(own).decode()
         store.set(f"fthsdp/request/{rank}", prefix)
         return prefix
-    missing, since, warn_s = list(range(1, ranks)), time.monotonic(), LATE_TICKS * TICK_S
+    missing = list(range(1, ranks))
+    since = time.monotonic()
+    warn_s = LATE_TICKS * TICK_S
     while missing := [other for other in missing if not _confirmed(store, other, own)]:
         waited_s = time.monotonic() - since
         problem = f"rank {missing[0]} and {len(missing) - 1} more have not started after {waited_s:.0f} s"
@@ -82,7 +88,8 @@ def _confirmed(store: Store, rank: int, prefix: str) -> bool:
 
 
 def counted(me: Environment, job: str, variables: Mapping[str, str] = os.environ) -> Environment:
-    """``me`` with a life that no earlier process of its replica has had, the same at all of its ranks.
+    """Return ``me`` with a life number that no earlier process of its replica has had, the same at all of its
+    ranks.
 
     Waits for the job's store, unless FTHSDP_LIFE is set. Raises ConfigError if the replica runs already.
     """
@@ -100,8 +107,11 @@ def counted(me: Environment, job: str, variables: Mapping[str, str] = os.environ
 
 
 def lives_before(me: Environment, job: str) -> int:
-    """How many lives of the replica have registered or announced an endpoint. Raises ConfigError."""
-    loop, heads, endpoints = Loop(), list[Head](), list[RankEndpoint]()
+    """Ask the job's store how many lives of this replica have registered or announced an endpoint. Raises
+    ConfigError."""
+    loop = Loop()
+    heads = list[Head]()
+    endpoints = list[RankEndpoint]()
     wait = StartupWait(me.replica, me.store)
 
     def answered(call: int, view: object) -> None:
@@ -111,7 +121,7 @@ def lives_before(me: Environment, job: str) -> int:
         loop.stop()
 
     def ask() -> None:
-        """Repeated, because a request to an unreachable store is dropped."""
+        """Send the request once a tick, because a request to an unreachable store is dropped."""
         if client.reason:
             wait.failed(client.reason)
         client.ask(1, s.Read(linearizable=True))

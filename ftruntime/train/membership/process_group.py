@@ -1,4 +1,4 @@
-"""The process group of one replica, made so that its next life can make it again."""
+"""Creates the process group and device mesh of one replica, in a way that a restarted replica can repeat."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from ftruntime.train.model.accelerator import backend_of, local_device
 
 from .life_numbers import replica_store
 
-# The arguments of ``replica_mesh`` by their names: a replica shrinks along the dimension that has -1.
+# The arguments of each call of ``replica_mesh``, by dimension names. A replica shrinks along the one with -1.
 requested_sizes: dict[tuple[str, ...], dict[str, int]] = {}
 
 
 def replica_mesh(**dims: int) -> DeviceMesh:
-    """A mesh of this replica's ranks: accelerators with their own library (NCCL), or CPUs with gloo.
+    """Return a device mesh of this replica's ranks. Accelerators use their own library (NCCL), and CPUs use
+    gloo.
 
     ``replica_mesh()`` has one dimension, for ``fully_shard``. ``replica_mesh(pp=2, dp=-1, tp=8)`` has named
     ones, the outermost first; -1 takes the ranks that are left. Raises ConfigError if they do not fit.
@@ -34,13 +35,14 @@ def replica_mesh(**dims: int) -> DeviceMesh:
 
 
 def init_replica_group(device: torch.device, timeout: timedelta | None = None) -> None:
-    """Make the default process group: of this process alone if no launcher has started it."""
+    """Create the default process group. Without a launcher it contains only this process."""
     own, rank, ranks = replica_store() if "RANK" in os.environ else (dist.HashStore(), 0, 1)
     dist.init_process_group(backend_of(device), store=own, rank=rank, world_size=ranks, timeout=timeout)
 
 
 def shape_of(dims: dict[str, int], ranks: int) -> tuple[int, ...]:
-    """The sizes of ``dims``, with -1 worked out. Raises ConfigError."""
+    """Return the sizes of ``dims``, with -1 replaced by the ranks that are left. Raises ConfigError if they
+    do not fit."""
     sizes = list(dims.values()) or [-1]
     if -1 in sizes:
         sizes[sizes.index(-1)] = ranks // math.prod(size for size in sizes if size > 0)

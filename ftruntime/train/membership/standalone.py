@@ -1,4 +1,5 @@
-"""A script that is started without a launcher is a job of one replica, with a store in its own process."""
+"""Runs a script that was started without a launcher as a job of one replica, with a store in its own
+process."""
 
 from __future__ import annotations
 
@@ -21,14 +22,16 @@ TIMEOUTS: Final = Timeouts(chunk=DAY_S, round=3 * DAY_S, seal=DAY_S, close=4 * D
 
 
 def launched() -> bool:
-    """Whether the environment speaks of a job. If it does so in part, that is an error, found later."""
+    """Return whether any variable that identifies a job is set. ``environment`` reports those that are
+    missing."""
     return any(os.environ.get(name) for name in ("FTHSDP_REPLICA", "FTHSDP_REPLICAS", "FTHSDP_STORE"))
 
 
 class Standalone:
-    """``variables``: the environment that a launcher would have set. All ranks make it together.
+    """Serves a store at rank 0, and provides in ``variables`` the environment that a launcher would have set.
 
-    saves:  whether the job writes checkpoints; without FTHSDP_CHECKPOINTS they go to a new folder
+    All ranks must construct it together. If the job ``saves`` checkpoints and FTHSDP_CHECKPOINTS is not set,
+    they go to a new folder.
     """
 
     def __init__(self, job: str, saves: bool) -> None:
@@ -37,7 +40,8 @@ class Standalone:
         self.variables = {**os.environ, **gathered(own)[0]}
 
     def _serve(self, job: str, saves: bool) -> dict[str, str]:
-        self._loop, self._folder = Loop(), tempfile.TemporaryDirectory(prefix="fthsdp-")
+        self._loop = Loop()
+        self._folder = tempfile.TemporaryDirectory(prefix="fthsdp-")
         token = secrets.token_hex(16)
         self._store = EmbeddedStore(self._loop, Path(self._folder.name), checked_token(token), job)
         self._thread = threading.Thread(target=self._loop.run, name="ft-store", daemon=True)
