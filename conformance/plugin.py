@@ -1,4 +1,4 @@
-"""The pytest plugin of the conformance suites, installed with fthsdp (entry point pytest11).
+"""The pytest plugin of the conformance suites. ``fthsdp.pytest_plugin`` loads it when a run needs it.
 
 It skips tests of undeclared capabilities with the reason, gives each test a timeout, detects leaked threads,
 and reports which guarantees held. See ``conformance.suite`` for how to write a suite.
@@ -7,6 +7,7 @@ and reports which guarantees held. See ``conformance.suite`` for how to write a 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -16,37 +17,27 @@ import pytest
 
 from . import explain, incomplete, leaks
 from .broken import Broken
+from .options import OPTIONS, destination, given
 from .recorder import Recorder, excuse, reason_of, unrelated_file
 from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 
 # Imported after this, so that a failed assertion shows its values.
 NAMES: Final = ("allreduce", "devices", "loaders", "runtime", "samples", "snapshots", "stores", "wires")
 SUITES: Final = [f"conformance.{name}" for name in NAMES]
-pytest.register_assert_rewrite(*SUITES)
+pytest.register_assert_rewrite(*(name for name in SUITES if name not in sys.modules))
 BOUND_S: Final = 120  # no conformance test takes longer, whatever the back end does
 _COLLECTED = pytest.StashKey[Counter[type[Conformance]]]()
 _THREADS = pytest.StashKey[Any]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options of docs/backends.md."""
+    """Add the options of docs/backends.md, except those whose name the project under test already uses."""
+    groups = (parser._anonymous, *parser._groups)  # pytest has no public way to list its options
+    taken = {name for group in groups for option in group.options for name in option.names()}
     group = parser.getgroup("conformance", "conformance suites of fthsdp")
-    group.addoption("--certified", action="store_true", help="a conformance test that is skipped has failed")
-    group.addoption(
-        "--backend", metavar="MODULE:CLASS", help="run the suite that CLASS inherits, and nothing else"
-    )
-    group.addoption(
-        "--conformance-xfails",
-        metavar="FILE",
-        type=Path,
-        help="tests that are known to fail, one a line, with the reason behind a #",
-    )
-    group.addoption(
-        "--conformance-report",
-        metavar="DIR",
-        type=Path,
-        help="write what was found: index.html for people, report.json for machines",
-    )
+    for name, settings in OPTIONS.items():
+        if name not in taken:
+            group.addoption(name, dest=destination(name), **settings)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,9 +45,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "needs(*capabilities): only for back ends that declare all of them")
     config.addinivalue_line("markers", "quick: among the tests that take a minute together")
     config.addinivalue_line("markers", "randomised: draws its examples from the seed of its class")
-    if config.getoption("certified") and config.getoption("conformance_xfails"):
+    if given(config, "--certified") and given(config, "--conformance-xfails"):
         raise pytest.UsageError("--certified allows no expected failures: leave out --conformance-xfails")
-    if folder := config.getoption("conformance_report"):
+    if folder := given(config, "--conformance-report"):
         try:
             folder.mkdir(parents=True, exist_ok=True)  # fail now, not after all tests have run
             if name := unrelated_file(folder):
@@ -67,7 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
             raise pytest.UsageError(f"--conformance-report {folder}: {error.strerror}") from None
     config.stash[_COLLECTED] = Counter()
     config.pluginmanager.register(Recorder(config), "conformance-recorder")
-    if name := config.getoption("backend"):
+    if name := given(config, "--backend"):
         try:
             suite = chosen(name)
         except ValueError as error:
@@ -83,7 +74,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: object) -> pytest.Class | None:
     """The class that --backend names need not be called Test..."""
-    wanted = (collector.config.getoption("backend") or "").rpartition(":")[2]
+    wanted = (given(collector.config, "--backend") or "").rpartition(":")[2]
     if name != wanted or not (isinstance(obj, type) and issubclass(obj, Conformance)):
         return None
     found: pytest.Class = pytest.Class.from_parent(collector, name=name, obj=obj)
@@ -114,7 +105,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in own:
         if item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(BOUND_S))
-    if path := config.getoption("conformance_xfails"):
+    if path := given(config, "--conformance-xfails"):
         _expect_failures(own, path)
 
 
@@ -185,7 +176,7 @@ def pytest_runtest_makereport(
             report.longrepr = text
         if isinstance(error, Broken):
             report.conformance_guarantee = error.guarantee  # type: ignore[attr-defined]
-        certified = item.config.getoption("certified")
+        certified = given(item.config, "--certified")
         if certified and report.skipped and not hasattr(report, "wasxfail"):
             if excuse(report) is None or reason_of(report).endswith(RUN_AGAIN):
                 report.outcome, report.longrepr = "failed", f"--certified: {reason_of(report)}"

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from .explain import example
+from .options import given
 from .results import Backend, Check, Outcome, Results, verdict, versions
 from .suite import DOES_NOT_APPLY, GUARANTEES, NOT_RUN, guarantee
 
@@ -55,7 +56,7 @@ class Recorder:
         lines = []
         for name, scope in self._scopes.items():
             parts = [scope] if scope else []
-            if self._config.getoption("certified"):
+            if given(self._config, "--certified"):
                 parts.insert(0, f"not certified ({unmet})" if (unmet := self._unmet(name)) else "certified")
             if parts:
                 lines.append(f"{name.rpartition(':')[2]}: {', '.join(parts)}")
@@ -63,7 +64,7 @@ class Recorder:
 
     @property
     def results(self) -> Results:
-        certified = bool(self._config.getoption("certified"))
+        certified = bool(given(self._config, "--certified"))
         return Results(
             list(self._backends.values()), list(self._checks.values()), certified, versions=versions()
         )
@@ -79,7 +80,7 @@ class Recorder:
                 terminalreporter.write_line(f"{number:3} {name:16} {_counted(checks)}")
         for line in (verdicts := self._verdicts()):
             terminalreporter.write_line(line)
-        if folder := self._config.getoption("conformance_report"):
+        if folder := given(self._config, "--conformance-report"):
             try:
                 terminalreporter.write_line(f"report: {write(self.results, folder, verdicts)}")
             except (OSError, ImportError) as error:

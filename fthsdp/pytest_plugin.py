@@ -1,0 +1,80 @@
+"""The pytest plugin that is installed with fthsdp (entry point ``pytest11``).
+
+pytest imports this module in every run of every project in the environment, so it must not disturb them.
+It imports no torch and none of the top-level packages whose names a project may use itself, such as
+``conformance`` or ``emulator``, and it reserves no option.
+
+The plugin of the conformance suites, ``conformance.plugin``, is loaded only when a run needs it:
+
+- the command line has one of its options, and the project has no option of that name;
+- a class that inherits a suite is collected;
+- a worker of pytest-xdist reports a test of such a class.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from itertools import pairwise
+from typing import Any, Final
+
+import pytest
+
+SUITES_PLUGIN: Final = "conformance.plugin"
+OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
+OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
+MARKERS: Final = ("needs", "quick", "randomised")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_load_initial_conftests(
+    early_config: pytest.Config, parser: pytest.Parser, args: list[str]
+) -> Generator[None, None, None]:
+    """Load the suites' plugin if one of its options is given, after the project has declared its own."""
+    if "conformance" not in sys.modules:
+        pytest.register_assert_rewrite("conformance")  # notes the name, and imports nothing
+    # pytest takes the value of an unknown option for a test path, and would look for conftest.py only there.
+    values = {value for option, value in pairwise(args) if option in OPTIONS_WITH_VALUE}
+    known = early_config.known_args_namespace
+    known.file_or_dir = [path for path in known.file_or_dir if path not in values]
+    yield
+    if any(_is_our_option(word) for word in args):
+        _, unknown = parser.parse_known_and_unknown_args(args)
+        if any(_is_our_option(word) for word in unknown):
+            _load_suites_plugin(early_config)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Declare the suites' markers, which ``--strict-markers`` demands before a test file imports a suite."""
+    if not config.pluginmanager.has_plugin(SUITES_PLUGIN):
+        for name in MARKERS:
+            config.addinivalue_line("markers", f"{name}: used by the conformance suites of fthsdp")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> None:
+    """Load the suites' plugin when a test file holds a class that inherits a suite."""
+    if "conformance.suite" in sys.modules and issubclass(type(obj), type):
+        if any(_is_suite_base(base) for base in getattr(obj, "__mro__", ())):
+            _load_suites_plugin(collector.config)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_from_serializable(config: pytest.Config, data: dict[str, Any]) -> None:
+    """Load the suites' plugin in the controller of pytest-xdist, which collects no tests itself."""
+    if "conformance_scope" in data:
+        _load_suites_plugin(config)
+
+
+def _is_our_option(word: str) -> bool:
+    return word.partition("=")[0] in OPTIONS
+
+
+def _is_suite_base(cls: type) -> bool:
+    """Recognise ``conformance.suite.Conformance`` without importing it. A project may have a namesake."""
+    return cls.__module__ == "conformance.suite" and {"CAPABILITIES", "SEAMS"} <= vars(cls).keys()
+
+
+def _load_suites_plugin(config: pytest.Config) -> None:
+    """pytest ignores this if the plugin is loaded already, or blocked by ``-p no:conformance.plugin``."""
+    config.pluginmanager.import_plugin(SUITES_PLUGIN)
