@@ -82,15 +82,15 @@ class Counts:
 
 def fail_once_reduced(driver: Driver, step: int, report: Report) -> None:
     """Die when the buckets of the attempt at ``step`` are summed, before this rank can vote."""
-    measure: Callable[..., Any] = driver.host.measure
+    measure: Callable[..., Any] = driver.device.sums.measure
 
     def measured(*args: Any) -> None:
-        if driver.host.step == step:
+        if driver.device.state.step == step:
             report("failing", step)
             die()
         measure(*args)
 
-    driver.host.measure = measured  # type: ignore[method-assign]
+    driver.device.sums.measure = measured  # type: ignore[method-assign]
 
 
 def train(job: Job) -> None:

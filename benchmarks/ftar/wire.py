@@ -59,7 +59,7 @@ class Sums:
     def meet(self, endpoints: list[Endpoint]) -> None:
         """Until every connection is up, also those that others own: nobody turns this loop between sums."""
         others = {i for i in range(self.members) if i != self.index}
-        self.links.seated([RankEndpoint(i, 0, 0, endpoint) for i, endpoint in enumerate(endpoints)])
+        self.links.update_endpoints([RankEndpoint(i, 0, 0, endpoint) for i, endpoint in enumerate(endpoints)])
         for other in others:
             self.links.send((other, 0), m.Ack(self.round, 1, 0))
         while self.met != others or not all(self.links.up((i, 0)) for i in others):

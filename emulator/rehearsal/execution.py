@@ -86,7 +86,7 @@ class RehearsedExecution(Execution):
         if self._miniature is not None:
             ftar = replace(config.ftar, sums="ring", wire_dtype="same", buckets=self._miniature.bucket_bytes)
             config = replace(config, ftar=ftar, catch_up=replace(config.catch_up, ranges=CatchUp().ranges))
-        elif not self.trainee.place.near:
+        elif not self.trainee.place.on_cpu:
             config = replace(config, ftar=replace(config.ftar, sums="nccl", wire_dtype="same"))
         timeouts = Timeouts(**{name: factor * seconds for name, seconds in asdict(config.timeouts).items()})
         return replace(config, timeouts=timeouts, stragglers="ignore")

@@ -54,7 +54,7 @@ class StrikingDriver(PointedDriver):
         self._delayed = DelayLines(self.loop)
         links: Any = self.links
         links.transfer = partial(self._transfer, links.transfer)
-        self._acts[f.StoreCall] = self._ask_store
+        self._handlers[f.StoreCall] = self._ask_store
 
     def gradient_ready(self, corpus_digest: int) -> None:
         """Called when the program has computed the first bucket of a work. Only a leader of folded ranks acts
@@ -73,14 +73,14 @@ class StrikingDriver(PointedDriver):
         that time."""
         for file, fault in list(self._faults.items()):
             late = fault.at is not None and time.monotonic() >= self.rehearsal.started_s + fault.at
-            if late or (name == point_of(fault) and self.host.step >= (fault.step or 0)):
+            if late or (name == point_of(fault) and self.device.state.step >= (fault.step or 0)):
                 del self._faults[file]
                 try:
                     file.touch(exist_ok=False)
                 except FileExistsError:  # it has struck an earlier life, or begun at another replica
                     continue
                 rank = "{}/{}".format(*self.address)
-                say(f"fault: {kind_of(fault)} strikes rank {rank} at {name} of step {self.host.step}")
+                say(f"fault: {kind_of(fault)} strikes rank {rank} at {name} of step {self.device.state.step}")
                 (self._begin_shared if is_shared(fault) else self._strike)(fault)
 
     def _strike(self, fault: AnyFault) -> None:

@@ -1,7 +1,7 @@
-"""The memory in which a rank computes: where its gradients, their sums and its state are.
+"""The memory in which a rank computes, and which holds its gradients, their sums and its state.
 
-Bytes there are a *block*: an array of numpy where that memory is the host's, else whatever the device has.
-Copies of states are on the host in any case, since donors and checkpoints read them there.
+A *block* is a run of bytes in that memory: a NumPy array on a CPU, a tensor on a GPU. Copies of the state are
+always in host memory, because donors and checkpoints read them there.
 """
 
 from __future__ import annotations
@@ -14,56 +14,60 @@ import numpy as np
 from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
 
-from .background_checks import finite
+from .checksums import finite
 from .ring_bytes import square_norm
 
 
-class Place(Protocol):
-    """Any thread may call, but only one at a time calls ``save`` and ``load``.
+class ComputeMemory(Protocol):
+    """Allocates, reads and writes the memory of one device. Any thread may call it, but only one at a time
+    calls ``save`` and ``load``.
 
     device:  as torch names it
     pool:    memory of the host, fit for copies from here and to here
-    near:    blocks are the host's own memory
+    on_cpu:  whether blocks are the host's own memory
     """
 
     device: str
     pool: Pool
-    near: bool
+    on_cpu: bool
 
     def take(self, size: int) -> Any:
-        """A block of ``size`` uninitialised bytes."""
+        """Allocate a block of ``size`` uninitialised bytes."""
 
     def tensor(self, block: Any) -> Any:
-        """``block`` as a tensor of bytes, for an all-reduce."""
+        """Return ``block`` as a tensor of bytes, for an all-reduce."""
 
     def mark(self) -> Any:
-        """An event after the device work that this thread has queued; None if work is synchronous."""
+        """Return an event that follows the device work that this thread has queued, or None on a CPU."""
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
-        """The square norm of ``blocks``, some of which may be on the host. Equal bytes give equal bits."""
+        """Return the squared norm of ``blocks``, some of which may be on the host. Equal bytes give equal
+        bits."""
 
     def finite(self, block: Any, dtype: str) -> bool:
         """Whether ``block`` has no infinity or NaN."""
 
     def fetch(self, block: Any, after: Any = None) -> Bytes:
-        """``block`` on the host, as it is after the mark ``after``; None: after the device work that this
-        thread has queued."""
+        """Return ``block`` in host memory, as it is after the mark ``after``. Without a mark, wait for the
+        device work that this thread has queued."""
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
         """Copy a live part of the state to the host, concurrently with computation, and wait for the copy.
         ``after``: a mark that follows the part's last change."""
 
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
-        """Make ``state`` the content of all ``parts``, one behind the other."""
+        """Copy ``state`` into ``parts``, filling one after the other."""
 
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
-        """Called first on the thread that sums: ``make`` its back end, on a stream of its own."""
+        """Create the all-reduce back end with ``make``, on a stream of its own. The thread that sums calls
+        this first."""
 
 
 class OnHost:
-    """The host's own memory."""
+    """The ``ComputeMemory`` of a rank that trains on a CPU."""
 
-    device, near = "cpu", True
+    device = "cpu"
+    on_cpu = True
 
     def __init__(self) -> None:
         self.pool = Pool()

@@ -14,7 +14,7 @@ from ftruntime.stores import Where
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """One process.
+    """Describes one rank's process to its driver.
 
     life:         how often its launcher has started this replica before
     interface:    what it listens at and dials from (``wire.local_address``); "": towards the store

@@ -1,7 +1,8 @@
-"""One training thread for the drivers of several positions, in a shrunk replica (docs/shrink.md).
+"""Serves the drivers of several positions from one training thread, in a shrunk replica (docs/shrink.md).
 
-All positions of a replica get the same works, updates and installs in the same order. Each waits here until
-every position of the process has got it. Other orders, such as a watchdog's, are carried out at once.
+All positions of a replica get the same work, updates and installs in the same order. Each item waits here
+until every position of the process has received it. Other orders, such as a watchdog's, are carried out at
+once.
 """
 
 from __future__ import annotations
@@ -16,13 +17,15 @@ from .worker import Item, Order, Work, Worker, carry_out
 
 
 class JointWork(Work):
-    """The same work of several positions. The memory for gradients is that of ``parts``."""
+    """Combines the same work of several positions. The gradients go into the memory of its ``parts``."""
 
     def __init__(self, parts: Sequence[Work]) -> None:
         first = parts[0]
         assert len({(p.base, p.ranges, p.discarded) for p in parts}) == 1, "positions compute the same"
         super().__init__(first.base, first.step, first.ranges, first.round, [], lambda *unused: None)
-        self.parts, self.plan, self.discarded = parts, first.plan, first.discarded
+        self.parts = parts
+        self.plan = first.plan
+        self.discarded = first.discarded
         self.repeated = first.repeated
         self.began_s = time.monotonic()
 
@@ -36,7 +39,7 @@ class _Forwarder(Worker):
 
 
 class JointWorker:
-    """``workers``: one for the driver of each position."""
+    """Merges the inboxes in ``workers``, one for the driver of each position."""
 
     def __init__(self, positions: int) -> None:
         self._inbox: queue.SimpleQueue[tuple[int, Item]] = queue.SimpleQueue()
@@ -47,7 +50,7 @@ class JointWorker:
         self._inbox.put((index, item))
 
     def works(self) -> Iterator[JointWork]:
-        """As ``Worker.works``."""
+        """Yield each piece of joint work until there is nothing more to train."""
         while (work := self._next()) is not None:
             yield work
 

@@ -34,11 +34,12 @@ class Journal:
     def __init__(self, path: Path, limit_bytes: float = math.inf) -> None:
         whole_blocks(path)
         record_clock(path, "launcher" if path.name == LAUNCHER else "rank")
-        self._path, self._limit_bytes = path, limit_bytes
+        self._path = path
+        self._limit_bytes = limit_bytes
         self._file = closed_in_children(path.open("ab", buffering=0))
 
     def __call__(self, entry: Entry) -> None:
-        """Raises OSError if there is no room; then nothing of the entry is in the file."""
+        """Append ``entry``. Raises OSError if the disk is full; then nothing of the entry is in the file."""
         payload = zlib.compress(_encode([entry]), 1)
         size = os.fstat(self._file.fileno()).st_size
         if size > self._limit_bytes:
@@ -54,7 +55,8 @@ class Journal:
     def _rotate(self) -> None:
         _mark_incomplete(self._path)
         self._path.replace(f"{self._path}.1")
-        full, self._file = self._file, closed_in_children(self._path.open("ab", buffering=0))
+        full = self._file
+        self._file = closed_in_children(self._path.open("ab", buffering=0))
         full.close()
 
     @staticmethod
@@ -66,7 +68,7 @@ class Journal:
 
 
 def delete_journal(path: Path) -> None:
-    """With its rotated part, if they exist."""
+    """Delete a journal and its rotated part, if they exist, and mark the folder as incomplete."""
     for file in (path, Path(f"{path}.1")):
         with contextlib.suppress(FileNotFoundError):
             file.unlink()

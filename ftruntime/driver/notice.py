@@ -1,4 +1,4 @@
-"""SIGTERM as a notice: schedulers send it some time before they kill (docs/launch.md)."""
+"""Treats SIGTERM as a notice, which schedulers send some time before they kill (docs/launch.md)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ class Notice:
     library. Does nothing if the script has its own handler, or this is not the main thread."""
 
     def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
-        self._loop, self._act, self._ends = loop, act, list[socket.socket]()
+        self._loop = loop
+        self._act = act
+        self._ends = list[socket.socket]()
         main = threading.current_thread() is threading.main_thread()
         if not main or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
             return
@@ -30,17 +32,17 @@ class Notice:
         closed_in_children(self)  # a forked child must die of SIGTERM, or its parent waits for it at exit
 
     def _handle(self, number: int, frame: object) -> None:
-        """Covers the case that asyncio has taken over the wakeup descriptor."""
+        """Handle the signal in Python too, in case asyncio has taken over the wakeup descriptor."""
         self._loop.call(self._act)
 
     def _woken(self, mask: int) -> None:
-        """Every signal that Python handles writes its number."""
+        """Read the wakeup descriptor, into which Python writes the number of every signal that it handles."""
         with contextlib.suppress(BlockingIOError):
             if signal.SIGTERM in self._ends[0].recv(4096):
                 self._act()
 
     def close(self) -> None:
-        """On the main thread, after the loop."""
+        """Restore the default handling of SIGTERM. Call this on the main thread, after the loop has ended."""
         if self._ends:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.set_wakeup_fd(self._before)

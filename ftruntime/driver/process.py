@@ -2,13 +2,13 @@
 
 The control thread runs a loop: messages, answers of the store, timers and reports of the device become
 events of the protocol, and its effects are carried out in order. It never waits for the device, and the
-training thread waits for it only in ``Worker.next``. Each part lists the effects it handles in ``acts``:
+training thread waits for it only in ``Worker.next``. Each class lists its effects in ``handlers``:
 
-    ``chunks``      gradients on their way round the ring
-    ``rounds``      the device: gradients, sums, the optimizer's step
-    ``states``      whole states: fetches and checkpoints
-    ``store_side``  the consensus store
-    here            messages, connections, timers, and the end
+    ``Chunks``          gradients on their way round the ring
+    ``Rounds``          the device: gradients, sums, the optimizer step
+    ``StateTransfers``  whole states: fetches and checkpoints
+    ``StoreRequests``   the consensus store
+    ``Driver``          messages, connections, timers, and the end
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
 from ftruntime.wire.fork import disconnect_libraries_in_children
 from ftruntime.wire.interface import confine_libraries
 
-from .compute_memory import OnHost, Place
-from .device.host import Host
+from .compute_memory import ComputeMemory, OnHost
+from .device.rank_device import RankDevice
 from .device.staged_state import check_ranges
 from .handlers.checkpoint_writer import CheckpointWriter
 from .handlers.chunks import Chunks
-from .handlers.driver_parts import Acts, DriverParts
+from .handlers.driver_parts import DriverParts, Handlers
 from .handlers.event_journal import EventJournal
 from .handlers.external_sums import ExternalSums, SumCallbacks
 from .handlers.rounds import Rounds
-from .handlers.state_transfers import States
-from .handlers.store_requests import Access, StoreSide
-from .handlers.wait_reports import Waits, own_address
+from .handlers.state_transfers import StateTransfers
+from .handlers.store_requests import Access, StoreRequests
+from .handlers.wait_reports import WaitReports, own_address
 from .job import Settings
 from .notice import Notice
 from .peers.links import Links
@@ -67,10 +67,11 @@ OWN_FAULT: Final = 70  # exit status: the runtime itself failed
 
 
 class Driver:
-    """The rank that ``settings`` name, training ``trainee``. ``worker`` is for the training thread.
+    """Runs the rank that ``settings`` describe, and trains ``trainee``. The training thread takes its work
+    from ``worker``.
 
-    shelf:  where its checkpoints are; None: plain files in the folder of the settings, if they name one
-    place:  the memory in which it trains; None: the host's
+    shelf:  the storage of its checkpoints; by default plain files in ``settings.checkpoints``, if given
+    place:  the memory in which it trains; by default the host's
     Raises ConfigError and OSError when the process cannot begin: a bad token, no such interface.
     """
 
@@ -79,38 +80,42 @@ class Driver:
         settings: Settings,
         trainee: Trainee,
         shelf: Shelf | None = None,
-        place: Place | None = None,
+        place: ComputeMemory | None = None,
         worker: Worker | None = None,
     ) -> None:
-        self.settings, self.config = settings, settings.config
+        self.settings = settings
+        self.config = settings.config
         self.address: Address = (settings.replica, settings.position)
         nonce = f"{settings.replica}/{settings.life}/{secrets.token_hex(4)}"
         self.rank = Rank(self.config, *self.address, nonce, settings.life, settings.layout)
-        self.loop, self.worker = Loop(), worker or Worker()
+        self.loop = Loop()
+        self.worker = worker or Worker()
         begins = beginning(self.config)
         place = place or OnHost()
-        self.host = Host(
-            self.loop, trainee, self.worker, place, self.config.ftar.buckets, self.config.catch_up.ranges,
-            begins, settings.audit, self._failed,
-        )  # fmt: skip
-        check_ranges(self.host.state_bytes, self.config.catch_up)
-        self.host.reserve()
-        self.host.strict = self.config.not_finite == "exclude"
+        self.device = RankDevice(
+            self.loop,
+            trainee,
+            self.worker,
+            place,
+            config=self.config,
+            audit=settings.audit,
+            failed=self._failed,
+        )
+        check_ranges(self.device.state.size_bytes, self.config.catch_up)
+        self.device.snapshots.reserve()
         if shelf is None and settings.checkpoints is not None:
             shelf = PlainShelf(folder_of(settings.checkpoints, begins.lineage), settings.position)
-        self.keeper = CheckpointWriter(self.loop, self.host, shelf, self.config.checkpoints_kept)
-        self.books = EventJournal(settings, self.host, self.rank)
+        self.checkpoint_writer = CheckpointWriter(
+            self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept
+        )
+        self.journal = EventJournal(settings, self.device, self.rank)
         disconnect_libraries_in_children()
         self._token = checked_token(settings.token)
-        self._at = own_address(settings.replica, settings.interface, settings.store)
-        self.links = Links(
-            self.loop, self._at, self._token, self._who, self._landing, self._heard, self._lost,
-            lambda peer, reason: self.chunks.reconnected(peer, reason), self._settled,
-        )  # fmt: skip
-        self.links.on_guest = self._visited
-        self.sums = self._beside(trainee.dtype, place)
+        self._own_address = own_address(settings.replica, settings.interface, settings.store)
+        self.links = self._create_links()
+        self.sums = self._external_sums(trainee.dtype, place)
         self._sinks = Sinks(settings.observe, *self.address)
-        self._observer = self._observed()
+        self._observer = self._create_observer()
         self._is_warm = False
         self._until: Step = 0
         self._notice_s = notice_seconds()
@@ -118,36 +123,64 @@ class Driver:
         self._thread = threading.Thread(target=self._run, name="ft-control", daemon=True)
         self._leaving = False
         self.watchdog = Watchdog(
-            {"control": self.loop.call, **self.host.threads()}, hang_seconds(), self._hung
+            {"control": self.loop.call, **self.device.threads()}, hang_seconds(), self._hung
         )
-        self._divide()
+        self._create_handlers()
 
-    def _beside(self, dtype: str, place: Place) -> ExternalSums | None:
-        """The external all-reduce, if one is configured. Raises ConfigError if it is unavailable."""
+    def _create_links(self) -> Links:
+        links = Links(
+            self.loop,
+            self._own_address,
+            self._token,
+            self._identity,
+            landing=self._landing,
+            heard=self._on_message,
+            lost=self._lost,
+            reconnected=lambda peer, reason: self.chunks.reconnected(peer, reason),
+            settled=self._settled,
+        )
+        links.on_guest = self._accept_guest
+        return links
+
+    def _external_sums(self, dtype: str, place: ComputeMemory) -> ExternalSums | None:
+        """Create the external all-reduce, if one is configured. Raises ConfigError if it is unavailable."""
         if self.config.ftar.sums == "ring":
             return None
         from ftruntime.ftar.backends import chosen  # needs torch, and some back ends need more
 
-        confine_libraries(self._at)
-        make, patience = chosen(self.config, dtype, self._at, place.device), 2 * self.config.timeouts.chunk
+        confine_libraries(self._own_address)
+        make = chosen(self.config, dtype, self._own_address, place.device)
+        patience = 2 * self.config.timeouts.chunk
         callbacks = SumCallbacks(self._reachable, lambda ended: self.handle(ended), self._local_error)
         return ExternalSums(
             self.loop, lambda me: place.summing(lambda: make(me)), self.links.lives.card, patience, callbacks
         )
 
-    def _divide(self) -> None:
+    def _create_handlers(self) -> None:
         """Create the parts, and map each effect to its handler."""
-        rig = DriverParts(
-            self.settings, self.loop, self.rank, self.host, self.links, self.books,
+        parts = DriverParts(
+            self.settings,
+            self.loop,
+            self.rank,
+            self.device,
+            self.links,
+            self.journal,
             lambda event: self.handle(event),
-        )  # fmt: skip
-        self.chunks = Chunks(rig)
-        self.rounds = Rounds(rig, self.chunks, self.sums)
-        self.states = States(rig, self.keeper)
-        self.store = StoreSide(rig, self.keeper, self._observer, Access(self._token, self._who, self._at))
-        Waits(rig, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect]))
-        self._soon = rig.soon
-        own: Acts = {
+        )
+        self.chunks = Chunks(parts)
+        self.rounds = Rounds(parts, self.chunks, self.sums)
+        self.states = StateTransfers(parts, self.checkpoint_writer)
+        self.store = StoreRequests(
+            parts,
+            self.checkpoint_writer,
+            self._observer,
+            Access(self._token, self._identity, self._own_address),
+        )
+        WaitReports(
+            parts, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect])
+        )
+        self._soon = parts.soon
+        own: Handlers = {
             f.Send: self.send,
             f.Reconnect: self.reconnect,
             f.Connect: self.connect,
@@ -157,16 +190,20 @@ class Driver:
             f.Finish: self.finish,
             f.Note: self.note,
         }
-        parts = (self.chunks, self.rounds, self.states, self.store)
-        self._acts = {**own, **{kind: act for part in parts for kind, act in part.acts.items()}}
+        topics = (self.chunks, self.rounds, self.states, self.store)
+        self._handlers = {
+            **own,
+            **{kind: handler for part in topics for kind, handler in part.handlers.items()},
+        }
 
     # -- life ----------------------------------------------------------------------------------
 
     def start(self, until: Step = 0) -> None:
-        """Begin; returns at once. ``until``: the step that the job is to end with; 0: it has no end."""
+        """Start the control thread and return at once. ``until`` is the job's last step, or 0 if it has no
+        end."""
         self._until = until
         if self._notice_s:
-            self._notice = Notice(self.loop, self._noticed)
+            self._notice = Notice(self.loop, self._on_notice)
         self.watchdog.start()
         self._thread.start()
 
@@ -178,10 +215,11 @@ class Driver:
             self._notice.close()
 
     def pause(self, paused: bool, final: bool = False) -> None:
-        """From the training thread: see ``events.Pause``."""
+        """Tell the protocol, from the training thread, that the script begins or ends a pause
+        (``events.Pause``)."""
 
         def tell() -> None:
-            self.books.paused(paused)
+            self.journal.paused(paused)
             self.handle(e.Pause(paused, final))
 
         self.loop.call(tell)
@@ -192,8 +230,8 @@ class Driver:
         else:
             self.loop.after(DRAIN_S, lambda: self._drain(latest))
 
-    def _observed(self) -> Observer | None:
-        """None if there is no sink and this rank publishes no reports."""
+    def _create_observer(self) -> Observer | None:
+        """Create the observer, unless there is no sink and this rank publishes no reports."""
         leads = self.address[1] == 0 and self.settings.observe.publish_s > 0
         if not (leads or self._sinks.all):
             return None
@@ -216,19 +254,19 @@ class Driver:
         self.store.close()
         if self.sums is not None:
             self.sums.close()
-        self.host.close()
-        self.keeper.close()
-        self.books.close()
+        self.device.close()
+        self.checkpoint_writer.close()
+        self.journal.close()
         self._sinks.close()
 
     def _end(self, status: int) -> None:
-        """Fail by stopping: no other thread may do anything after this."""
+        """Exit the process at once, so that no other thread can act after the failure."""
         for said in (sys.stdout, sys.stderr):
             with contextlib.suppress(OSError, ValueError):  # a full disk, or a closed pipe (!)
                 said.flush()
         os._exit(status)
 
-    def _who(self) -> PeerIdentity:
+    def _identity(self) -> PeerIdentity:
         incarnation = self.rank.member.me.incarnation
         return PeerIdentity("rank", self.config.job, *self.address, self.settings.life, incarnation)
 
@@ -243,10 +281,11 @@ class Driver:
         if self._observer is not None:
             self._observer.effects(effects)
         for effect in effects:
-            self._acts[type(effect)](effect)
+            self._handlers[type(effect)](effect)
 
-    def _heard(self, source: Address, message: m.Message, payload: memoryview | None) -> None:
-        """A message from the rank at ``source``, with its payload where ``_landing`` wanted it."""
+    def _on_message(self, source: Address, message: m.Message, payload: memoryview | None) -> None:
+        """Pass a message from the rank at ``source`` to the protocol. Its payload is in the memory that
+        ``_landing`` gave."""
         if isinstance(message, m.Chunk):
             if self.chunks.passes(message.round):
                 self._carry_out(self.rank.chunk(source[0], message, self.loop.now()))
@@ -256,27 +295,27 @@ class Driver:
             self.handle(e.Received(source, message))
 
     def _landing(self, source: Address, message: m.Message, size: int) -> memoryview | None:
-        """Memory for a payload; None: it is not wanted."""
+        """Return the memory into which a payload is received, or None to discard it."""
         if isinstance(message, m.RangeData):
             return self.states.landing(message, size)
         return self.chunks.landing(source[0], message, size)
 
-    def _visited(self, connection: Connection, who: PeerIdentity) -> None:
+    def _accept_guest(self, connection: Connection, who: PeerIdentity) -> None:
         """Handle a connection that is not a link between ranks."""
         if who.kind == OPERATOR:
-            attend(connection, self.rank, self._ordered)
+            attend(connection, self.rank, self._on_operator_command)
         elif who.kind == CHILD and (who.replica, who.life) == (self.address[0], self.settings.life):
-            self.store.below.welcome(connection, who.position)
+            self.store.children.welcome(connection, who.position)
         else:
             connection.close()
 
-    def _ordered(self, event: e.Event) -> None:
+    def _on_operator_command(self, event: e.Event) -> None:
         """Handle an operator's command."""
         if isinstance(event, e.Leave):
-            self.books.drained()
+            self.journal.drained()
         self.handle(event)
 
-    def _noticed(self) -> None:
+    def _on_notice(self) -> None:
         """On a termination notice the replica leaves the job, and saves its state if it is the last
         replica."""
         if self._leaving:
@@ -286,15 +325,17 @@ class Driver:
             if not self.rank.member.me.incarnation:
                 self._end(AGAIN)  # it has nothing to save
             say(f"replica {self.address[0]} was given notice: it leaves, within {self._notice_s:g} s")
-            self.books.drained()
+            self.journal.drained()
             self.handle(e.Notice())
         self.loop.after(self._notice_s, lambda: self._end(AGAIN))
 
     def _hung(self, reason: str, stack: str) -> None:
-        """On the watchdog's thread. The control thread may be the one that hangs, even on standard error."""
+        """End the rank because one of its threads hangs. This runs on the watchdog's thread and cannot rely
+        on the control thread, which may be the one that hangs, even while writing to standard error."""
         threading.Timer(2 * REPORT_S, os._exit, [AGAIN]).start()
-        place = f"at step {self.host.step}: " if self.host.step else ""  # one that cannot join keeps trying
-        effect = f.Exit(f"{place}{reason} (FTHSDP_HANG_SECONDS)", restart=True)
+        step = self.device.state.step
+        prefix = f"at step {step}: " if step else ""  # a rank that cannot join keeps trying
+        effect = f.Exit(f"{prefix}{reason} (FTHSDP_HANG_SECONDS)", restart=True)
         say(stack.rstrip())
         self.loop.call(lambda: self._carry_out([effect]))
         time.sleep(REPORT_S)
@@ -307,20 +348,22 @@ class Driver:
         self.handle(e.PeerLost(peer[0], incarnation, reason))
 
     def _failed(self, error: BaseException) -> None:
-        """The device or the host failed."""
+        """Report an exception of a background thread as a fatal local error."""
         self._local_error(ErrorReport(ErrorClass.LOCAL_FATAL, f"{type(error).__name__}: {error}"))
 
     def _local_error(self, report: ErrorReport) -> None:
-        reason = f"at step {self.host.step}: {report.reason}"  # the launcher counts failures at one step
+        reason = (
+            f"at step {self.device.state.step}: {report.reason}"  # the launcher counts failures at one step
+        )
         self.handle(e.LocalError(ErrorReport(report.error_class, reason, report.accused)))
 
-    # -- talk ----------------------------------------------------------------------------------
+    # -- send ----------------------------------------------------------------------------------
 
     def send(self, effect: f.Send) -> None:
         self.links.send(effect.to, effect.message)
 
     def reconnect(self, effect: f.Reconnect) -> None:
-        """A link that is up has been reconnected already."""
+        """Replace the connection to a peer, unless the link has reconnected by itself already."""
         if self.links.up((effect.peer, self.address[1])):
             self._soon(e.Reconnected(effect.peer))
         else:
@@ -333,26 +376,28 @@ class Driver:
             self.sums.begin(self.rank.member.me)
 
     def _reachable(self) -> None:
-        """The external all-reduce is ready: publish its card."""
+        """Publish the contact card of the external all-reduce, which has just become ready."""
         assert self.sums is not None
         self.links.card = self.sums.card
         self.links.name(self.rank.member.me.incarnation)
         self._settled()
 
     def warm_up(self, effect: f.WarmUp) -> None:
-        """The first thing that a rank does once it is registered."""
-        self.books.initial()
-        if self.keeper.keeps:
-            self.keeper.save("initial", lambda reason: None)
+        """Record and save the initial state, and queue the throw-away step. A rank does this first after it
+        has registered."""
+        self.journal.initial()
+        if self.checkpoint_writer.keeps:
+            self.checkpoint_writer.save("initial", lambda reason: None)
 
         def warm() -> None:
             self._is_warm = True
             self._settled()
 
-        self.host.warm_up(warm)
+        self.device.state.warm_up(warm)
 
     def _settled(self) -> None:
-        """A connection is up, or its peer is away: with the last one, warm-up may be over."""
+        """Tell the protocol that the warm-up is over, once the throw-away step has run, no connection is
+        still being made, and the all-reduce is ready."""
         sums = self.sums is None or self.sums.card
         if self._is_warm and self.links.settled and sums:
             self._is_warm = False
@@ -369,7 +414,7 @@ class Driver:
 
     def _say_exit(self, effect: f.Exit) -> None:
         again = "it is to be started anew" if effect.restart else "it stays away"
-        again += LONG_WORK if "did not carry out order" in effect.reason else ""
+        again += LONG_WORK if effect.overdue else ""
         replica, position = self.address
         me = self.rank.member.me
         say(f"rank {replica}/{position} of {me} ends: {effect.reason}; {again}")
@@ -378,16 +423,16 @@ class Driver:
         self._say_exit(effect)
         self.store.give_lease_up()
         if self._leaving:
-            self.keeper.flush(FLUSH_S)
+            self.checkpoint_writer.flush(FLUSH_S)
         self._end(AGAIN if effect.restart else FOR_GOOD)
 
     def finish(self, effect: f.Finish) -> None:
         """Signal the end of training to the training thread, which ends the process."""
-        self.books.over(effect.step, effect.lineage)
+        self.journal.over(effect.step, effect.lineage)
         self.worker.put(None)
 
     def note(self, effect: f.Note) -> None:
         """Record a note, and print those about non-fatal problems."""
-        self.books.note(effect)
+        self.journal.note(effect)
         if effect.what in NOTICES:
             say(f"replica {self.address[0]}: {effect.detail}")

@@ -23,7 +23,7 @@ ITEM: Final = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}
 
 
 def adder(dtype: str) -> Add:
-    """How two chunks of ``dtype`` are summed. Raises ConfigError for a type that cannot be."""
+    """Return a function that sums two chunks of ``dtype``. Raises ConfigError for an unsupported type."""
     if dtype == "bfloat16":
         return _bfloat16_adder()
     if dtype not in ITEM:
@@ -49,12 +49,12 @@ def _bfloat16_adder() -> Add:
 
 
 def blocks(pool: Pool, geometry: Geometry) -> list[Bytes]:
-    """Memory for the sums of a round, a block for each bucket."""
+    """Allocate memory for the sums of a round, one block for each bucket."""
     return [pool.take(size) for size in geometry.buckets]
 
 
 class RingBytes:
-    """One round at one member of the ring.
+    """Holds the gradients and sums of one round at one member of the ring.
 
     grads:  own gradient of each bucket; None for a member that sends zeros
     sums:   the sums, complete once every chunk was taken; with one member, the own gradients
@@ -72,16 +72,18 @@ class RingBytes:
         self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
 
     def produce(self, number: int) -> Bytes:
-        """The own share of chunk ``number``, a first share."""
+        """Return this member's gradient for sent chunk ``number``, which begins its way round the ring
+        here."""
         spot = self._table.sent[number]
         return self.grads[spot.bucket][spot.start : spot.end]
 
     def landing(self, number: int) -> Bytes:
-        """Where chunk ``number`` is to be received."""
+        """Return the memory into which chunk ``number`` is received."""
         return self._sum(self._table.received[number])
 
     def take(self, number: int) -> Bytes:
-        """Consume chunk ``number``, which has landed; returns what is passed on, if anything is."""
+        """Add this member's gradient to received chunk ``number``, unless it is a finished sum, and return
+        the chunk for sending on."""
         spot = self._table.received[number]
         here = self._sum(spot)
         if spot.step <= self._sums_at:
@@ -92,12 +94,12 @@ class RingBytes:
         return self.sums[spot.bucket][spot.start : spot.end]
 
     def finished(self, index: int) -> Bytes:
-        """Finished chunk ``index``, in the order of finishing."""
+        """Return finished chunk ``index``, counted in the order in which chunks finish here."""
         return self._sum(self._table.finished[index])
 
 
 class HeldBytes:
-    """The sums of a round as a learner gets them, from ring member ``index``."""
+    """Holds the sums of one round that a catching-up replica receives from ring member ``index``."""
 
     learned = True
 
@@ -106,18 +108,18 @@ class HeldBytes:
         self.sums = blocks(pool, geometry)
 
     def landing(self, index: int) -> Bytes:
-        """Where finished chunk ``index`` is to be received."""
+        """Return the memory into which finished chunk ``index`` is received."""
         spot = self._table.finished[index]
         return self.sums[spot.bucket][spot.start : spot.end]
 
 
 def whole_units(size: int) -> int:
-    """``size`` rounded up to the 16-byte units that an external all-reduce moves."""
+    """Round ``size`` up to the 16-byte units that an external all-reduce moves."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
 class SummedBytes:
-    """The sums of ``grads`` from an external all-reduce, in ``blocks`` of whole units."""
+    """Holds the sums of ``grads`` that an external all-reduce writes into ``blocks``."""
 
     learned = False
 
@@ -127,7 +129,7 @@ class SummedBytes:
         self._table = layout(geometry, 0)
 
     def finished(self, index: int) -> Any:
-        """Finished chunk ``index``, in the order of finishing."""
+        """Return finished chunk ``index``, counted in the order of the ring's first member."""
         spot = self._table.finished[index]
         return self.sums[spot.bucket][spot.start : spot.end]
 
@@ -139,7 +141,8 @@ def _zeros(pool: Pool, size: int) -> Bytes:
 
 
 def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
-    """Of all buckets, in float64 and in a fixed order: equal bytes give equal bits."""
+    """Return the squared norm of all buckets, summed in float64 and in a fixed order, so that equal bytes
+    give equal bits."""
     total = 0.0
     for block in sums:
         values = as_floats(block, dtype)
@@ -150,12 +153,12 @@ def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
 
 
 def as_floats(block: Bytes, dtype: str) -> npt.NDArray[Any]:
-    """A gradient as floats; only bfloat16 is copied."""
+    """View a block of bytes as floating-point numbers. Only bfloat16 is copied."""
     if dtype == "bfloat16":
         return (block.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
     return block.view(np.dtype(dtype))
 
 
 def as_lists(blocks_of_floats: Sequence[Bytes], dtype: str) -> list[list[float]]:
-    """Gradients or sums as an audit records them."""
+    """Return gradients or sums as lists of numbers, as an audit records them."""
     return [as_floats(block, dtype).tolist() for block in blocks_of_floats]

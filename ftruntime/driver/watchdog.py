@@ -27,10 +27,11 @@ class _Probe:
     thread: int = 0
 
     def answer(self) -> None:
-        self.thread, self.pending = threading.get_ident(), False
+        self.thread = threading.get_ident()
+        self.pending = False
 
     def describe(self) -> str:
-        """With the line at which the thread is, once it has identified itself by an answer."""
+        """Say how long the thread has been busy, and at which line if it has answered a probe before."""
         frame = sys._current_frames().get(self.thread)
         place = f" in {frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})" if frame else ""
         return f"its {self.name} thread has been busy for {self.waited_s:.0f} s{place}"
@@ -46,8 +47,10 @@ class Watchdog:
         self, threads: Mapping[str, Submit], limit_s: float, hung: Callable[[str, str], object]
     ) -> None:
         self._probes = [_Probe(name, submit) for name, submit in threads.items()]
-        self._limit_s, self._hung = limit_s, hung
-        self._closed, self._lock = threading.Event(), threading.Lock()
+        self._limit_s = limit_s
+        self._hung = hung
+        self._closed = threading.Event()
+        self._lock = threading.Lock()
         self.paused = False
 
     def start(self) -> None:
@@ -55,7 +58,7 @@ class Watchdog:
         threading.Thread(target=self._run, name="ft-watchdog", daemon=True).start()
 
     def close(self) -> None:
-        """No task is queued after this."""
+        """Stop watching. No task is queued after this returns."""
         with self._lock:
             self._closed.set()
 

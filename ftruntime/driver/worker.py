@@ -1,7 +1,7 @@
-"""Between the control thread and the training thread: what is to be computed, and what has been.
+"""Passes work and state changes from the control thread to the training thread.
 
-The training thread sleeps in ``Worker.next`` without holding the interpreter. Orders come in the order in
-which the protocol gave them; a step of the optimizer and a gradient can never overtake each other.
+The training thread sleeps in ``Worker.next`` without holding the interpreter. It gets the items in the order
+in which the protocol gave them, so an optimizer step and a gradient never overtake each other.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from ftruntime.protocol.plan import Plan
 
 
 class Trainee(Protocol):
-    """The model and all that goes with it, at one rank. Everything is called on the training thread,
-    except ``state``, which a copying thread reads while nothing changes it.
+    """What the driver trains at one rank: the model, its optimizer and any other state. The driver calls it
+    on the training thread, except for ``state``, which a copying thread reads while nothing changes it.
 
     Equal state and sums must give equal bits, whatever the replica (design 3.1).
     """
@@ -26,20 +26,21 @@ class Trainee(Protocol):
     dtype: str
 
     def state(self) -> Sequence[Any]:
-        """Live views of all bytes that make up the state, in a fixed order and of fixed sizes, as the rank's
-        ``Place`` copies them."""
+        """Return live views of all bytes of the state, in a fixed order and of fixed sizes, in a form that
+        the rank's ``ComputeMemory`` can copy."""
 
     def names(self) -> Sequence[str]:
-        """A readable name for each part of ``state``."""
+        """Return a readable name for each part of ``state``."""
 
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """The optimizer step: ``sums`` (read-only) over ``plan.divisor``, with ``plan.lr_factor``."""
+        """Run the optimizer on ``sums`` (read-only) divided by ``plan.divisor``, with the rate scaled by
+        ``plan.lr_factor``."""
 
     def installed(self) -> None:
-        """The bytes of ``state`` were replaced: anything derived from them is stale."""
+        """Refresh whatever is derived from the state, whose bytes the driver has just replaced."""
 
     def warm_up(self) -> None:
-        """A throw-away step, which leaves the state as it is."""
+        """Run a throw-away step that leaves the state as it is."""
 
 
 @runtime_checkable
@@ -50,40 +51,58 @@ class UpdatesInParts(Protocol):
     """
 
     def turns(self) -> Sequence[int]:
-        """Views of ``state``, in the order in which they are changed."""
+        """Return the indices of the views of ``state``, in the order in which an update changes them."""
 
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        """As ``apply``, to the bit. ``free(view)`` comes before any change of that view, and may wait."""
+        """Do what ``apply`` does, with the same bits, but call ``free(view)`` before changing a view. That
+        call may wait."""
+
+
+@runtime_checkable
+class ComputesNorm(Protocol):
+    """An optional interface of a trainee whose ranks share parameters, which must count once in the norm."""
+
+    def square_norm(self, sums: Sequence[Any], /) -> float:
+        """Return this rank's share of the squared norm of the summed gradients."""
+
+
+@runtime_checkable
+class ComparedInParts(Protocol):
+    """An optional interface of a trainee that names a difference between replicas finer than ``names``."""
+
+    def compared(self) -> Sequence[tuple[str, Any]]:
+        """Return the name and the bytes of each part of the state that replicas compare."""
 
 
 def compared_parts(trainee: Trainee) -> list[tuple[str, Any]]:
-    """Names and bytes of what replicas compare. A trainee may offer finer parts, as ``compared()``."""
-    finer = getattr(trainee, "compared", None)
-    return list(finer() if finer else zip(trainee.names(), trainee.state(), strict=True))
+    """Return the name and the bytes of each part of the state that replicas compare."""
+    if isinstance(trainee, ComparedInParts):
+        return list(trainee.compared())
+    return list(zip(trainee.names(), trainee.state(), strict=True))
 
 
 class Awaited(Protocol):
-    """A copy, or something else that is under way."""
+    """Background work, such as a copy, that a state change has to wait for."""
 
     def result(self) -> object:
         """Return when it is over."""
 
 
 class Work:
-    """Forward and backward of ``ranges`` on the state ``base``.
+    """Asks the training thread for the forward and backward pass of ``ranges`` on the state ``base``.
 
-    grads:  memory for each bucket's raw sum over the own samples, a block of the rank's ``Place``
-    events: of the device, after which gradients are ready; one for each bucket reported so far
-    round:  for which it is wanted now: a round that is tried again takes it over
-    plan:   that asked for it; None in a warm-up
-    spoilt: buckets that are known not to be finite
-    discarded: its gradients are only compared with others; it must leave no other trace
-    repeated: it is discarded, and the next work must give the same gradients
-    replaceable: until a bucket is ready, its entry of ``grads`` may be replaced by other memory
-    began_s: when the training thread took it up, on the monotonic clock
-    waited_s: returns how long it waited for other ranks of the replica, once its gradients are ready
+    grads:        a block of the rank's ``ComputeMemory`` for each bucket's raw sum over these samples
+    events:       for each bucket reported so far, the device's event after which it is complete
+    round:        the round that wants it now; a retry takes the work over
+    plan:         the plan that asked for it, or None in a warm-up
+    not_finite:   the buckets in which a check found an infinity or a NaN
+    discarded:    whether its gradients are only compared with others, so that it must leave no other trace
+    repeated:     whether it is discarded and the next work must give the same gradients
+    replaceable:  whether an entry of ``grads`` may be replaced by other memory until its bucket is ready
+    began_s:      when the training thread took it up, on the monotonic clock
+    waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
 
     def __init__(
@@ -95,23 +114,30 @@ class Work:
         grads: list[Any],
         ready: Callable[[Work, int, Any], object],
     ) -> None:
-        self.base, self.step, self.ranges, self.round, self.grads = base, step, ranges, round, grads
+        self.base = base
+        self.step = step
+        self.ranges = ranges
+        self.round = round
+        self.grads = grads
         self.events: list[Any] = []
         self.corpus_digest = 0
         self.plan: Plan | None = None
-        self.spoilt: set[int] = set()
-        self.discarded, self.began_s = False, 0.0
+        self.not_finite: set[int] = set()
+        self.discarded = False
+        self.began_s = 0.0
         self.waited_s: Callable[[], float] = lambda: 0.0
         self.replaceable = self.repeated = False
         self._report = ready
 
     def ready(self, bucket: int, event: Any = None) -> None:
-        """The training thread: the gradient of ``bucket`` is in ``grads``, or will be after ``event``."""
+        """Report, from the training thread, that the gradient of ``bucket`` is in ``grads``, or will be after
+        ``event``."""
         self._report(self, bucket, event)
 
 
 class Order(NamedTuple):
-    """Something other than a gradient. ``after``: copies that must be complete before the state changes."""
+    """A task for the training thread other than computing gradients. ``act`` runs once everything in
+    ``after`` is complete, and ``done`` follows it."""
 
     act: Callable[[], None]
     done: Callable[[], object]
@@ -123,7 +149,8 @@ Item: TypeAlias = Work | Order | None
 
 
 def carry_out(orders: Sequence[Order]) -> None:
-    """As one order: positions in one process share parts of their state."""
+    """Carry out ``orders`` together, phase by phase, because the positions in one process share parts of
+    their state."""
     for order in orders:
         for copy in order.after:
             copy.result()
@@ -134,21 +161,21 @@ def carry_out(orders: Sequence[Order]) -> None:
 
 
 class Stopped(Exception):
-    """The job is over for this rank: there is nothing more to train."""
+    """Raised when the job is over for this rank, and there is nothing more to train."""
 
 
 class Worker:
-    """The training thread's side: an inbox, bounded by what the protocol may have asked for."""
+    """The training thread's inbox. The protocol bounds how many items it can hold."""
 
     def __init__(self) -> None:
         self._inbox: queue.SimpleQueue[Item] = queue.SimpleQueue()
 
     def put(self, item: Item) -> None:
-        """From the control thread. None: stop."""
+        """Queue ``item`` from the control thread. None stops the training thread."""
         self._inbox.put(item)
 
     def works(self) -> Iterator[Work]:
-        """``next`` until there is nothing more to train."""
+        """Yield each piece of work until there is nothing more to train."""
         while True:
             try:
                 work = self.next()

@@ -244,10 +244,14 @@ class StoreCall(Effect, frozen=True, array_like=True, tag=True):
 
 
 class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """This process ends. ``restart`` False: it was fenced or the job stops, do not start it again."""
+    """This process ends. ``restart`` False: it was fenced or the job stops, do not start it again.
+
+    overdue:  a rank took longer than ``timeouts.round`` for an order, as long work in the script does
+    """
 
     reason: str
     restart: bool
+    overdue: bool = False
 
 
 class Finish(Effect, frozen=True, array_like=True, tag=True, gc=False):

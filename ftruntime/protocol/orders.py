@@ -258,7 +258,8 @@ class Orders:
             self._excused = False
             out.append(SetTimer("order", number, self._config.timeouts.round))
         else:
-            out.append(Exit(f"a rank did not carry out order {number} ({self._order.what})", restart=True))
+            reason = f"a rank did not carry out order {number} ({self._order.what})"
+            out.append(Exit(reason, restart=True, overdue=True))
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
         """All ranks have completed ``order``. Only now may the record show the new state (!)."""

@@ -9,6 +9,8 @@ import hashlib
 import hmac
 from typing import Final
 
+from ftruntime.wire.handshake import Refused
+
 from .seam import StoreUnavailable
 
 SIZE: Final = 16
@@ -16,6 +18,10 @@ SIZE: Final = 16
 
 class Unsealed(StoreUnavailable):
     """A value that was not written with this job's token. The message names the key and the remedy."""
+
+    @property
+    def reason(self) -> str:
+        return Refused(self)
 
 
 class Seal:

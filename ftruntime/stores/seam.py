@@ -15,6 +15,11 @@ from .messages import RankEndpoint
 class StoreUnavailable(Exception):
     """The store cannot be reached. The message gives its address and the reason."""
 
+    @property
+    def reason(self) -> str:
+        """The message, for a client's ``reason``."""
+        return str(self)
+
 
 class StoreCallbacks(NamedTuple):
     """How a client reports to the job. All are called on the loop's thread.

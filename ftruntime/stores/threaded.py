@@ -134,7 +134,7 @@ class ThreadedClient:
                     act()
                 except StoreUnavailable as away:
                     lost = time.monotonic()
-                    self._loop.call(partial(self._request_failed, kind, str(away)))
+                    self._loop.call(partial(self._request_failed, kind, away.reason))
                 else:
                     self._loop.call(partial(self._done, kind))
 
@@ -169,7 +169,7 @@ class ThreadedClient:
                     self._met.set()
                     rest = FIRST_REST_S
             except StoreUnavailable as away:
-                self._loop.call(partial(self._lost, str(away)))
+                self._loop.call(partial(self._lost, away.reason))
             self._closed.wait(rest)
             rest = min(LAST_REST_S, 2 * rest)
 

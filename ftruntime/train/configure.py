@@ -34,19 +34,19 @@ def job_config(
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
     buckets = (*(4 * group.elements for group in trainee.groups), *more_buckets)
     # The size is part of the digest: jobs with a source keep that of the first release.
-    largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.near else CHUNK_BYTES
+    largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.on_cpu else CHUNK_BYTES
     chunk = min(largest, max(1024, max(buckets, default=0) // me.replicas // 16 * 16))
     ftar = settings.get("ftar", {})
     if not isinstance(ftar, Ftar):
         ftar = {"buckets": buckets, "chunk_bytes": chunk, "sums": _sums(me, trainee), **ftar}
     settings = {"compare_every": 0 if "checksum_every" in settings else COMPARE_EVERY, **settings}
     # Each round that is kept for a catcher takes the memory of a gradient.
-    settings = {"served_rounds": 4 if trainee.place.near else 1, **settings}
+    settings = {"served_rounds": 4 if trainee.place.on_cpu else 1, **settings}
     config = load(
         {**DEFAULTS, "replicas": me.replicas, "ranks_per_replica": me.ranks, **settings, "ftar": ftar}
     )
     name = "recompute_every" if config.recompute_every else "duplicate_every"
-    if getattr(config, name) and not (trainee.place.near or torch.are_deterministic_algorithms_enabled()):
+    if getattr(config, name) and not (trainee.place.on_cpu or torch.are_deterministic_algorithms_enabled()):
         raise ConfigError(
             f"{name} is {getattr(config, name)}, but equal samples may give other bits on "
             f"{trainee.place.device}: call torch.use_deterministic_algorithms(True), or set it to 0"
@@ -56,9 +56,9 @@ def job_config(
 
 def _sums(me: Environment, trainee: TorchTrainee) -> str:
     """What sums gradients between replicas."""
-    if me.sums == "ring" and not trainee.place.near:
+    if me.sums == "ring" and not trainee.place.on_cpu:
         raise ConfigError("FTHSDP_SUMS is ring, which sums on the CPU: on a GPU choose ftar or nccl")
-    return me.sums or ("ring" if trainee.place.near else "ftar")
+    return me.sums or ("ring" if trainee.place.on_cpu else "ftar")
 
 
 def catch_up(trainee: TorchTrainee, given: CatchUp) -> CatchUp:

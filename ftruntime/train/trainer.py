@@ -148,7 +148,7 @@ class Trainer:
     @property
     def step(self) -> int:
         """Updates that the state contains."""
-        return self.driver.host.step
+        return self.driver.device.state.step
 
     @property
     def last_update(self) -> Update | None:

@@ -13,7 +13,7 @@ import msgspec
 
 from .connection import Connection, Decode
 from .fork import closed_in_children
-from .handshake import Failed, Handshake, Met, PeerIdentity, decode_handshake
+from .handshake import Failed, Handshake, Met, PeerIdentity, decode_handshake, reworded
 from .loop import READ, WRITE, Loop
 from .names import is_numeric, look_up
 
@@ -198,4 +198,4 @@ class Dial:
         if self._left:
             self._try()
         else:
-            self._failed("; ".join(self._reasons))
+            self._failed(reworded("; ".join(self._reasons), *self._reasons))

@@ -89,9 +89,19 @@ def checked_token(token: str) -> bytes:
     return key
 
 
+class Refused(str):
+    """The reason of a failure that no retry changes: a wrong token or job name. Callbacks pass it on like any
+    other reason, and its type tells the two kinds apart."""
+
+
 def is_refusal(reason: str) -> bool:
-    """Whether a connection or a store failed for a wrong token or job name, which no retry changes."""
-    return "FTHSDP_TOKEN" in reason or "it serves job " in reason
+    """Return whether a connection or a store failed for a wrong token or job name."""
+    return isinstance(reason, Refused)
+
+
+def reworded(text: str, *reasons: str) -> str:
+    """Return ``text``, which quotes ``reasons``, as a refusal if any of them is one."""
+    return Refused(text) if any(map(is_refusal, reasons)) else text
 
 
 def prove(token: bytes, role: str, asked: bytes, given: bytes, who: PeerIdentity) -> bytes:
@@ -154,7 +164,7 @@ class Handshake:
 
     def _welcome(self, message: object, payload: object) -> None:
         if isinstance(message, Refusal):
-            return self._refuse(self._refused(message))
+            return self._refuse(Refused(self._refused(message)))
         if not isinstance(message, Welcome):
             return self._refuse("it did not say who it is")
         expected = prove(self._token, "acceptor", self._asked, self._nonce, message.who)

@@ -52,7 +52,7 @@ EVENTS = {
     "error": fail,
     "delay": lambda driver: time.sleep(25),
     "hang_training": lambda driver: stuck_call(),
-    "hang_copying": lambda driver: driver.host.threads()["copying"](stuck_call),
+    "hang_copying": lambda driver: driver.device.threads()["copying"](stuck_call),
     "hang_control": lambda driver: driver.loop.call(stuck_call),
     "hang_interpreter": lambda driver: ctypes.PyDLL(None).sleep(FOR_EVER_S),  # keeps the interpreter's lock
 }

@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from ftruntime.driver.device import state_copy as copying
-from ftruntime.driver.device.state_copy import Copying
+from ftruntime.driver.device.state_copy import StateCopy
 from ftruntime.memory import Pool
 
 STATE = np.arange(100, dtype=np.uint8)
 
 
 def copy_of(save):
-    return Copying(Pool(), lambda: [memoryview(STATE[:30]), memoryview(STATE[30:])], (1,), save)
+    return StateCopy(Pool(), lambda: [memoryview(STATE[:30]), memoryview(STATE[30:])], (1,), save)
 
 
 def test_a_copy_in_pieces_is_whole(monkeypatch):
@@ -48,7 +48,7 @@ def test_nobody_waits_for_a_copy_that_was_given_up_before_it_began():
     assert copy.make() is None
 
 
-@pytest.mark.parametrize("end", [lambda c: c.pause(False), lambda c: c.free(0), Copying.give_up])
+@pytest.mark.parametrize("end", [lambda c: c.pause(False), lambda c: c.free(0), StateCopy.give_up])
 def test_a_pause_holds_only_views_that_no_update_waits_for(end):
     copy = copy_of(lambda part, into: None)
     copy.pause(True)

@@ -168,8 +168,8 @@ def test_a_full_disk_costs_the_journal_and_not_the_rank(monkeypatch, tmp_path, c
 
     monkeypatch.setattr(journal, "write_all", full)
     with leader(monkeypatch, where("127.0.0.1:9"), journal=tmp_path / "a.log") as (driver, _):
-        driver.books.dropped(1)
-        driver.books.dropped(2)
+        driver.journal.dropped(1)
+        driver.journal.dropped(2)
     assert capfd.readouterr().err.count("No space left") == 1 and (tmp_path / journal.INCOMPLETE).exists()
 
 

@@ -42,7 +42,7 @@ class Rank:
 
 def meet(*ranks):
     for rank in ranks:
-        rank.links.seated([other.seat for other in ranks if other is not rank])
+        rank.links.update_endpoints([other.seat for other in ranks if other is not rank])
         rank.links.connect([other.address for other in ranks if other is not rank])
     loop = ranks[0].loop
     turn_until(loop, lambda: all(a.links.up(b.address) for a in ranks for b in ranks if a is not b))
@@ -93,7 +93,7 @@ def test_a_queue_that_overflows_during_the_dial_is_a_loss_and_the_link_returns(m
     monkeypatch.setattr(link, "REST_S", 0.1)
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
-    a.links.seated([b.seat])
+    a.links.update_endpoints([b.seat])
     for count in range(link.WAITING + 1):
         a.links.send(b.address, m.Ack(1, 1, count))
     turn_until(loop, lambda: a.links.up(b.address))
@@ -156,10 +156,10 @@ def test_a_later_life_takes_the_place_of_an_earlier_one():
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)
     later = Rank(loop, 1, life=1, incarnation=2)
-    a.links.seated([later.seat])
+    a.links.update_endpoints([later.seat])
     turn_until(loop, lambda: a.lost and a.links.up(later.address))
     assert set(a.lost) == {((1, 0), 1, "a later life of it has begun")}  # said by each lane
-    a.links.seated([b.seat])  # late news of the earlier one
+    a.links.update_endpoints([b.seat])  # late news of the earlier one
     a.links.send(later.address, m.Ack(1, 2, 1))
     turn_until(loop, lambda: later.heard)
     assert b.heard == []
@@ -181,7 +181,7 @@ def test_what_is_sent_to_nobody_is_refused_once():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     b.links.close()
-    a.links.seated([b.seat])
+    a.links.update_endpoints([b.seat])
     for count in range(3):
         a.links.send(b.address, m.Ack(1, 1, count))
     turn_until(loop, lambda: a.lost)
@@ -194,7 +194,7 @@ def test_what_is_sent_to_nobody_is_refused_once():
 def test_a_mate_that_ends_is_lost_at_once_whoever_owns_the_connection():
     loop = Loop()
     leader, mate = Rank(loop, 0), Rank(loop, 0, position=1)
-    leader.links.seated([mate.seat])
+    leader.links.update_endpoints([mate.seat])
     leader.links.send(mate.address, m.RollCall(1))
     turn_until(loop, lambda: mate.heard)
     leader.links.close()
@@ -228,7 +228,7 @@ def test_as_much_may_wait_for_a_peer_as_there_is_room_for(room):
 def test_withdrawn_frames_do_not_leave():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
-    a.links.seated([b.seat])
+    a.links.update_endpoints([b.seat])
     a.links.transfer(b.address, Frame(m.Ack(1, 1, 1), (), 9))
     a.links.send(b.address, m.Ack(1, 1, 2))
     a.links.withdraw(9)

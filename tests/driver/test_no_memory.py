@@ -45,9 +45,9 @@ def test_a_checkpoint_that_finds_no_memory_is_skipped_and_named(store, tmp_path,
     alone = {"replicas": 1, "ranks_per_replica": 1, "checkpoint_every": 2}
     config, toy = msgspec.structs.replace(CONFIG, **alone), Toy(0)
     driver = Driver(Settings(config, 0, 0, 0, store.where, TOKEN, checkpoints=tmp_path / "kept"), toy)
-    driver.host.pool = Short(2)
+    driver.device.state.memory.pool = Short(2)
     train(driver, toy, STEPS)
-    driver.keeper._disk.shutdown(wait=True)
+    driver.checkpoint_writer._disk.shutdown(wait=True)
     assert toy.updates[0] == STEPS
     kept = {path.parent.name.split("-")[1] for path in (tmp_path / "kept").glob("*/step-*/*.shard")}
     assert kept and kept <= {"4", "6"}  # the last one may be under way when the rank ends

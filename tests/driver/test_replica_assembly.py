@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftruntime.driver.handlers.store_requests import Access, StoreSide
+from ftruntime.driver.handlers.store_requests import Access, StoreRequests
 from ftruntime.driver.peers.replica_assembly import ReplicaAssembly
 from ftruntime.protocol.config import JobConfig
 from ftruntime.stores import RankEndpoint
@@ -21,12 +21,14 @@ def test_a_leader_waits_for_the_ranks_of_its_own_life(monkeypatch):
     muster = ReplicaAssembly(
         loop, 1, 3, (1, 2), lambda: begun.append(True), lambda ranks, s: reported.append(ranks)
     )
-    muster.seated([RankEndpoint(1, 1, 3, HERE), RankEndpoint(1, 2, 2, HERE), RankEndpoint(0, 2, 3, HERE)])
+    muster.update_endpoints(
+        [RankEndpoint(1, 1, 3, HERE), RankEndpoint(1, 2, 2, HERE), RankEndpoint(0, 2, 3, HERE)]
+    )
     while len(reported) < 2:
         loop.turn()
     assert reported == [[2], [2]] and not begun and not muster.over
-    muster.seated([RankEndpoint(1, 2, 3, HERE)])
-    muster.seated([RankEndpoint(1, 2, 3, HERE)])
+    muster.update_endpoints([RankEndpoint(1, 2, 3, HERE)])
+    muster.update_endpoints([RankEndpoint(1, 2, 3, HERE)])
     loop.turn()
     assert begun == [True] and muster.over
 
@@ -35,7 +37,7 @@ def test_a_life_that_comes_after_a_later_one_waits_for_nobody():
     """A fresh torchrun counts from 0 again. Its ranks were never seated, and the leader waited for ever."""
     loop, begun = Loop(), []
     muster = ReplicaAssembly(loop, 1, 0, (1, 2), lambda: begun.append(True), lambda *_: None)
-    muster.seated([RankEndpoint(1, 1, 2, HERE), RankEndpoint(0, 1, 5, HERE)])
+    muster.update_endpoints([RankEndpoint(1, 1, 2, HERE), RankEndpoint(0, 1, 5, HERE)])
     loop.turn()
     assert begun == [True]
 
@@ -62,10 +64,10 @@ def test_who_does_not_lead_misses_its_parent_alone(position, parent, monkeypatch
         config=JobConfig(replicas=2, ranks_per_replica=4, fan_out=2),
     )  # fmt: skip
     loop, begun = Loop(), []
-    links = SimpleNamespace(endpoint=HERE, seated=lambda seats: None)
+    links = SimpleNamespace(endpoint=HERE, update_endpoints=lambda seats: None)
     rig = SimpleNamespace(loop=loop, settings=settings, links=links, handle=begun.append)
     who = PeerIdentity("rank", "job", 1, position, 0, 0)
-    side = StoreSide(rig, None, None, Access(b"token", lambda: who, "127.0.0.1"))
+    side = StoreRequests(rig, None, None, Access(b"token", lambda: who, "127.0.0.1"))
     side.open(0)
     assert side.problem() == f"cannot join yet, not started: rank 1/{parent}"
     callbacks[0].seats((RankEndpoint(1, parent, 0, HERE),))

@@ -323,7 +323,7 @@ def test_a_rank_that_does_not_carry_out_an_order_means_the_replica_is_broken():
     c.timer("order", 2)
     assert c.exits() == []
     c.timer("order", 1)
-    assert c.exits() == [Exit("a rank did not carry out order 1 (apply)", True)]
+    assert c.exits() == [Exit("a rank did not carry out order 1 (apply)", True, overdue=True)]
     c.done()
     c.timer("order", 1)
     assert c.exits() == []

@@ -10,7 +10,7 @@ import torch
 
 from fthsdp import Sharded, Trainer
 from ftruntime.driver import Work
-from ftruntime.driver.background_checks import checksums
+from ftruntime.driver.checksums import checksums
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.driver.device.accumulation import Accumulation
 from ftruntime.driver.device.duplication import Duplication

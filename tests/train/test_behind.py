@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from ftruntime.driver.compute_memory import OnHost  # noqa: E402
-from ftruntime.driver.device.state_copy import Copying  # noqa: E402
+from ftruntime.driver.device.state_copy import StateCopy  # noqa: E402
 from ftruntime.memory import Pool  # noqa: E402
 from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
 
@@ -37,7 +37,7 @@ def test_a_copy_that_is_made_during_a_step_is_of_the_state_before_it(optimizer, 
     one, other = make(optimizer, max_norm=0.5), make(optimizer, max_norm=0.5, **more)
     for step in range(3):
         sums, before = sums_of(one, step), state_of(other)
-        copy = Copying(Pool(), other.state, other.turns(), save)
+        copy = StateCopy(Pool(), other.state, other.turns(), save)
         copies = []
         begins = threading.Event()
 
@@ -87,7 +87,7 @@ def test_who_waits_for_a_copy_that_fails_goes_on():
             raise MemoryError
 
     state = [memoryview(np.zeros(8, np.uint8))]
-    copy = Copying(Full(), lambda: state, (), save)
+    copy = StateCopy(Full(), lambda: state, (), save)
     with pytest.raises(MemoryError):
         copy.make()
     copy.free(0)

@@ -19,7 +19,7 @@ def test_a_larger_state_has_more_ranges(monkeypatch, given):
     """It had 8, and with more than 32 GiB its donors died of them."""
     monkeypatch.setattr(configure, "RANGE_BYTES", 1 << 10)
     made = joining(monkeypatch, torch.nn.Linear(2, 3), config={"catch_up": CatchUp(ranges=given)})
-    assert made.config.catch_up.ranges == max(given, -(-made.driver.host.state_bytes // (1 << 10)))
+    assert made.config.catch_up.ranges == max(given, -(-made.driver.device.state.size_bytes // (1 << 10)))
 
 
 def test_ranges_that_no_connection_takes_are_refused_at_the_start():

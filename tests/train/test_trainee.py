@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.driver.background_checks import checksums  # noqa: E402
+from ftruntime.driver.checksums import checksums  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train.membership.environment import environment  # noqa: E402
 from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402

@@ -1,4 +1,5 @@
-"""Gradients that are computed in parts: a retry of a constant batch adds samples to those it has trained.
+"""Adds up gradients that are computed in parts, as when the retry of a constant batch adds samples to those
+that a replica has trained already.
 
 The training loop sees an ordinary ``Work`` with the added samples alone. Each part has memory of its own,
 because transfers of the failed round may still read that of the part before.
@@ -9,25 +10,28 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.ring_bytes import adder
 from ftruntime.driver.worker import Work
 
 
 class Accumulation:
-    """The ``ready`` callback of one part: adds each bucket of the ``earlier`` part, then calls ``ready``.
+    """Receives the finished buckets of one part, adds the same bucket of the ``earlier`` part to each, and
+    passes it on to ``ready``.
 
     Runs on the training thread, which has finished the earlier part by then.
     """
 
     def __init__(
         self,
-        place: Place,
+        memory: ComputeMemory,
         dtype: str,
         ready: Callable[[Work, int, Any], object],
         earlier: Accumulation | None,
     ) -> None:
-        self._place, self._dtype, self._ready = place, dtype, ready
+        self._memory = memory
+        self._dtype = dtype
+        self._ready = ready
         self._totals: dict[int, tuple[Any, Any]] = {}  # bucket -> (block, the event after which it is whole)
         self._earlier: dict[int, tuple[Any, Any]] | None = None if earlier is None else earlier._totals
 
@@ -41,7 +45,7 @@ class Accumulation:
         self._ready(work, bucket, event)
 
     def _add(self, block: Any, event: Any, kept: Any, kept_event: Any) -> Any:
-        if self._place.near:
+        if self._memory.on_cpu:
             adder(self._dtype)(kept, block, block)
             return event
         import torch  # a device's blocks are tensors; a driver on the host runs without torch
@@ -49,9 +53,9 @@ class Accumulation:
         for awaited in (kept_event, event):
             if awaited is not None:
                 awaited.synchronize()
-        total, addend = (self._place.tensor(b).view(getattr(torch, self._dtype)) for b in (block, kept))
+        total, addend = (self._memory.tensor(b).view(getattr(torch, self._dtype)) for b in (block, kept))
         total += addend
-        added = self._place.mark()
+        added = self._memory.mark()
         if added is not None:
             added.synchronize()  # ``kept`` is freed next, and another stream may get its memory
         return added

@@ -1,4 +1,5 @@
-"""A step that is computed twice, to find a transient error before its gradient is sent (docs/batch.md)."""
+"""Compares two computations of one step, to find a transient error before its gradient is sent
+(docs/batch.md)."""
 
 from __future__ import annotations
 
@@ -7,28 +8,34 @@ from typing import Any
 
 import numpy as np
 
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.worker import Work
 
 
 class Duplication:
-    """The ``ready`` callbacks of both passes, on the training thread.
+    """Receives the finished buckets of both passes on the training thread, through ``first`` and ``second``.
 
     ready:    gets each bucket of the second pass that has the bits of the first
     differs:  gets the first bucket that has not; nothing is ready after that
     """
 
     def __init__(
-        self, place: Place, ready: Callable[[Work, int, Any], object], differs: Callable[[int], object]
+        self,
+        memory: ComputeMemory,
+        ready: Callable[[Work, int, Any], object],
+        differs: Callable[[int], object],
     ) -> None:
-        self._place, self._ready, self._differs = place, ready, differs
+        self._memory = memory
+        self._ready = ready
+        self._differs = differs
         self._expected: dict[int, tuple[Any, Any]] = {}  # block and event
 
     def first(self, work: Work, bucket: int, event: Any) -> None:
         self._expected.setdefault(bucket, (work.grads[bucket], event))
 
     def second(self, work: Work, bucket: int, event: Any) -> None:
-        """Waits for the device. A bucket that is reported again is ignored."""
+        """Wait for the device, and compare a bucket of the second pass with the first. A bucket that is
+        reported again is ignored."""
         if bucket not in self._expected:
             return
         expected, expected_event = self._expected.pop(bucket)
@@ -42,7 +49,7 @@ class Duplication:
             self._differs(bucket)
 
     def _equal(self, one: Any, other: Any) -> bool:
-        """Blocks are bytes, so a NaN equals itself."""
-        if self._place.near:
+        """Compare two blocks byte by byte, so that a NaN equals itself."""
+        if self._memory.on_cpu:
             return np.array_equal(one, other)
-        return bool(self._place.tensor(one).equal(self._place.tensor(other)))
+        return bool(self._memory.tensor(one).equal(self._memory.tensor(other)))

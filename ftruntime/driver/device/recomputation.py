@@ -1,22 +1,28 @@
-"""Forward and backward of a microbatch whose gradients are only checksummed (docs/batch.md)."""
+"""Checksums the gradients of a microbatch that is computed again to check another replica (docs/batch.md)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-from ftruntime.driver.background_checks import checksums
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.checksums import checksums
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.worker import Work
 
 
 class Recomputation:
-    """The ``ready`` callback of such a work. ``done`` gets 8 bytes a bucket, on a thread of ``run``."""
+    """Checksums a recomputed microbatch. Call it once for each finished bucket. After the last, ``done``
+    receives an 8-byte checksum for each bucket, on the background thread ``run``."""
 
     def __init__(
-        self, place: Place, run: Callable[[Callable[[], None]], object], done: Callable[[bytes], object]
+        self,
+        memory: ComputeMemory,
+        run: Callable[[Callable[[], None]], object],
+        done: Callable[[bytes], object],
     ) -> None:
-        self._place, self._run, self._done = place, run, done
+        self._memory = memory
+        self._run = run
+        self._done = done
         self._events: dict[int, Any] = {}
 
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
@@ -26,4 +32,4 @@ class Recomputation:
                 self._run(lambda: self._checksum(work))
 
     def _checksum(self, work: Work) -> None:
-        self._done(checksums(self._place.fetch(grad, self._events[i]) for i, grad in enumerate(work.grads)))
+        self._done(checksums(self._memory.fetch(grad, self._events[i]) for i, grad in enumerate(work.grads)))

@@ -1,4 +1,4 @@
-"""A state on its way to this rank: ranges, each in the memory into which it was received.
+"""Collects the ranges of a state that this rank is fetching, each in the memory into which it was received.
 
 Two donors may send the same range at once, when the first was slow. No two transfers share memory, so what
 was checked cannot change any more, whatever still arrives (!).
@@ -19,14 +19,15 @@ from ftruntime.wire.connection import QUEUED
 
 
 def bounds(size: int, ranges: int, index: int) -> slice:
-    """Where range ``index`` lies in a state of ``size`` bytes. The last ranges may be shorter, or empty."""
+    """Return where range ``index`` lies in a state of ``size`` bytes. The last ranges may be shorter, or
+    empty."""
     length = -(-size // ranges)
     return slice(min(size, index * length), min(size, (index + 1) * length))
 
 
 def check_ranges(size: int, c: CatchUp) -> None:
-    """Raises ConfigError if a donor of a state of ``size`` bytes could lose its connection: the ranges that
-    are asked of it at once may fill half of what is queued there."""
+    """Raise ConfigError if the ranges of a state of ``size`` bytes are so large that a donor's connection
+    could overflow. The ranges that are requested at once may fill half of its queue."""
     needed = -(-size * c.outstanding // (QUEUED // 2))
     if c.ranges < needed:
         raise ConfigError(
@@ -44,15 +45,18 @@ class RangeMemory:
     """
 
     def __init__(self, pool: Pool, size: int, ranges: int) -> None:
-        self._pool, self._size, self._ranges = pool, size, ranges
+        self._pool = pool
+        self._size = size
+        self._ranges = ranges
         self._block: Callable[[], Bytes | None] = lambda: None
         self._unused: set[int] = set()
 
     def take(self, index: int, size: int) -> Bytes:
-        """``size`` bytes for one transfer of range ``index``. Raises MemoryError."""
+        """Allocate ``size`` bytes for one transfer of range ``index``. Raises MemoryError."""
         block = self._block()
         if block is None and (block := self._pool.take_free(self._size)) is not None:
-            self._block, self._unused = weakref.ref(block), set(range(self._ranges))
+            self._block = weakref.ref(block)
+            self._unused = set(range(self._ranges))
         where = bounds(self._size, self._ranges, index)
         if block is None or index not in self._unused or size != where.stop - where.start:
             return self._pool.take(size)
@@ -60,11 +64,13 @@ class RangeMemory:
         return block[where]
 
 
-class Staged:
-    """A state of ``size`` bytes, in ``ranges`` ranges."""
+class StagedState:
+    """Holds the ranges that have arrived of a state of ``size`` bytes, which is cut into ``ranges``
+    ranges."""
 
     def __init__(self, size: int, ranges: int) -> None:
-        self._size, self._ranges = size, ranges
+        self._size = size
+        self._ranges = ranges
         self._parts: dict[int, Bytes] = {}
 
     def keep(self, index: int, data: memoryview | Bytes) -> None:
@@ -81,10 +87,11 @@ class Staged:
     def whole(self) -> bool:
         return len(self._parts) == self._ranges
 
-    def pour(self, views: Sequence[Any], load: Callable[[Sequence[Any], Bytes], None]) -> None:
-        """Copy the state into ``views``, one after the other, with ``Place.load``."""
+    def copy_into(self, views: Sequence[Any], load: Callable[[Sequence[Any], Bytes], None]) -> None:
+        """Copy the state into ``views``, one after the other, with ``ComputeMemory.load``."""
         assert self.whole, "a state is installed when all of its ranges are staged"
-        rest, view = iter(views), memoryview(b"")
+        rest = iter(views)
+        view = memoryview(b"")
         for index in range(self._ranges):
             part = self._parts[index]
             while len(part):
@@ -92,4 +99,5 @@ class Staged:
                     view = next(rest)
                 count = min(len(view), len(part))
                 load([view[:count]], part[:count])
-                view, part = view[count:], part[count:]
+                view = view[count:]
+                part = part[count:]

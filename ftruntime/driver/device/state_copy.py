@@ -12,8 +12,9 @@ from ftruntime.memory import Bytes, Pool
 PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few milliseconds
 
 
-class Copying:
-    """A copy of ``state()`` in one block of ``pool``: ``make`` on a copying thread, the rest on any other.
+class StateCopy:
+    """Copies ``state()`` into one block of ``pool``. A copying thread calls ``make``; any other thread may
+    call the other methods.
 
     order:  the first views to be copied; the others follow
     save:   copies one view into memory of the host
@@ -26,16 +27,20 @@ class Copying:
         order: Sequence[int],
         save: Callable[[Any, Bytes], None],
     ) -> None:
-        self._pool, self._state, self._save = pool, state, save
+        self._pool = pool
+        self._state = state
+        self._save = save
         self._turn = {view: turn for turn, view in enumerate(order)}
         self._copied = 0  # views, in their order
-        self._begun, self._wanted = False, True
+        self._begun = False
+        self._wanted = True
         self._paused = self._all_awaited = False
         self.over = False  # all of it is copied, or given up
         self._news = threading.Condition()
 
     def make(self) -> Bytes | None:
-        """Returns None if the copy was cancelled. Raises MemoryError, which also releases all waiters."""
+        """Make the copy and return it, or None if it was cancelled. Raises MemoryError, which also releases
+        all waiters."""
         with self._news:
             self._begun = self._wanted
         try:
@@ -53,7 +58,8 @@ class Copying:
                     self._wait_while_paused()
                 if not self._wanted:
                     return None
-                part, at = views[view][start : start + PIECE], starts[view] + start
+                part = views[view][start : start + PIECE]
+                at = starts[view] + start
                 self._save(part, block[at : at + len(part)])
             self._tell(copied)
         return block
@@ -77,11 +83,13 @@ class Copying:
 
     def _tell(self, copied: int, over: bool = False) -> None:
         with self._news:
-            self._copied, self.over = copied, over
+            self._copied = copied
+            self.over = over
             self._news.notify_all()
 
     def free(self, view: int) -> None:
-        """Wait until ``view`` may be changed; one that was not in the order, until all may be."""
+        """Wait until ``view`` is copied and may be changed. For a view that is not in ``order``, wait for the
+        whole copy."""
         turn = self._turn.get(view)
         if turn is None:
             return self.result()

@@ -21,17 +21,21 @@ LAUNCH_S: Final = 1e-3  # for the training thread to take up its work
 
 
 class BulkPause:
-    """``pause(True)`` suspends the work, ``pause(False)`` resumes it; ``serving()``: there is such work."""
+    """Times the pauses. It calls ``pause(True)`` to suspend a donor's work and ``pause(False)`` to resume it,
+    but only while ``serving()`` says that there is such work."""
 
     def __init__(self, loop: Loop, pause: Callable[[bool], None], serving: Callable[[], bool]) -> None:
-        self._loop, self._pause, self._serving = loop, pause, serving
+        self._loop = loop
+        self._pause = pause
+        self._serving = serving
         self._begin_timer: Timer | None = None
         self._end_timer: Timer | None = None
         self._launched_at = self._changed_at = loop.now()
         self._compute_s = self._credit_s = 0.0
 
     def launched(self) -> None:
-        """A step begins. It is expected to compute for as long as the last one."""
+        """Schedule the pause of a step that has just begun, expecting it to compute for as long as the last
+        one."""
         self._launched_at = self._loop.now()
         if self._end_timer is not None and self._end_timer.due > self._launched_at + LAUNCH_S:
             self._end_timer.cancel()
@@ -42,14 +46,14 @@ class BulkPause:
             self._begin_timer = self._loop.after(self._compute_s - DRAIN_S, self._begin)
 
     def computed(self) -> None:
-        """The last gradient of the step is ready."""
+        """Begin the pause now, because the last gradient of the step is ready."""
         self._compute_s = self._loop.now() - self._launched_at
         if self._begin_timer is not None:
             self._begin_timer.cancel()
         self._begin()
 
     def _begin(self) -> None:
-        """A pause also ends by itself, since the round may be waiting for the fetch."""
+        """Begin a pause, with a timer that ends it, since the round may be waiting for the fetch."""
         if self._end_timer is None and self._serving():
             self._account(PER_SECOND_SENT)
             self._end_timer = self._loop.after(min(LONGEST_S, self._credit_s), self._end)
@@ -61,7 +65,9 @@ class BulkPause:
         self._pause(False)
 
     def _account(self, per_second: float) -> None:
-        """Credit is kept for two pauses, as the first may have come too early."""
+        """Earn or spend pause time since the last change. Credit is kept for two pauses, as the first may
+        have come too early."""
         now = self._loop.now()
         credit_s = self._credit_s + per_second * (now - self._changed_at)
-        self._credit_s, self._changed_at = min(max(credit_s, 0.0), 2 * LONGEST_S), now
+        self._credit_s = min(max(credit_s, 0.0), 2 * LONGEST_S)
+        self._changed_at = now

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, Shelf
-from ftruntime.driver.device.host import Host
+from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.memory import Bytes
 from ftruntime.protocol.head import Checkpoint, Head
 from ftruntime.wire import Loop
@@ -22,13 +22,17 @@ LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as
 
 
 class CheckpointWriter:
-    """Saves states of ``host`` to ``shelf`` and restores them; None: this process has no storage.
+    """Saves the rank's state to checkpoint storage and restores it. ``shelf`` is None if this process has no
+    storage.
 
     Called on the control thread, and calls back there.
     """
 
-    def __init__(self, loop: Loop, host: Host, shelf: Shelf | None, kept: int) -> None:
-        self._loop, self._host, self._shelf, self._kept = loop, host, shelf, kept
+    def __init__(self, loop: Loop, snapshots: Snapshots, shelf: Shelf | None, kept: int) -> None:
+        self._loop = loop
+        self._snapshots = snapshots
+        self._shelf = shelf
+        self._kept = kept
         self._disk = ThreadPoolExecutor(1, "ft-disk")
         self._waiting = 0
         self._recorded: tuple[Checkpoint, ...] = ()
@@ -57,11 +61,14 @@ class CheckpointWriter:
 
         self._waiting += 1
         why = "" if self._waiting <= WAITING else TOO_SLOW
-        self._host.copied(lambda state, reason: self._disk.submit(write, state, reason), why)
+        self._snapshots.copy_for_checkpoint(
+            lambda state, reason: self._disk.submit(write, state, reason), why
+        )
 
     def restore(self, name: str, done: Callable[[Bytes | None, str], object]) -> None:
         """Read this rank's part of checkpoint ``name``; ``done`` gets it, or None and why."""
-        shelf, size = self._shelf, self._host.state_bytes
+        shelf = self._shelf
+        size = self._snapshots.state_bytes
         if shelf is None:
             self._loop.soon(lambda: done(None, "this process has no folder of checkpoints"))
             return
@@ -74,11 +81,13 @@ class CheckpointWriter:
         self._disk.submit(read)
 
     def seen(self, head: Head) -> None:
-        """The writer of a newly recorded checkpoint marks it and deletes old ones. In case it dies first, the
-        others do the same a little later, and before they exit."""
+        """Mark the checkpoints that ``head`` newly records, and delete old ones. The rank that wrote a
+        checkpoint does so at once. In case it dies first, the others do the same a little later, and before
+        they exit."""
         if self._shelf is None or head.checkpoints == self._recorded:
             return
-        first, self._recorded = not self._recorded, head.checkpoints
+        first = not self._recorded
+        self._recorded = head.checkpoints
         self._unmarked = bool(head.checkpoints)
         if first or any(c.name == self._last for c in head.checkpoints):
             self._settle()
@@ -86,7 +95,9 @@ class CheckpointWriter:
             self._loop.after(LATER_S, self._settle)
 
     def _settle(self) -> None:
-        shelf, found, unmarked = self._shelf, self._recorded, self._unmarked
+        shelf = self._shelf
+        found = self._recorded
+        unmarked = self._unmarked
         self._unmarked = False
         if shelf is not None and unmarked:
             self._disk.submit(lambda: _failure(lambda: shelf.settle(found, self._kept)))
@@ -97,13 +108,14 @@ class CheckpointWriter:
         wait([self._disk.submit(lambda: None)], seconds)
 
     def close(self) -> None:
-        """Queued disk work still completes before the process ends."""
+        """Stop taking work. Queued disk work still completes before the process ends."""
         self._settle()
         self._disk.shutdown(wait=False)
 
 
 def _failure(act: Callable[[], None]) -> str:
-    """The error message of ``act``, or "". No checkpoint error may end the training."""
+    """Run ``act`` and return its error message, or "" if it succeeds. No checkpoint error may end the
+    training."""
     try:
         act()
     except (OSError, BadCheckpoint) as error:

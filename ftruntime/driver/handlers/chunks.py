@@ -15,21 +15,21 @@ from ftruntime.protocol.ids import Address, Replica, Round
 from ftruntime.protocol.task import Task
 from ftruntime.wire import Frame
 
-from .driver_parts import Acts, DriverParts
+from .driver_parts import DriverParts, Handlers
 
 
 class Chunks:
-    """The send slots of every round that is open at this rank, and the chunks that pass through them."""
+    """Holds the send slots of every open round, and moves the chunks that pass through them."""
 
-    def __init__(self, rig: DriverParts) -> None:
-        self._rig = rig
+    def __init__(self, parts: DriverParts) -> None:
+        self._parts = parts
         self._slots: dict[Round, list[memoryview]] = {}
-        # An external all-reduce finishes all chunks of a round at once, and a learner is sent them all (!).
-        rig.links.room = max(rig.links.room, 2 * sum(rig.settings.config.ftar.buckets))
-        self.acts: Acts = {f.Post: self.post, f.PostTap: self.post_tap, f.StoreTap: self.store_tap}
+        # An external all-reduce finishes all chunks of a round at once, and a catcher is sent them all (!).
+        parts.links.room = max(parts.links.room, 2 * sum(parts.settings.config.ftar.buckets))
+        self.handlers: Handlers = {f.Post: self.post, f.PostTap: self.post_tap, f.StoreTap: self.store_tap}
 
     def shape(self, task: Task) -> Geometry:
-        return self._rig.settings.config.ftar.shape(task.members)
+        return self._parts.settings.config.ftar.shape(task.members)
 
     def open(self, round: Round, slots: int) -> None:
         self._slots[round] = [memoryview(b"")] * slots
@@ -44,31 +44,36 @@ class Chunks:
     def reconnected(self, peer: Address, reason: str) -> None:
         """Report to the rings that the connection was replaced and that frames in flight are lost."""
         for round in list(self._slots):
-            self._rig.handle(e.Transient(round, peer[0], reason))
+            self._parts.handle(e.Transient(round, peer[0], reason))
         if not self._slots:  # state checksums must be resent too
-            self._rig.handle(e.Reconnected(peer[0]))
+            self._parts.handle(e.Reconnected(peer[0]))
 
     # -- in ------------------------------------------------------------------------------------
 
     def landing(self, source: Replica, message: m.Message, size: int) -> memoryview | None:
-        """Memory for a payload: its final location if it is expected, otherwise a scratch buffer."""
-        place = self._place(source, message)
-        if place is not None and len(place) == size:
-            return memoryview(place)
-        fits = size <= self._rig.settings.config.ftar.chunk_bytes
-        return self._rig.host.pool.take(size).data if fits else None
+        """Return the memory into which a chunk is received: its final location if it is expected, otherwise a
+        scratch buffer."""
+        destination = self._destination(source, message)
+        if destination is not None and len(destination) == size:
+            return memoryview(destination)
+        fits = size <= self._parts.settings.config.ftar.chunk_bytes
+        return self._parts.device.state.memory.pool.take(size).data if fits else None
 
-    def _place(self, source: Replica, message: m.Message) -> Any:
+    def _destination(self, source: Replica, message: m.Message) -> Any:
         assert isinstance(message, m.Chunk | m.Tap), f"{type(message).__name__} has no payload"
-        member, rounds = self._rig.rank.member, self._rig.host.rounds
-        share, kept = member.shares.get(message.round), rounds.get(message.round)
+        member = self._parts.rank.member
+        rounds = self._parts.device.sums.rounds
+        share = member.shares.get(message.round)
+        kept = rounds.get(message.round)
         if share is None or kept is None:
             return None
         if isinstance(message, m.Chunk):
             ring = share.ring
             due = ring is not None and (source, message.incarnation, message.seq) == (
-                ring.left.replica, ring.left.incarnation, ring.received
-            )  # fmt: skip
+                ring.left.replica,
+                ring.left.incarnation,
+                ring.received,
+            )
             return kept.landing(message.seq) if due and isinstance(kept, RingBytes) else None
         tap = share.task.tap
         due = tap is not None and (tap.replica, tap.incarnation) == (source, message.incarnation)
@@ -78,9 +83,13 @@ class Chunks:
     # -- out -----------------------------------------------------------------------------------
 
     def post(self, effect: f.Post) -> None:
-        """The hot path: take, sum and pass on one chunk."""
-        round, take, give = effect.round, effect.take, effect.give
-        ring, slots = self._rig.host.rounds.get(round), self._slots[round]
+        """Consume a received chunk, add this rank's share, and send the result to the right neighbour. This
+        is the hot path."""
+        round = effect.round
+        take = effect.take
+        give = effect.give
+        ring = self._parts.device.sums.rounds.get(round)
+        slots = self._slots[round]
         if effect.filled:
             data = slots[give % len(slots)]
         else:
@@ -90,26 +99,27 @@ class Chunks:
                 return
             data = slots[give % len(slots)] = made.data
         if effect.send:
-            share = self._rig.rank.member.shares[round]
+            share = self._parts.rank.member.shares[round]
             assert share.task.right is not None
-            chunk = m.Chunk(round, self._rig.me.incarnation, give, effect.push)
-            to = (share.task.right.replica, self._rig.settings.position)
+            chunk = m.Chunk(round, self._parts.me.incarnation, give, effect.push)
+            to = (share.task.right.replica, self._parts.settings.position)
             done = self._sent(round, give) if len(slots) < 2 else None
-            self._rig.links.transfer(to, Frame(chunk, (data,), round, done))
+            self._parts.links.transfer(to, Frame(chunk, (data,), round, done))
 
     def _sent(self, round: Round, number: int) -> Callable[[], object]:
-        """A single slot may be filled again when the socket has taken what was in it (``ring_flow``)."""
-        return lambda: self._rig.soon(e.Sent(round, number + 1))
+        """Return the callback that frees a ring's only slot once the socket has taken its content
+        (``ring_flow``)."""
+        return lambda: self._parts.soon(e.Sent(round, number + 1))
 
     def post_tap(self, effect: f.PostTap) -> None:
-        """Send a finished chunk to a learner, outside the ring."""
-        message = m.Tap(effect.round, self._rig.me.incarnation, effect.index)
+        """Send a finished chunk to a replica that is catching up, outside the ring."""
+        message = m.Tap(effect.round, self._parts.me.incarnation, effect.index)
 
         def there(chunk: Bytes) -> None:
             # Untagged, so that the chunk still reaches the learner when the round ends here.
-            self._rig.links.transfer(effect.to, Frame(message, (chunk.data,)), bulk=True)
+            self._parts.links.transfer(effect.to, Frame(message, (chunk.data,)), bulk=True)
 
-        self._rig.host.finished(effect.round, effect.index, there)
+        self._parts.device.sums.finished(effect.round, effect.index, there)
 
     def store_tap(self, effect: f.StoreTap) -> None:
-        """Nothing to do: the chunk was received in place."""
+        """Do nothing, because the chunk was received into its final location."""

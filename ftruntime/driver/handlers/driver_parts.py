@@ -1,11 +1,11 @@
-"""What the parts of a driver share: the rank, its device and connections, the way back to the protocol."""
+"""The objects that all handlers of one driver share."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from ftruntime.driver.device.host import Host
+from ftruntime.driver.device.rank_device import RankDevice
 from ftruntime.driver.job import Settings
 from ftruntime.driver.peers.links import Links
 from ftruntime.protocol import effects as f
@@ -16,18 +16,19 @@ from ftruntime.wire import Loop
 
 from .event_journal import EventJournal
 
-Acts = Mapping[type[f.Effect], Callable[[Any], None]]  # which effects a part carries out, and how
+Handlers = Mapping[type[f.Effect], Callable[[Any], None]]  # which effects a part carries out, and how
 
 
 class DriverParts(NamedTuple):
-    """``handle`` passes an event to the protocol at once; only on the control thread."""
+    """Gives a handler the rank, its device and its connections. ``handle`` passes an event to the protocol at
+    once, and may only be called on the control thread."""
 
     settings: Settings
     loop: Loop
     rank: Rank
-    host: Host
+    device: RankDevice
     links: Links
-    books: EventJournal
+    journal: EventJournal
     handle: Callable[[e.Event], object]
 
     @property

@@ -1,4 +1,4 @@
-"""The entries of the event log that one real rank writes, from what its device did (design 4)."""
+"""Writes the journal entries of one real rank, from what its device did (design 4)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ftruntime.driver.device.host import Host
+from ftruntime.driver.device.rank_device import RankDevice
 from ftruntime.driver.job import Settings
 from ftruntime.driver.journal import Journal, delete_journal
 from ftruntime.driver.worker import Work
@@ -21,10 +21,13 @@ from ftruntime.seams import Ranges
 
 
 class EventJournal:
-    """``source``: where the staged state comes from."""
+    """Has one method for each kind of entry. ``source`` says where the staged state came from."""
 
-    def __init__(self, settings: Settings, host: Host, rank: Rank) -> None:
-        self._host, self._rank, self._position = host, rank, settings.position
+    def __init__(self, settings: Settings, device: RankDevice, rank: Rank) -> None:
+        self._device = device
+        self._state = device.state
+        self._rank = rank
+        self._position = settings.position
         self._audit = settings.audit
         self._log = _open(settings)
         self._shrunk = [] if settings.layout is None else shrunk_fields(settings.config, settings.layout)
@@ -35,7 +38,8 @@ class EventJournal:
         self._append(kind, *self._who(), *fields)
 
     def _append(self, kind: str, *fields: object) -> None:
-        """A full disk costs the journal, not the rank: all replicas may share that disk."""
+        """Append one entry. If the disk is full, the journal ends and the rank trains on, because all
+        replicas may share that disk."""
         if self._log is None:
             return
         try:
@@ -50,7 +54,7 @@ class EventJournal:
         return me.replica, me.incarnation, self._position
 
     def note(self, note: f.Note) -> None:
-        """The start of a life, its layout, and that it is to grow."""
+        """Record the start of a life, a shrunk layout, or the order to grow, if ``note`` announces one."""
         if note.what == "registered" and self._log is not None:
             replica, life, _ = self._who()
             first = "first" if life == 1 else "restarted"
@@ -62,22 +66,23 @@ class EventJournal:
             self._append("grows", *self._who()[:2])
 
     def drained(self) -> None:
-        """The operator takes this replica out: who reads the log must know why it ends."""
+        """Record that an operator takes this replica out, so that the checker knows why it ends."""
         self._append("fault", {"kind": "drain", "replica": self._who()[0]})
 
     def paused(self, paused: bool) -> None:
-        """To the checker a pause is a fault: it explains a failed round, and a time without steps."""
+        """Record the start or end of ``job.pause()`` as a fault, which explains a failed round and a time
+        without steps to the checker."""
         if self._log is not None and self._position == 0:
             fault = {"kind": "script_pause", "replica": self._who()[0]}
             self._log(["fault" if paused else "heal", self._log.now(), fault])
 
     def initial(self) -> None:
-        self._write("initial", self._host.step, self._host.lineage, self._host.digest)
+        self._write("initial", self._state.step, self._state.lineage, self._state.digest)
 
     def computed(self, work: Work) -> None:
-        """Every gradient of ``work`` is there, and none has left yet but those of earlier buckets."""
+        """Record that all gradients of ``work`` are computed. This happens before its last bucket is sent."""
         if self._log is not None:
-            state = (work.base, self._host.digest)
+            state = (work.base, self._state.digest)
             self._write(
                 "computed",
                 work.round,
@@ -88,14 +93,14 @@ class EventJournal:
             )
 
     def reused(self, round: Round) -> None:
-        work = self._host.work
+        work = self._device.gradients.work
         if self._log is not None and work is not None:
-            self._write("reused", round, _rows(self._host.launched), self._lists(work.grads))
+            self._write("reused", round, _rows(self._device.gradients.launched), self._lists(work.grads))
 
     def applied(
         self, plan: Plan, scalars: Sequence[float], base: tuple[Lineage, int], sums: Sequence[Any]
     ) -> Callable[[], None]:
-        """What to write once the device holds the new state."""
+        """Return a function that records the update, to be called once the device holds the new state."""
         if self._log is None:
             return _nothing
         numbers = (list(scalars), plan.divisor, plan.lr_factor)
@@ -103,7 +108,7 @@ class EventJournal:
         lists = self._lists(sums)
 
         def written() -> None:
-            after = (self._host.step, self._host.lineage, self._host.digest)
+            after = (self._state.step, self._state.lineage, self._state.digest)
             self._write("applied", plan.round, contributing, *base, lists, *numbers, *after)
             self._resources()
 
@@ -113,22 +118,23 @@ class EventJournal:
         self._write("dropped", round)
 
     def installed(self, step: Step, lineage: Lineage) -> None:
-        self._write("installed", step, lineage, self._host.digest, self.source)
+        self._write("installed", step, lineage, self._state.digest, self.source)
 
     def over(self, step: Step, lineage: Lineage) -> None:
         self._write("over", step, lineage)
 
     def _resources(self) -> None:
-        counters = {**self._host.resources(), "shares": len(self._rank.member.shares)}
-        self._write("resources", self._host.step, 1, counters)
+        counters = {**self._device.resources(), "shares": len(self._rank.member.shares)}
+        self._write("resources", self._state.step, 1, counters)
 
     def shard(self, name: str, step: Step, lineage: Lineage) -> Callable[[], None]:
-        """What to write once the shard of checkpoint ``name`` is durable: of the state that is held now."""
-        digest = self._host.digest
+        """Return a function that records the current state as a shard of checkpoint ``name``, to be called
+        once the shard is durable."""
+        digest = self._state.digest
         return lambda: self._write("shard", name, step, lineage, digest)
 
     def _lists(self, buffers: Sequence[Any]) -> list[list[float]]:
-        return self._host.in_lists(buffers) if self._audit else []
+        return self._device.gradients.as_lists(buffers) if self._audit else []
 
     def close(self) -> None:
         if self._log is not None:
@@ -136,7 +142,8 @@ class EventJournal:
 
 
 def _open(settings: Settings) -> Journal | None:
-    """An audit keeps everything. Otherwise the size of a journal and the number of lives are bounded."""
+    """Open the rank's journal, if it has one. Unless the job is audited, a journal's size is bounded and
+    those of old lives are deleted."""
     if settings.journal is None:
         return None
     limit_bytes = math.inf if settings.audit else log_bytes()
@@ -151,4 +158,4 @@ def _rows(ranges: Ranges) -> list[list[int]]:
 
 
 def _nothing() -> None:
-    """There is no log."""
+    """Stand in for a journal entry where there is no journal."""

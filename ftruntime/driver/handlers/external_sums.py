@@ -24,8 +24,8 @@ FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 
 
 class SumCallbacks(NamedTuple):
-    """Called on the loop: ``made`` once ``card`` can be published, ``summed`` with the result of a round,
-    ``failed`` when the back end is unusable."""
+    """The reports of ``ExternalSums``, all called on the loop: ``made`` once its ``card`` can be published,
+    ``summed`` with the result of a round, and ``failed`` when the back end is unusable."""
 
     made: Callable[[], object]
     summed: Callable[[Summed], object]
@@ -33,7 +33,8 @@ class SumCallbacks(NamedTuple):
 
 
 class ExternalSums:
-    """``make`` creates a rank's back end, once the rank has registered and has a member id.
+    """Queues rounds for the back end, which ``make`` creates once the rank has registered and has a member
+    id.
 
     card_of:   the card that another member has published; None: none yet
     patience:  seconds to wait for it; after twice as long, a back end that ignores ``give_up`` ends the rank
@@ -49,9 +50,11 @@ class ExternalSums:
         patience: float,
         callbacks: SumCallbacks,
     ) -> None:
-        self._loop, self._make, self._card_of, self._patience, self._callbacks = (
-            loop, make, card_of, patience, callbacks,
-        )  # fmt: skip
+        self._loop = loop
+        self._make = make
+        self._card_of = card_of
+        self._patience = patience
+        self._callbacks = callbacks
         self.card = b""
         self._inbox: queue.SimpleQueue[Summing | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -62,12 +65,13 @@ class ExternalSums:
         self._met: dict[MemberId, bytes] = {}
 
     def begin(self, me: MemberId) -> None:
-        """The rank has registered as ``me``."""
+        """Start the thread that sums, now that the rank has registered as ``me``."""
         self._thread = threading.Thread(target=self._run, args=(me,), name="ft-sums", daemon=True)
         self._thread.start()
 
     def sum(self, wanted: Summing, here: Set[MemberId]) -> None:
-        """Answered once by ``SumCallbacks.summed``. ``here``: members that are alive, also after a report."""
+        """Queue a round, whose result goes to ``SumCallbacks.summed``. ``here`` names the members that are
+        connected now, even if they were reported lost before."""
         self._lost = self._lost - here
         self._inbox.put(wanted)
 
@@ -77,8 +81,9 @@ class ExternalSums:
         self._loop.after(self._patience, lambda: self._check_ended(round, again=True))
 
     def _check_ended(self, round: Round, again: bool) -> None:
-        """A call that hangs in a driver cannot be interrupted: only a new process helps. It takes two timers,
-        because the first is also due at once when the whole process has been stopped."""
+        """Fail the rank if the back end is still inside a round that was given up, because a call that hangs
+        in a device driver cannot be interrupted. Two timers are needed: the first is also due at once after
+        the whole process has been stopped."""
         stuck_in = self._busy_with
         if not 0 < stuck_in <= round:
             return
@@ -89,11 +94,11 @@ class ExternalSums:
         self._callbacks.failed(ErrorReport(ErrorClass.LOCAL_FATAL, reason))
 
     def sum_buffers(self, sizes: Sequence[int]) -> Sequence[Any] | None:
-        """Memory of the back end for the sums of one round, if it offers any."""
+        """Return the back end's own memory for the sums of one round, or None if it offers none."""
         return None if self._buffers is None else self._buffers.sum_buffers(sizes)
 
     def lost(self, peer: MemberId) -> None:
-        """The process of ``peer`` is gone."""
+        """Record that the process of ``peer`` is gone."""
         self._lost = {other for other in self._lost if other.replica != peer.replica} | {peer}
 
     def close(self) -> None:
@@ -132,7 +137,8 @@ class ExternalSums:
 
     def _sum(self, me: MemberId, back_end: AllReduce, wanted: Summing) -> Summed:
         # ``given_up`` must not refer to ``wanted``: the cycle would keep its memory alive (!).
-        round, members = wanted.round, wanted.members
+        round = wanted.round
+        members = wanted.members
 
         def given_up() -> bool:
             gone = not back_end.notices and not self._lost.isdisjoint(members)
@@ -148,7 +154,8 @@ class ExternalSums:
         return Summed(wanted.round, True)
 
     def _meet(self, me: MemberId, back_end: AllReduce, wanted: Summing) -> None:
-        """Members publish their cards when they register, long before a plan names them."""
+        """Introduce the round's members to the back end. Waiting is rare: they publish their cards when they
+        register, long before a plan names them."""
         until = time.monotonic() + self._patience
         self._met = {peer: card for peer, card in self._met.items() if peer in wanted.members}
         for peer in (member for member in wanted.members if member != me):

@@ -1,8 +1,8 @@
-"""Transfers of a rank's whole state: serving catchers, fetching, reading and writing checkpoints."""
+"""Transfers a rank's whole state: to and from other replicas, and to and from checkpoints."""
 
 from __future__ import annotations
 
-from ftruntime.driver.device.host import RangePart
+from ftruntime.driver.device.snapshots import RangePart
 from ftruntime.memory import Bytes
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
@@ -11,17 +11,19 @@ from ftruntime.protocol.ids import Address
 from ftruntime.wire import Frame
 
 from .checkpoint_writer import CheckpointWriter
-from .driver_parts import Acts, DriverParts
+from .driver_parts import DriverParts, Handlers
 
 
-class States:
-    """Ranges are transferred outside the ring, at no more than ``settings.bulk_bps``."""
+class StateTransfers:
+    """Sends and receives the ranges of a state outside the ring, at no more than ``settings.bulk_bps``."""
 
-    def __init__(self, rig: DriverParts, keeper: CheckpointWriter) -> None:
-        self._rig, self._keeper = rig, keeper
+    def __init__(self, parts: DriverParts, checkpoint_writer: CheckpointWriter) -> None:
+        self._parts = parts
+        self._checkpoint_writer = checkpoint_writer
+        self._snapshots = parts.device.snapshots
         self._arrived: memoryview | None = None  # the range that is being handled
         self._bulk_free = 0.0
-        self.acts: Acts = {
+        self.handlers: Handlers = {
             f.Freeze: self.freeze,
             f.Release: self.release,
             f.SendRange: self.send_range,
@@ -35,17 +37,19 @@ class States:
     # -- handed out ----------------------------------------------------------------------------
 
     def freeze(self, effect: f.Freeze) -> None:
-        self._rig.host.freeze(effect.lineage)
+        self._snapshots.freeze(effect.lineage)
 
     def release(self, effect: f.Release) -> None:
-        self._rig.host.release(effect.lineage)
+        self._snapshots.release(effect.lineage)
 
     def send_range(self, effect: f.SendRange) -> None:
         """Send a range, within the rate limit of catch-up."""
-        loop, links, rate = self._rig.loop, self._rig.links, self._rig.settings.bulk_bps
+        loop = self._parts.loop
+        links = self._parts.links
+        rate = self._parts.settings.bulk_bps
 
         def cut(part: RangePart, data: memoryview | None) -> None:
-            me = self._rig.me
+            me = self._parts.me
             if data is None:
                 links.send(effect.to, m.NotHere(effect.lineage, me.replica, me.incarnation))
                 return
@@ -56,18 +60,19 @@ class States:
                 self._bulk_free = begin + len(data) / rate
             loop.after(begin - now, lambda: links.transfer(effect.to, Frame(message, (data,)), bulk=True))
 
-        self._rig.host.range_data(effect.lineage, effect.index, cut)
+        self._snapshots.range_data(effect.lineage, effect.index, cut)
 
     # -- fetched -------------------------------------------------------------------------------
 
     def landing(self, message: m.RangeData, size: int) -> memoryview | None:
-        """Memory for a range, if it is one of the state that this rank stages."""
-        target = self._rig.rank.member.staging
+        """Return the memory into which a range is received, or None if this rank is not fetching that
+        state."""
+        target = self._parts.rank.member.staging
         wanted = target is not None and target.lineage == message.lineage
-        inside = 0 <= message.index < self._rig.settings.config.catch_up.ranges
+        inside = 0 <= message.index < self._parts.settings.config.catch_up.ranges
         if not (wanted and inside):
             return None
-        return self._rig.host.range_memory.take(message.index, size).data
+        return self._snapshots.range_memory.take(message.index, size).data
 
     def arrived(self, source: Address, message: m.RangeData, payload: memoryview | None) -> None:
         """Verify a range in the background, then pass it to the protocol."""
@@ -76,27 +81,27 @@ class States:
         def checked(intact: bool) -> None:
             fields = (message.lineage, message.index, message.replica, message.incarnation)
             self._arrived = data
-            self._rig.handle(e.Received(source, m.RangeData(*fields, intact)))
+            self._parts.handle(e.Received(source, m.RangeData(*fields, intact)))
             self._arrived = None
 
-        self._rig.host.check_range(message.index, message.data, data, checked)
+        self._snapshots.check_range(message.index, message.data, data, checked)
 
     def stage(self, effect: f.Stage) -> None:
         assert self._arrived is not None, "a range is staged when it has arrived"
-        self._rig.books.source = "donors"
-        self._rig.host.stage(effect.lineage, effect.index, self._arrived)
+        self._parts.journal.source = "donors"
+        self._snapshots.stage(effect.lineage, effect.index, self._arrived)
 
     def unstage(self, effect: f.Unstage) -> None:
-        self._rig.host.unstage(effect.lineage)
+        self._snapshots.unstage(effect.lineage)
 
     def install(self, effect: f.InstallStaged) -> None:
-        """Make the staged state the state, on the training thread."""
+        """Replace the rank's state by the staged one, on the training thread."""
 
         def changed() -> None:
-            self._rig.books.installed(effect.step, effect.lineage)
-            self._rig.handle(e.Applied(-1))
+            self._parts.journal.installed(effect.step, effect.lineage)
+            self._parts.handle(e.Applied(-1))
 
-        self._rig.host.install(effect.step, effect.lineage, changed)
+        self._snapshots.install(effect.step, effect.lineage, changed)
 
     # -- checkpoints ---------------------------------------------------------------------------
 
@@ -104,23 +109,23 @@ class States:
         """Stage a shard from a checkpoint."""
 
         def read(state: Bytes | None, reason: str) -> None:
-            target = self._rig.rank.member.staging
+            target = self._parts.rank.member.staging
             if target is None or target.lineage != effect.lineage:
                 return  # it was given up meanwhile, and would stay here for ever
             if state is not None:
-                self._rig.books.source = "initial" if effect.name == "initial" else "checkpoint"
-                self._rig.host.stage_whole(effect.lineage, state)
-            self._rig.handle(e.Restored(effect.lineage, state is not None, reason))
+                self._parts.journal.source = "initial" if effect.name == "initial" else "checkpoint"
+                self._snapshots.stage_whole(effect.lineage, state)
+            self._parts.handle(e.Restored(effect.lineage, state is not None, reason))
 
-        self._keeper.restore(effect.name, read)
+        self._checkpoint_writer.restore(effect.name, read)
 
     def save_shard(self, effect: f.SaveShard) -> None:
-        """Write in the background, and report success or failure to the protocol."""
-        entry = self._rig.books.shard(effect.name, effect.step, effect.lineage)
+        """Write this rank's part of a checkpoint in the background, and report the result to the protocol."""
+        entry = self._parts.journal.shard(effect.name, effect.step, effect.lineage)
 
         def written(reason: str) -> None:
             if not reason:
                 entry()
-            self._rig.handle(e.Saved(effect.name, not reason, reason))
+            self._parts.handle(e.Saved(effect.name, not reason, reason))
 
-        self._keeper.save(effect.name, written)
+        self._checkpoint_writer.save(effect.name, written)

@@ -1,4 +1,4 @@
-"""A rank's use of the consensus store: registration, answers and watches, and status reports.
+"""Connects a rank to the consensus store: registration, requests, watches and status reports.
 
 Only leaders stay connected to it. Endpoints of ranks are relayed along the tree (``relay``).
 """
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ftruntime.driver.peers.relay import CHILD, Downwards, Upwards
+from ftruntime.driver.peers.relay import CHILD, ChildLinks, ParentLink
 from ftruntime.driver.peers.replica_assembly import ReplicaAssembly
 from ftruntime.observe import Observer, Report
 from ftruntime.protocol import effects as f
@@ -21,9 +21,10 @@ from ftruntime.protocol.ids import Address, Position, Step
 from ftruntime.protocol.tree import parent
 from ftruntime.stores import Client, RankEndpoint, StoreCallbacks, connect
 from ftruntime.wire import Loop, PeerIdentity
+from ftruntime.wire.handshake import reworded
 
 from .checkpoint_writer import CheckpointWriter
-from .driver_parts import Acts, DriverParts
+from .driver_parts import DriverParts, Handlers
 
 DRAIN_S: Final = 0.5
 NAMED: Final = 8  # missing ranks in one message
@@ -31,62 +32,80 @@ LAST_CALL: Final = -1  # id of the last call before an exit, whose answer is not
 
 
 class Access(NamedTuple):
-    """Credentials: the job's token as a key, this rank's identity, and the address to dial from."""
+    """What a rank needs to connect: the job's token as a key, its own identity, and the address to dial
+    from."""
 
     token: bytes
     who: Callable[[], PeerIdentity]
     source: str
 
 
-class StoreSide:
-    """``observer``: tracks this replica's status, if enabled. ``below``: the rank's children."""
+class StoreRequests:
+    """Sends the protocol's requests to the store and passes answers and changes back. ``observer`` tracks the
+    replica's status, if that is enabled, and ``children`` are the ranks below this one in the tree."""
 
     def __init__(
-        self, rig: DriverParts, keeper: CheckpointWriter, observer: Observer | None, access: Access
+        self,
+        parts: DriverParts,
+        checkpoint_writer: CheckpointWriter,
+        observer: Observer | None,
+        access: Access,
     ) -> None:
-        self._rig, self._keeper, self._observer, self._access = rig, keeper, observer, access
-        settings = rig.settings
-        self._replica, self._leads = settings.replica, settings.position == 0
-        self._above = parent(settings.position, settings.config.fan_out)
-        self.below = Downwards(
+        self._parts = parts
+        self._checkpoint_writer = checkpoint_writer
+        self._observer = observer
+        self._access = access
+        settings = parts.settings
+        self._replica = settings.replica
+        self._leads = settings.position == 0
+        self._parent_position = parent(settings.position, settings.config.fan_out)
+        self.children = ChildLinks(
             settings.position, settings.config.fan_out, self._announce, self.pass_to_leader
         )
         self.wait_of_rank = ""
         self._client: Client | None = None
-        self.acts: Acts = {f.StoreCall: self.store_call}
+        self.handlers: Handlers = {f.StoreCall: self.store_call}
 
     def open(self, until: Step) -> None:
         """Announce this rank's endpoint, and start the protocol once the replica is assembled."""
-        rig, settings = self._rig, self._rig.settings
+        parts = self._parts
+        settings = self._parts.settings
         address = (settings.replica, settings.position)
         running = settings.positions or range(settings.config.ranks_per_replica)
         # A rank other than the leader can only rely on getting its parent's endpoint.
-        awaited = running[1:] if self._above is None else (self._above,)
+        awaited = running[1:] if self._parent_position is None else (self._parent_position,)
         self._assembly = ReplicaAssembly(
-            rig.loop, self._replica, settings.life, awaited,
-            lambda: rig.handle(e.Started(until)), self._absent,
-        )  # fmt: skip
+            parts.loop,
+            self._replica,
+            settings.life,
+            awaited,
+            lambda: parts.handle(e.Started(until)),
+            self._absent,
+        )
         self._client = self._connected()
-        self._announce(RankEndpoint(*address, settings.life, rig.links.endpoint))
+        self._announce(RankEndpoint(*address, settings.life, parts.links.endpoint))
         if self._leads and settings.observe.publish_s > 0:
-            rig.loop.after(settings.observe.publish_s, self._publish)
+            parts.loop.after(settings.observe.publish_s, self._publish)
 
     def _connected(self) -> Client:
-        """To the store, or to the parent in the tree."""
-        loop, (token, who, source) = self._rig.loop, self._access
-        if self._above is None:
-            return self._dialled(loop, StoreCallbacks(self._answered, self._watched, self._seated))
+        """Connect to the store if this rank is the leader, and to its parent in the tree otherwise."""
+        loop = self._parts.loop
+        (token, who, source) = self._access
+        if self._parent_position is None:
+            return self._dialled(loop, StoreCallbacks(self._answered, self._watched, self._endpoints_changed))
         me = msgspec.structs.replace(who(), kind=CHILD)
-        callbacks = StoreCallbacks(self._answered, None, self._seated)
-        return Upwards(loop, me, self._above, token, callbacks, partial(self._dialled, loop), source)
+        callbacks = StoreCallbacks(self._answered, None, self._endpoints_changed)
+        return ParentLink(
+            loop, me, self._parent_position, token, callbacks, partial(self._dialled, loop), source
+        )
 
     def _dialled(self, loop: Loop, callbacks: StoreCallbacks, of: Address | None = None) -> Client:
         token, who, source = self._access
-        return connect(loop, self._rig.settings.store, token, who(), callbacks, source, of)
+        return connect(loop, self._parts.settings.store, token, who(), callbacks, source, of)
 
-    def _announce(self, seat: RankEndpoint) -> None:
-        assert self._client is not None, "children come to who has said where it listens"
-        self._client.announce(seat)
+    def _announce(self, endpoint: RankEndpoint) -> None:
+        assert self._client is not None, "a rank announces its endpoint before its children can connect"
+        self._client.announce(endpoint)
 
     def store_call(self, effect: f.StoreCall) -> None:
         assert self._client is not None and isinstance(effect.request, s.Request)
@@ -95,27 +114,27 @@ class StoreSide:
     def give_lease_up(self) -> None:
         """Expire the lease of the replica, which ends with this rank, so that others need not wait for it:
         torchrun expires none. The leader may be dead, so its children send the request too."""
-        if self._client is None or not self._rig.me.incarnation:
+        if self._client is None or not self._parts.me.incarnation:
             return
-        if self._above is None:
-            self._client.ask(LAST_CALL, s.Expire(self._rig.me))
-            if self._observer is not None and self._rig.settings.observe.publish_s > 0:
+        if self._parent_position is None:
+            self._client.ask(LAST_CALL, s.Expire(self._parts.me))
+            if self._observer is not None and self._parts.settings.observe.publish_s > 0:
                 self._client.publish(self._observer.report())  # with the reason of the exit
             self._client.drain(DRAIN_S)
-        elif self._above == 0:
-            self._say_once(s.Expire(self._rig.me))
+        elif self._parent_position == 0:
+            self._say_once(s.Expire(self._parts.me))
 
     def _say_once(self, request: s.Request) -> None:
         """Send on a separate connection and loop, so that this process handles no other event."""
         loop = Loop()
-        callbacks = StoreCallbacks(lambda call, answer: loop.stop(), None, lambda seats: None)
-        client = self._dialled(loop, callbacks, (self._replica, self._rig.settings.position))
+        callbacks = StoreCallbacks(lambda call, answer: loop.stop(), None, lambda endpoints: None)
+        client = self._dialled(loop, callbacks, (self._replica, self._parts.settings.position))
         client.ask(LAST_CALL, request)
         loop.after(DRAIN_S, loop.stop)
         loop.run()
 
     def close(self) -> None:
-        self.below.close()
+        self.children.close()
         if self._client is not None:
             self._client.drain(DRAIN_S)
             self._client.close()
@@ -124,36 +143,39 @@ class StoreSide:
 
     def _answered(self, call: int, answer: s.Answer) -> None:
         if isinstance(answer, s.CasDone) and answer.head is not None:
-            self._keeper.seen(answer.head)  # the watch may report the last checkpoint too late
-        self._rig.handle(e.StoreAnswer(call, answer))
+            self._checkpoint_writer.seen(answer.head)  # the watch may report the last checkpoint too late
+        self._parts.handle(e.StoreAnswer(call, answer))
 
     def _watched(self, change: s.Change) -> None:
-        """Skips a head that is known from an answer already. Before the replica is assembled it skips all
-        changes: the current values are read afterwards."""
+        """Pass a change in the store to the protocol, unless it is a head that an answer has brought already.
+        Before the replica is assembled all changes are skipped, because the current values are read
+        afterwards."""
         if isinstance(change, s.HeadChanged):
-            self._keeper.seen(change.head)
-        leader = self._rig.rank.leader
+            self._checkpoint_writer.seen(change.head)
+        leader = self._parts.rank.leader
         known = None if leader is None else leader.session.client.stored_head
         if self._assembly.over and not (isinstance(change, s.HeadChanged) and change.head == known):
-            self._rig.handle(e.Watched(change))
+            self._parts.handle(e.Watched(change))
 
-    def _seated(self, seats: tuple[RankEndpoint, ...]) -> None:
-        self._rig.links.seated(seats)
-        self._assembly.seated(seats)
-        self.below.seated(seats)
+    def _endpoints_changed(self, endpoints: tuple[RankEndpoint, ...]) -> None:
+        self._parts.links.update_endpoints(endpoints)
+        self._assembly.update_endpoints(endpoints)
+        self.children.update_endpoints(endpoints)
 
     # -- status reports -----------------------------------------------------------------------
 
     def problem(self) -> str:
-        """Why the store or the other ranks of the replica cannot be used; "" if they can."""
-        client = self._client.lookup if isinstance(self._client, Upwards) else self._client
+        """Return why the store or the other ranks of the replica cannot be used, or "" if they can."""
+        client = self._client.lookup if isinstance(self._client, ParentLink) else self._client
         if client is not None and (client.reason or not client.up):
-            return f"waits for the store at {self._rig.settings.store}: {client.reason or 'no answer yet'}"
+            reason = client.reason or "no answer yet"
+            return reworded(f"waits for the store at {self._parts.settings.store}: {reason}", reason)
         missing = sorted(self._assembly.missing)
         return f"cannot join yet, not started: {self._ranks(missing)}" if missing else ""
 
     def pass_to_leader(self, wait: str) -> None:
-        """The leader keeps the newest in ``wait_of_rank``; "": a wait is over."""
+        """Tell the leader what this rank is waiting for, or with "" that the wait is over. The leader keeps
+        the newest report in ``wait_of_rank``."""
         if self._leads:
             self.wait_of_rank = wait
         elif self._client is not None:
@@ -172,4 +194,4 @@ class StoreSide:
         assert self._observer is not None and self._client is not None
         if self._observer.changed:
             self._client.publish(self._observer.report())
-        self._rig.loop.after(self._rig.settings.observe.publish_s, self._publish)
+        self._parts.loop.after(self._parts.settings.observe.publish_s, self._publish)

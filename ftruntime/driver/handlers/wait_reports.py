@@ -22,7 +22,7 @@ from ftruntime.wire import UnknownHost, local_address
 from ftruntime.wire.handshake import is_refusal
 
 from .driver_parts import DriverParts
-from .store_requests import StoreSide
+from .store_requests import StoreRequests
 
 TICK_S: Final = 1.0
 LATE_TICKS: Final = 5  # before a wait is reported; a step gets its usual time on top
@@ -30,7 +30,7 @@ REPEAT_TICKS: Final = 30
 
 
 class StartupWait:
-    """The wait for the store before a rank has a control thread."""
+    """Reports and bounds a rank's wait for the store before the control thread exists."""
 
     def __init__(self, replica: Replica, store: Where) -> None:
         self._prefix = f"replica {replica} waits for the store at {store}"
@@ -50,8 +50,9 @@ class StartupWait:
 
 
 def own_address(replica: Replica, interface: str, store: Where) -> str:
-    """The address to listen at: of ``interface``, or else the one from which the store is reached. Waits
-    while the store's name has no address, like that of a pod that is yet to start. Raises ConfigError."""
+    """Return the address to listen at: that of ``interface``, or else the one from which the store is
+    reached. Waits while the store's name has no address, like that of a pod that is yet to start. Raises
+    ConfigError."""
     wait = StartupWait(replica, store)
     while True:
         try:
@@ -61,19 +62,24 @@ def own_address(replica: Replica, interface: str, store: Where) -> str:
             time.sleep(TICK_S)
 
 
-class Waits:
-    """Checks once a tick, on the control thread. ``give_up`` ends the process."""
+class WaitReports:
+    """Checks once a second, on the control thread, what the rank is waiting for. ``give_up`` ends the
+    process."""
 
     def __init__(
         self,
         parts: DriverParts,
-        store: StoreSide,
+        store: StoreRequests,
         watchdog: Watchdog,
         observer: Observer | None,
         give_up: Callable[[f.Exit], object],
     ) -> None:
-        self._parts, self._store, self._watchdog = parts, store, watchdog
-        self._observer, self._give_up, self._limit_s = observer, give_up, hang_seconds()
+        self._parts = parts
+        self._store = store
+        self._watchdog = watchdog
+        self._observer = observer
+        self._give_up = give_up
+        self._limit_s = hang_seconds()
         self._step = -1
         self._step_ticks = self._problem_ticks = self._waiting_ticks = 0
         self._earlier_steps_ticks: list[int] = []
@@ -90,7 +96,8 @@ class Waits:
         }
         kind, reason = next(((kind, reason) for kind, reason in reasons.items() if reason), ("", ""))
         self._waiting_ticks = self._waiting_ticks + 1 if kind == self._kind else 0
-        before, self._kind = self._kind, kind
+        before = self._kind
+        self._kind = kind
         if self._waiting_ticks % REPEAT_TICKS:
             return
         if self._parts.settings.position and "thread" in (before, kind):
@@ -116,18 +123,21 @@ class Waits:
     def _time_steps(self) -> None:
         leader = self._parts.rank.leader
         head = None if leader is None else leader.session.client.head
-        step = self._parts.host.step if head is None else head.end.step
+        step = self._parts.device.state.step if head is None else head.end.step
         self._step_ticks += 1
         if step != self._step:
             self._earlier_steps_ticks = [*self._earlier_steps_ticks[-2:], self._step_ticks]
-            self._step, self._step_ticks = step, 0
+            self._step = step
+            self._step_ticks = 0
 
     def _late_ticks(self) -> float:
         return LATE_TICKS + 1.1 * min(self._earlier_steps_ticks[-2:])
 
     def _thread_wait(self) -> str:
-        """Until a step has been timed, a long one must not make every rank of the job write a line."""
-        settings, timed = self._parts.settings, len(self._earlier_steps_ticks) > 2
+        """Describe a thread that has been busy for too long, or return "". Until a step has been timed the
+        limit is ``timeouts.round``, so that a long first step does not make every rank write a line."""
+        settings = self._parts.settings
+        timed = len(self._earlier_steps_ticks) > 2
         busy = self._watchdog.busy(self._late_ticks() * TICK_S if timed else settings.config.timeouts.round)
         return f"waits for rank {settings.position}: {busy}" if busy else self._store.wait_of_rank
 

@@ -35,7 +35,8 @@ WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
 class Registration(msgspec.Struct, frozen=True, array_like=True, tag="Named"):
-    """Sent by the accepting rank: its incarnation, and the ``card`` of its all-reduce back end."""
+    """The message in which an accepting rank gives its incarnation, and the contact ``card`` of its
+    all-reduce back end."""
 
     incarnation: Incarnation
     card: bytes = b""
@@ -65,10 +66,10 @@ class LinkCallbacks(NamedTuple):
     lost: Callable[[Address, Incarnation, str], object]
     reconnected: Callable[[Address, str], object]
     settled: Callable[[], object]
-    lives: Lives
+    lives: KnownLives
 
 
-class Lives:
+class KnownLives:
     """The incarnation and the all-reduce card of the last few lives of each replica."""
 
     KEPT: Final = 8
@@ -87,16 +88,19 @@ class Lives:
                 self._cards.pop(MemberId(replica, lives.pop(min(lives))), None)
 
     def card(self, member: MemberId) -> bytes | None:
-        """The card that ``member`` has published; None: none yet. Any thread may call."""
+        """Return the contact card that ``member`` has published, or None if it has not yet. Any thread may
+        call this."""
         return self._cards.get(member)
 
     def of(self, replica: Replica, life: int) -> Incarnation:
-        """0 while it is not known to have registered."""
+        """Return the incarnation of a replica's ``life``, or 0 if that life is not known to have
+        registered."""
         return self._known.get(replica, {}).get(life, 0)
 
 
 class Link:
-    """The link to the rank at ``address``, in one lane. ``turn``, ``room``: as of a connection."""
+    """Keeps one outgoing connection to the rank at ``address``. ``turn`` and ``room`` are passed to the
+    ``Connection``: the bytes that it sends in one turn of the loop, and the bytes that may wait."""
 
     def __init__(
         self,
@@ -108,10 +112,15 @@ class Link:
         turn: int = TURN,
         room: int = QUEUED,
     ) -> None:
-        self._loop, self.address, self._token, self._me, self._callbacks = loop, address, token, me, callbacks
-        self._turn, self._room = turn, room
+        self._loop = loop
+        self.address = address
+        self._token = token
+        self._me = me
+        self._callbacks = callbacks
+        self._turn = turn
+        self._room = room
         self.state = LinkState.UNKNOWN
-        self._seat: RankEndpoint | None = None
+        self._endpoint: RankEndpoint | None = None
         self._connection: Connection | None = None
         self._waiting: deque[Frame] = deque()
         self._reported = False  # that it is away
@@ -120,7 +129,7 @@ class Link:
 
     @property
     def mate(self) -> bool:
-        """Within the own replica."""
+        """Whether the peer belongs to the same replica as this rank."""
         return self.address[0] == self._me().replica
 
     @property
@@ -128,12 +137,15 @@ class Link:
         """Whether something waits to be sent over a connection that is up."""
         return self._connection is not None and self._connection.open and self._connection.queued > 0
 
-    def aim(self, seat: RankEndpoint, source: str) -> None:
-        """Connect to the peer at ``seat``; a later life replaces an earlier one."""
-        if self._seat is not None and (seat == self._seat or seat.life < self._seat.life):
+    def aim(self, endpoint: RankEndpoint, source: str) -> None:
+        """Connect to the peer's ``endpoint``. The endpoint of a later life replaces that of an earlier
+        one."""
+        if self._endpoint is not None and (endpoint == self._endpoint or endpoint.life < self._endpoint.life):
             return
-        former, was = self._seat, self.state
-        self._seat, self._source = seat, source
+        former = self._endpoint
+        was = self.state
+        self._endpoint = endpoint
+        self._source = source
         if was in (LinkState.UP, LinkState.REDIALLING) and former is not None:
             self._close()
             self._report(former, "a later life of it has begun")
@@ -141,7 +153,7 @@ class Link:
         self._dial()
 
     def send(self, frame: Frame) -> None:
-        """Send, keep until the connection is up, or report that the peer is away."""
+        """Send ``frame``, keep it until the connection is up, or report that the peer is away."""
         if self.state is LinkState.UP and self._connection is not None:
             self._connection.send(frame)
         elif self.state is LinkState.AWAY or (self.state is LinkState.UNKNOWN and not self.mate):
@@ -152,17 +164,17 @@ class Link:
             self._loop.soon(lambda: self._away("too much waits for its connection"))
 
     def report_again(self) -> None:
-        """If the peer is away, the next ``send`` reports that once more."""
+        """Make the next ``send`` report an absent peer, even if its absence was reported before."""
         self._reported = False
 
     def withdraw(self, tag: object) -> None:
-        """Send nothing of ``tag`` that has not begun."""
+        """Drop the frames with ``tag`` whose sending has not begun."""
         self._waiting = deque(frame for frame in self._waiting if frame.tag != tag)
         if self._connection is not None:
             self._connection.withdraw(tag)
 
     def pause(self, paused: bool) -> None:
-        """Of the present connection only."""
+        """Suspend or resume sending. A later connection starts unpaused."""
         if self._connection is not None:
             self._connection.pause(paused)
 
@@ -177,26 +189,30 @@ class Link:
     # -- the connection ------------------------------------------------------------------------
 
     def _dial(self) -> None:
-        assert self._seat is not None
+        assert self._endpoint is not None
         self._move(LinkState.DIALLING)
-        self._reach(self._seat, self._up, self._away)
+        self._reach(self._endpoint, self._up, self._away)
 
     def _reach(
         self,
-        seat: RankEndpoint,
+        endpoint: RankEndpoint,
         met: Callable[[Connection, PeerIdentity], None],
         failed: Callable[[str], None],
     ) -> None:
-        """Dial ``seat``; the result is ignored if the link was closed or has changed state meanwhile."""
+        """Dial ``endpoint``; the result is ignored if the link was closed or has changed state meanwhile."""
         moves = self._moves
 
         def outdated() -> bool:
-            return seat is not self._seat or moves != self._moves
+            return endpoint is not self._endpoint or moves != self._moves
 
         def arrived(connection: Connection, who: PeerIdentity) -> None:
             if outdated():
                 connection.close()
-            elif (who.replica, who.position, who.life) != (seat.replica, seat.position, seat.life):
+            elif (who.replica, who.position, who.life) != (
+                endpoint.replica,
+                endpoint.position,
+                endpoint.life,
+            ):
                 connection.close()
                 failed(f"rank {who.replica}/{who.position} in its life {who.life} answers instead")
             else:
@@ -206,13 +222,15 @@ class Link:
             if not outdated():
                 failed(reason)
 
-        Dial(self._loop, seat.endpoint, self._token, self._me(), _decode, arrived, refused, self._source)
+        Dial(self._loop, endpoint.endpoint, self._token, self._me(), _decode, arrived, refused, self._source)
 
     def _up(self, connection: Connection, who: PeerIdentity) -> None:
         reconnected = self.state is LinkState.REDIALLING
         self._move(LinkState.UP)
         self._reported = False
-        self._connection, connection.turn, connection.room = connection, self._turn, self._room
+        self._connection = connection
+        connection.turn = self._turn
+        connection.room = self._room
         lives = self._callbacks.lives
         lives.name(who.replica, who.life, who.incarnation)
         connection.on_message = lambda said, _: lives.name(who.replica, who.life, said.incarnation, said.card)
@@ -225,7 +243,7 @@ class Link:
         self._callbacks.settled()
 
     def _ended(self, connection: Connection, reason: str) -> None:
-        """Ignores a connection that has been replaced."""
+        """Handle the end of ``connection``, unless it has been replaced already."""
         if connection is self._connection:
             self._broke(reason)
 
@@ -235,45 +253,46 @@ class Link:
         if self.mate:
             return self._away(reason)
         self._move(LinkState.REDIALLING)
-        assert self._seat is not None
-        self._reach(self._seat, self._up, lambda why: self._away(f"{reason}; {why}"))
+        assert self._endpoint is not None
+        self._reach(self._endpoint, self._up, lambda why: self._away(f"{reason}; {why}"))
 
     def _away(self, reason: str) -> None:
-        seat = self._seat
-        if seat is None or self.state is LinkState.AWAY:
+        endpoint = self._endpoint
+        if endpoint is None or self.state is LinkState.AWAY:
             return
         had = self.state is not LinkState.DIALLING or bool(self._waiting)
         self._close()
         self._move(LinkState.AWAY)
         self._waiting.clear()
         if had:
-            self._report(seat, reason)
-        self._loop.after(REST_S, lambda: self._try_again(seat))
+            self._report(endpoint, reason)
+        self._loop.after(REST_S, lambda: self._try_again(endpoint))
         self._callbacks.settled()
 
-    def _try_again(self, seat: RankEndpoint) -> None:
-        if seat is self._seat and self.state is LinkState.AWAY:
+    def _try_again(self, endpoint: RankEndpoint) -> None:
+        if endpoint is self._endpoint and self.state is LinkState.AWAY:
             self._dial()
 
     def _refuse(self) -> None:
         """Report a send to an absent peer, once for each absence."""
-        if self.state is LinkState.AWAY and not self._reported and self._seat is not None:
-            self._report(self._seat, "connection refused")
+        if self.state is LinkState.AWAY and not self._reported and self._endpoint is not None:
+            self._report(self._endpoint, "connection refused")
         elif self.state is LinkState.UNKNOWN:
             self._callbacks.lost(self.address, 0, "it has never been there")
 
-    def _report(self, seat: RankEndpoint, reason: str) -> None:
+    def _report(self, endpoint: RankEndpoint, reason: str) -> None:
         self._reported = True
-        self._callbacks.lost(self.address, self._callbacks.lives.of(seat.replica, seat.life), reason)
+        self._callbacks.lost(self.address, self._callbacks.lives.of(endpoint.replica, endpoint.life), reason)
 
     def _close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 
     def close(self) -> None:
-        """The rank ends."""
-        self._seat = None
+        """Close the connection for good, and drop the frames that wait for it."""
+        self._endpoint = None
         self._waiting.clear()
         self._close()
 

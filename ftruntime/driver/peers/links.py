@@ -1,6 +1,6 @@
-"""All connections of one rank: those that it owns, one for each peer and lane, and those that others own.
+"""Holds all connections of one rank: an outgoing one for each peer and lane, and the incoming ones.
 
-Lanes keep large transfers (``bulk``: ranges of a fetch, finished chunks for learners) from delaying urgent
+Lanes keep large transfers (``bulk``: ranges of a fetch, finished chunks for catchers) from delaying urgent
 ones (``ring``: everything else). Within a lane, frames stay in order.
 """
 
@@ -14,23 +14,49 @@ from ftruntime.protocol.ids import Address, Incarnation
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import QUEUED, TURN, Connection, Frame, Listener, Loop, PeerIdentity, decoder
 
-from .link import Link, LinkCallbacks, LinkState, Lives, Registration
+from .link import KnownLives, Link, LinkCallbacks, LinkState, Registration
 
 BULK_TURN: Final = 1 << 20  # bytes: a chunk of the ring waits for no more than these, out or in
 BULK = frozenset({m.Tap, m.TapEnd, m.RangeData, m.NotHere})
 decode_messages = decoder(
-    m.Begin, m.Enlist, m.Outcome, m.Seal, m.StartFetch, m.StopFetch, m.Install, m.WriteCheckpoint,
-    m.Late, m.Evict,
-    m.RollCall, m.Finish, m.Vote, m.Sealed, m.Done, m.Fetched, m.Prepared, m.Remark, m.Join, m.Chunk, m.Ack,
-    m.Checksums, m.Probe, m.Waiting, m.Tap, m.TapAck, m.TapEnd, m.RangeRequest, m.RangeData, m.NotHere,
-)  # fmt: skip
+    m.Begin,
+    m.Enlist,
+    m.Outcome,
+    m.Seal,
+    m.StartFetch,
+    m.StopFetch,
+    m.Install,
+    m.WriteCheckpoint,
+    m.Late,
+    m.Evict,
+    m.RollCall,
+    m.Finish,
+    m.Vote,
+    m.Sealed,
+    m.Done,
+    m.Fetched,
+    m.Prepared,
+    m.Remark,
+    m.Join,
+    m.Chunk,
+    m.Ack,
+    m.Checksums,
+    m.Probe,
+    m.Waiting,
+    m.Tap,
+    m.TapAck,
+    m.TapEnd,
+    m.RangeRequest,
+    m.RangeData,
+    m.NotHere,
+)
 
 Landing = Callable[[Address, Any, int], memoryview | None]
 Heard = Callable[[Address, Any, memoryview | None], object]
 
 
 class Links:
-    """The connections of the rank ``who()``; it listens at ``host``, and dials from there.
+    """Sends and receives the messages of the rank ``who()``, which listens at ``host`` and dials from there.
 
     landing, heard:  as of a connection, with the address of the sender
     lost, reconnected: of a peer: the process is gone; or it lives, and frames in flight are lost
@@ -52,17 +78,24 @@ class Links:
         reconnected: Callable[[Address, str], object],
         settled: Callable[[], object],
     ) -> None:
-        self._loop, self._host, self._token, self._who = loop, host, token, who
-        self._landing, self._heard, self._lost = landing, heard, lost
-        self.lives, self.card = Lives(), b""
+        self._loop = loop
+        self._host = host
+        self._token = token
+        self._who = who
+        self._landing = landing
+        self._heard = heard
+        self._lost = lost
+        self.lives = KnownLives()
+        self.card = b""
         self._callbacks = {
             "ring": LinkCallbacks(lost, reconnected, settled, self.lives),
-            "bulk": LinkCallbacks(lost, _mended_aside, settled, self.lives),
+            "bulk": LinkCallbacks(lost, _ignore_reconnection, settled, self.lives),
         }
-        self._seats: dict[Address, RankEndpoint] = {}
+        self._endpoints: dict[Address, RankEndpoint] = {}
         self._links: dict[tuple[Address, str], Link] = {}
         self._incoming: dict[int, tuple[Connection, PeerIdentity]] = {}
-        self._met, self.room = 0, QUEUED
+        self._met = 0
+        self.room = QUEUED
         self.on_guest: Callable[[Connection, PeerIdentity], object] = lambda connection, who: (
             connection.close()
         )
@@ -103,39 +136,40 @@ class Links:
 
     @property
     def settled(self) -> bool:
-        """No connection is being made."""
+        """Whether no connection is being made."""
         return all(
             link.state not in (LinkState.DIALLING, LinkState.REDIALLING) for link in self._links.values()
         )
 
     @property
     def drained(self) -> bool:
-        """No open connection has queued frames."""
+        """Whether no open connection has queued frames."""
         return not any(link.queued for link in self._links.values())
 
-    def seated(self, seats: Iterable[RankEndpoint]) -> None:
+    def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
         """Record new or changed endpoints of ranks."""
-        for seat in seats:
-            address = (seat.replica, seat.position)
-            self._seats[address] = seat
+        for endpoint in endpoints:
+            address = (endpoint.replica, endpoint.position)
+            self._endpoints[address] = endpoint
             for lane in ("ring", "bulk"):
                 link = self._links.get((address, lane))
                 if link is not None:
-                    self._aim(link, seat)
+                    self._aim(link, endpoint)
 
     def _link(self, address: Address, lane: str) -> Link:
         link = self._links.get((address, lane))
         if link is None:
-            callbacks, turn = self._callbacks[lane], _turn(lane)
+            callbacks = self._callbacks[lane]
+            turn = _turn(lane)
             link = Link(self._loop, address, self._token, lambda: self._in(lane), callbacks, turn, self.room)
             self._links[address, lane] = link
-            if address in self._seats:
-                self._aim(link, self._seats[address])
+            if address in self._endpoints:
+                self._aim(link, self._endpoints[address])
         return link
 
-    def _aim(self, link: Link, seat: RankEndpoint) -> None:
-        if not link.mate or seat.life == self._who().life:
-            link.aim(seat, self._host)
+    def _aim(self, link: Link, endpoint: RankEndpoint) -> None:
+        if not link.mate or endpoint.life == self._who().life:
+            link.aim(endpoint, self._host)
 
     def _in(self, lane: str) -> PeerIdentity:
         me = self._who()
@@ -152,9 +186,10 @@ class Links:
         if who.life != me.life if mate else who.position != me.position:
             connection.close()
             return
-        self._supplant(who)
+        self._close_earlier_connection(who)
         self._met += 1
-        number, source = self._met, (who.replica, who.position)
+        number = self._met
+        source = (who.replica, who.position)
         self._incoming[number] = (connection, who)
         self.lives.name(who.replica, who.life, who.incarnation)
         connection.turn = _turn(who.lane)
@@ -164,7 +199,7 @@ class Links:
         if me.incarnation:
             connection.send(Frame(Registration(me.incarnation, self.card)))
 
-    def _supplant(self, who: PeerIdentity) -> None:
+    def _close_earlier_connection(self, who: PeerIdentity) -> None:
         """Close the sender's earlier connection: its late bytes would overwrite newer chunks that are summed
         already (!). Within a replica this is reported as a loss, since no message may be lost there."""
         for connection, former in self._incoming.values():
@@ -172,7 +207,8 @@ class Links:
                 connection.lose("a fresh connection has taken its place")
 
     def _left(self, number: int, reason: str) -> None:
-        """The connection's owner may redial. Losing a rank of the same replica ends the replica."""
+        """Forget an incoming connection that has ended; its owner may dial again. If it came from the same
+        replica, report the loss, which ends the replica."""
         _, who = self._incoming.pop(number)
         if who.replica == self._who().replica:
             self._lost((who.replica, who.position), self._who().incarnation, reason)
@@ -191,7 +227,8 @@ class Links:
 
 
 def _sender(who: PeerIdentity) -> tuple[object, ...]:
-    """Each sender has one connection at a time. An earlier life that resumes cannot displace a later one."""
+    """Identify the sender of a connection, which has only one at a time. The life is part of it, so that an
+    earlier life that resumes cannot displace a later one."""
     return who.replica, who.position, who.life, who.lane
 
 
@@ -199,5 +236,6 @@ def _turn(lane: str) -> int:
     return BULK_TURN if lane == "bulk" else TURN
 
 
-def _mended_aside(peer: Address, reason: str) -> None:
-    """Nothing to do: lost bulk data is requested again, or leaves a gap that a newer fetch closes."""
+def _ignore_reconnection(peer: Address, reason: str) -> None:
+    """Ignore a reconnection of the bulk lane. Lost bulk data is requested again, or leaves a gap that a newer
+    fetch closes."""

@@ -45,7 +45,8 @@ def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], objec
         if not refusal:
             handle(EVENTS[message.word]())
 
-    connection.decode, connection.on_message = _decode_tell, heard
+    connection.decode = _decode_tell
+    connection.on_message = heard
     connection.on_lost = lambda reason: None
 
 

@@ -20,12 +20,14 @@ from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, decoder
 
 CHILD: Final = "child"  # the kind of a connection to the parent
 REST_S: Final = 0.2  # before a parent that hung up is dialled again
-_decode_up, _decode_down = decoder(Announce, Publish), decoder(RankEndpoints)
+_decode_up = decoder(Announce, Publish)
+_decode_down = decoder(RankEndpoints)
 Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store that watches one rank's endpoint
 
 
-class Upwards:
-    """The store's side of a rank that is not the first of its replica; see ``stores.Client``.
+class ParentLink:
+    """Stands in for the store's client (``stores.Client``) at a rank that is not the leader, and talks to its
+    parent instead.
 
     me:      this rank's identity, of the kind ``CHILD``
     source:  the address to dial from
@@ -42,24 +44,29 @@ class Upwards:
         lookup: Lookup,
         source: str,
     ) -> None:
-        self._loop, self._me, self._token, self._callbacks, self._source = loop, me, token, callbacks, source
-        self._above: Address = (me.replica, above)
-        self._seats: dict[Address, RankEndpoint] = {}
+        self._loop = loop
+        self._me = me
+        self._token = token
+        self._callbacks = callbacks
+        self._source = source
+        self._parent_address: Address = (me.replica, above)
+        self._endpoints: dict[Address, RankEndpoint] = {}
         self._parent: RankEndpoint | None = None
         self._connection: Connection | None = None
-        self.up, self.reason = False, ""
+        self.up = False
+        self.reason = ""
         self.lookup: Client | None = lookup(
-            StoreCallbacks(lambda call, answer: None, None, self._found), self._above
+            StoreCallbacks(lambda call, answer: None, None, self._found), self._parent_address
         )
 
-    def _found(self, seats: tuple[RankEndpoint, ...]) -> None:
+    def _found(self, endpoints: tuple[RankEndpoint, ...]) -> None:
         """Accept the parent's endpoint only if it is of the same life as this rank."""
-        for seat in seats:
-            if (seat.replica, seat.position, seat.life) == (*self._above, self._me.life):
+        for endpoint in endpoints:
+            if (endpoint.replica, endpoint.position, endpoint.life) == (*self._parent_address, self._me.life):
                 if self._parent is None:
-                    self._parent = seat
+                    self._parent = endpoint
                     self._loop.soon(self._hang_up)
-                    self._callbacks.seats((seat,))
+                    self._callbacks.seats((endpoint,))
                     self._dial()
 
     def _hang_up(self) -> None:
@@ -70,26 +77,36 @@ class Upwards:
     def _dial(self) -> None:
         assert self._parent is not None
         Dial(
-            self._loop, self._parent.endpoint, self._token, self._me, _decode_down, self._met, self._lost,
+            self._loop,
+            self._parent.endpoint,
+            self._token,
+            self._me,
+            _decode_down,
+            self._met,
+            self._lost,
             self._source,
-        )  # fmt: skip
+        )
 
     def _met(self, connection: Connection, who: PeerIdentity) -> None:
         connection.on_message = lambda message, _: self._callbacks.seats(message.seats)
         connection.on_lost = self._lost
-        self._connection, self.up, self.reason = connection, True, ""
-        for seat in self._seats.values():
-            connection.send(Frame(Announce(seat)))
+        self._connection = connection
+        self.up = True
+        self.reason = ""
+        for endpoint in self._endpoints.values():
+            connection.send(Frame(Announce(endpoint)))
 
     def _lost(self, reason: str) -> None:
         """Redial. A live parent accepts at once; a dead one ends the replica, as the links report."""
-        self._connection, self.up, self.reason = None, False, reason
+        self._connection = None
+        self.up = False
+        self.reason = reason
         self._loop.after(REST_S, self._dial)
 
-    def announce(self, seat: RankEndpoint) -> None:
-        self._seats[seat.replica, seat.position] = seat
+    def announce(self, endpoint: RankEndpoint) -> None:
+        self._endpoints[endpoint.replica, endpoint.position] = endpoint
         if self._connection is not None:
-            self._connection.send(Frame(Announce(seat)))
+            self._connection.send(Frame(Announce(endpoint)))
 
     def ask(self, call: int, request: s.Request) -> None:
         raise AssertionError("only the first rank of a replica asks the store")
@@ -100,7 +117,7 @@ class Upwards:
             self._connection.send(Frame(Publish(report)))
 
     def drain(self, seconds: float) -> None:
-        """Nothing to do: messages have been passed to the socket already."""
+        """Do nothing, because messages are passed to the socket at once."""
 
     def close(self) -> None:
         self._hang_up()
@@ -108,8 +125,9 @@ class Upwards:
             self._connection.close()
 
 
-class Downwards:
-    """The children of the rank at ``position``. ``announce`` and ``waiting`` pass their messages upwards."""
+class ChildLinks:
+    """Serves the children of the rank at ``position``, and passes their messages up through ``announce`` and
+    ``waiting``."""
 
     def __init__(
         self,
@@ -118,17 +136,23 @@ class Downwards:
         announce: Callable[[RankEndpoint], object],
         waiting: Callable[[str], object],
     ) -> None:
-        self._position, self._fan_out, self._announce, self._waiting = position, fan_out, announce, waiting
+        self._position = position
+        self._fan_out = fan_out
+        self._announce = announce
+        self._waiting = waiting
         self._children: dict[Position, Connection] = {}
-        self._seats: dict[Address, RankEndpoint] = {}  # of positions below this one
+        self._endpoints: dict[Address, RankEndpoint] = {}  # of positions below this one
 
     def welcome(self, connection: Connection, child: Position) -> None:
-        """A child has dialled, perhaps not for the first time."""
+        """Accept a child's connection, replacing any earlier one, and send it the known endpoints of its
+        subtree."""
         self._children[child] = connection
         connection.decode = _decode_up
         connection.on_message = self._received
         connection.on_lost = lambda reason: self._gone(child, connection)
-        known = tuple(seat for seat in self._seats.values() if self._towards(seat.position) == child)
+        known = tuple(
+            endpoint for endpoint in self._endpoints.values() if self._towards(endpoint.position) == child
+        )
         connection.send(Frame(RankEndpoints(known)))
 
     def _received(self, message: Announce | Publish, payload: object) -> None:
@@ -141,20 +165,21 @@ class Downwards:
         if self._children.get(child) is connection:
             del self._children[child]
 
-    def seated(self, seats: Iterable[RankEndpoint]) -> None:
+    def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
         """Send each child the endpoints that its subtree needs."""
         below: dict[Position, list[RankEndpoint]] = {}
-        for seat in seats:
-            child = self._towards(seat.position)
+        for endpoint in endpoints:
+            child = self._towards(endpoint.position)
             if child is not None:
-                self._seats[seat.replica, seat.position] = seat
-                below.setdefault(child, []).append(seat)
+                self._endpoints[endpoint.replica, endpoint.position] = endpoint
+                below.setdefault(child, []).append(endpoint)
         for child, news in below.items():
             if child in self._children:
                 self._children[child].send(Frame(RankEndpoints(tuple(news))))
 
     def _towards(self, position: Position) -> Position | None:
-        """The child in whose subtree ``position`` is; None if it is not below."""
+        """Return the child whose subtree holds ``position``, or None if that position is not below this
+        rank."""
         while (above := parent(position, self._fan_out)) is not None:
             if above == self._position:
                 return position

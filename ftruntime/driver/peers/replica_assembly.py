@@ -31,8 +31,12 @@ class ReplicaAssembly:
         begin: Callable[[], object],
         absent: Callable[[list[Position], float], object],
     ) -> None:
-        self._loop, self._replica, self._life = loop, replica, life
-        self._begin, self._absent, self.over = begin, absent, False
+        self._loop = loop
+        self._replica = replica
+        self._life = life
+        self._begin = begin
+        self._absent = absent
+        self.over = False
         self.missing = set(awaited)
         self._since = loop.now()
         if self.missing:
@@ -44,10 +48,10 @@ class ReplicaAssembly:
         self.over = True
         self._begin()
 
-    def seated(self, seats: Iterable[RankEndpoint]) -> None:
+    def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
         """Record new endpoints. If a later life has announced any, the store accepts none of this life, so
         the wait ends: registration then detects the later life and ends this one (!)."""
-        lives = [(s.life, s.position) for s in seats if s.replica == self._replica]
+        lives = [(s.life, s.position) for s in endpoints if s.replica == self._replica]
         here = {position for life, position in lives if life == self._life}
         if any(life > self._life for life, _ in lives):
             here = set(self.missing)

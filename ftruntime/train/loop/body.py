@@ -58,7 +58,7 @@ class Body:
         """Only where ranks meet in nothing but FSDP's collectives. On an accelerator only if a node is to be
         replaced: events that take the time cannot be captured in a graph."""
         wanted = config.stragglers == "replace" or (
-            config.stragglers != "ignore" and self._trainee.place.near
+            config.stragglers != "ignore" and self._trainee.place.on_cpu
         )
         if wanted and 1 < self._layout.ranks == self._layout.batch_ranks:
             self._waits = self._waits or GatherWaits(self.model, self._trainee.device)

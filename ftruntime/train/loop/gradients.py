@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from ftruntime.driver import Work
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
@@ -33,7 +33,7 @@ class Gradients:
     """
 
     def __init__(
-        self, model: nn.Module, groups: Sequence[Group], place: Place, layout: ReplicaLayout
+        self, model: nn.Module, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout
     ) -> None:
         check_model(model, groups, layout)
         _broadcast_copies(model, layout)

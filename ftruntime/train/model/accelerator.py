@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from ftruntime.driver.compute_memory import OnHost, Place
+from ftruntime.driver.compute_memory import ComputeMemory, OnHost
 from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
 from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
@@ -52,7 +52,7 @@ def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
     return DeviceMesh("cpu", mesh.mesh, mesh_dim_names=names, _init_backend=False, _rank=mesh.get_rank())
 
 
-def place_of(device: torch.device) -> Place:
+def place_of(device: torch.device) -> ComputeMemory:
     """The memory of a rank whose parameters are on ``device``."""
     return OnHost() if device.type == "cpu" else OnDevice(device)
 
@@ -60,7 +60,7 @@ def place_of(device: torch.device) -> Place:
 class OnDevice:
     """An accelerator's memory. States are copied to pinned memory by a stream beside the computing one."""
 
-    near = False
+    on_cpu = False
 
     def __init__(self, device: torch.device) -> None:
         self.device, self._device = str(device), device

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ftruntime.data.order import random_bits
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
@@ -61,14 +61,16 @@ def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> No
             )
 
 
-def digest_of(place: Place, views: Iterable[Any]) -> bytes:
+def digest_of(place: ComputeMemory, views: Iterable[Any]) -> bytes:
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for view in views:
         digest.update(place.fetch(view).data)
     return digest.digest()
 
 
-def gradient_shards(groups: Sequence[Group], blocks: Sequence[Any], place: Place) -> dict[Tensor, Tensor]:
+def gradient_shards(
+    groups: Sequence[Group], blocks: Sequence[Any], place: ComputeMemory
+) -> dict[Tensor, Tensor]:
     """By parameter, as views of the buckets."""
     return {
         param: place.tensor(block).view(torch.float32)[start : start + numel].view(local(param).shape)

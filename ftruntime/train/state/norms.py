@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from ftruntime.driver.compute_memory import Place
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.train.model.bucket_groups import Group
 
 
@@ -20,7 +20,7 @@ class Copies(Protocol):
 class SquareNorm:
     """Each of ``n`` ranks that hold the same shard contributes 1/n of its square norm."""
 
-    def __init__(self, groups: Sequence[Group], place: Place, layout: Copies) -> None:
+    def __init__(self, groups: Sequence[Group], place: ComputeMemory, layout: Copies) -> None:
         self._place = place
         self._spans: dict[int, list[tuple[int, slice]]] = {}  # by number of copies: bucket, and bytes of it
         for bucket, group in enumerate(groups):

@@ -38,7 +38,7 @@ class TorchTrainee:
     params:          that are trained, in the order of the buckets
     address:         replica and position of this rank
     fixed_replicas:  the weight is scaled as if so many replicas had contributed; 0: it is not
-    square_norm:     this rank's share of the square norm of sums; None: that of all their bytes
+    square_norm:     this rank's share of the square norm of sums; by default that of all their bytes
     Raises ConfigError for what cannot be trained, with the reason.
     """
 
@@ -75,7 +75,7 @@ class TorchTrainee:
         self.content = State(model, self.optimizers, self.params, buffers, objects, values_bytes)
         self._order_views()
         self.address, self.fixed_replicas, self.samples_per_step = (0, 0), 0, 1
-        self.square_norm: Callable[[Sequence[Any]], float] | None = None
+        self.square_norm: Callable[[Sequence[Any]], float] = lambda sums: self.place.norm(sums, self.dtype)
         self.last_update: Update | None = None
         self.updating = False
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ftruntime.driver import background_checks
-from ftruntime.driver.background_checks import checksums, finite, range_check, range_matches
+from ftruntime.driver import checksums as module
+from ftruntime.driver.checksums import checksums, finite, range_check, range_matches
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 61])
@@ -32,9 +32,9 @@ def test_two_flips_of_the_same_bit_do_not_cancel():
 def test_a_range_is_known_by_its_words_and_their_places():
     """Of two whole pieces and a rest."""
     chance = np.random.default_rng(1)
-    part = chance.integers(0, 256, 2 * background_checks.PIECE + 37, np.uint8)
-    spoilt = [np.roll(part, background_checks.PIECE), part[:-1], part[: background_checks.PIECE], part[:0]]
-    for byte in (0, 7, background_checks.PIECE, len(part) - 1, *chance.integers(0, len(part), 20)):
+    part = chance.integers(0, 256, 2 * module.PIECE + 37, np.uint8)
+    spoilt = [np.roll(part, module.PIECE), part[:-1], part[: module.PIECE], part[:0]]
+    for byte in (0, 7, module.PIECE, len(part) - 1, *chance.integers(0, len(part), 20)):
         spoilt.append(part.copy())
         spoilt[-1][byte] ^= 128
     for one, other in (
@@ -44,7 +44,7 @@ def test_a_range_is_known_by_its_words_and_their_places():
         (5, 131_077),
     ):  # of a row, a column, neither, two pieces
         spoilt.append(part.copy())
-        words = spoilt[-1][: 2 * background_checks.PIECE].view(np.uint64)
+        words = spoilt[-1][: 2 * module.PIECE].view(np.uint64)
         words[[one, other]] = words[[other, one]]
     assert range_check(part) == range_check(part.copy()) not in map(range_check, spoilt)
 

@@ -1,0 +1,200 @@
+"""Has the training thread compute gradients, and reports their buckets in order on the control thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from ftruntime.driver.ring_bytes import as_lists, whole_units
+from ftruntime.driver.worker import Work
+from ftruntime.protocol.plan import Plan
+from ftruntime.protocol.task import Task
+from ftruntime.seams import Ranges
+from ftruntime.wire import Loop
+
+from .accumulation import Accumulation
+from .duplication import Duplication
+from .rank_state import RankState
+from .recomputation import Recomputation
+from .threads import DeviceThreads
+
+
+class GradientCallbacks(NamedTuple):
+    """Reports of one computation of gradients, all called on the loop.
+
+    ready:    gets the buckets that have become ready, which continue those reported before
+    timed:    gets the time at which the last bucket was finished; None if the work is not timed
+    differs:  if given, the gradients are computed twice, and it gets a bucket whose two results differ
+    """
+
+    ready: Callable[[Work, range], object]
+    timed: Callable[[Work, float], object] | None = None
+    differs: Callable[[int], object] | None = None
+
+
+class Gradients:
+    """Holds the gradients that this rank computes from ``state``, in buckets of ``bucket_bytes``.
+
+    check_finite:    whether each bucket is checked for infinities and NaNs before it is reported
+    reads_in_place:  whether the all-reduce looks a bucket up once it is ready, and takes it at any address
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        state: RankState,
+        threads: DeviceThreads,
+        bucket_bytes: tuple[int, ...],
+        *,
+        check_finite: bool,
+        reads_in_place: bool,
+    ) -> None:
+        self._loop = loop
+        self._state = state
+        self._memory = state.memory
+        self._threads = threads
+        self._check_finite = check_finite
+        self._reads_in_place = reads_in_place
+        self.bucket_bytes = bucket_bytes
+        self.work: Work | None = None
+        self.launched: Ranges = ()  # all samples in the gradients, also those of earlier parts
+        self.earlier_parts: list[Work] = []  # parts that ``work`` adds to, and that the journal lacks
+        self.blocks: list[Any] = []  # the gradients of ``work``, padded to whole units
+        self.reported = 0  # the number of leading buckets of ``work`` that are ready
+        self._accumulation: Accumulation | None = None
+        self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
+        state.before_each_change(self._forget_work)
+
+    def launch(self, plan: Plan, task: Task, reuse: bool, kept: int, callbacks: GradientCallbacks) -> bool:
+        """Start computing the gradients of ``task``, adding to those of its first ``kept`` ranges.
+
+        Returns True if the gradients of the last launch, finished or not, are reused instead.
+        """
+        work = self.work
+        lineage = self._state.lineage
+        if reuse and work is not None and (work.base, self.launched) == (lineage, task.ranges):
+            work.round = plan.round
+            return True
+        if kept:
+            assert work is not None and (work.base, self.launched) == (lineage, task.ranges[:kept])
+            self.earlier_parts += [] if self.computed else [work]
+        else:
+            self._forget_work()
+        self.launched = task.ranges
+        ranges = task.ranges[kept:]
+        finished = partial(self._bucket_finished, callbacks, set())
+        dtype = self._state.trainee.dtype
+        self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation)
+        self.blocks = self.take_blocks()
+        grads = [block[:size] for block, size in zip(self.blocks, self.bucket_bytes, strict=True)]
+        report = self._accumulation.__call__
+        if (differs := callbacks.differs) is not None:
+            passes = Duplication(
+                self._memory, self._accumulation, lambda bucket: self._loop.call(lambda: differs(bucket))
+            )
+            self._compute_discarded(plan, ranges, passes.first, repeated=True)
+            report = passes.second
+        self.work = Work(lineage, self._state.step, ranges, plan.round, grads, report)
+        self.work.plan = plan
+        if self._reads_in_place and not self._memory.on_cpu:
+            self.work.replaceable = True
+            self.blocks = []  # so that a block is freed when it is replaced
+        self._events = {}
+        self.reported = 0
+        self._state.worker.put(self.work)
+        return False
+
+    def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
+        """Compute the gradients of ``ranges`` beside the current work, and give ``done`` their checksums."""
+        ready = Recomputation(
+            self._memory, self._threads.checksum, lambda sums: self._loop.call(lambda: done(sums))
+        )
+        self._compute_discarded(plan, ranges, ready, repeated=False)
+
+    def _compute_discarded(
+        self, plan: Plan, ranges: Ranges, ready: Callable[[Work, int, Any], object], repeated: bool
+    ) -> None:
+        grads = [self._memory.take(size) for size in self.bucket_bytes]
+        work = Work(self._state.lineage, self._state.step, ranges, plan.round, grads, ready)
+        work.plan = plan
+        work.discarded = True
+        work.repeated = repeated
+        self._state.worker.put(work)
+
+    def take_blocks(self) -> list[Any]:
+        """Allocate a block for the gradient, or the sum, of each bucket."""
+        blocks = [self._memory.take(whole_units(size)) for size in self.bucket_bytes]
+        for block, size in zip(blocks, self.bucket_bytes, strict=True):
+            if size < len(block):
+                block[size:] = 0  # the padding is summed too
+        return blocks
+
+    def _bucket_finished(
+        self, callbacks: GradientCallbacks, finished: set[int], work: Work, bucket: int, event: Any
+    ) -> None:
+        """Pass a bucket from the training thread to the loop. It is complete after the device's ``event``."""
+
+        def report_time(timed: Callable[[Work, float], object]) -> None:
+            _wait_for(event)
+            finished_s = time.monotonic()
+            self._loop.call(lambda: timed(work, finished_s))
+
+        def report_bucket() -> None:
+            self._loop.call(lambda: self._report_in_order(callbacks, work, bucket, event))
+
+        def check_and_report_bucket() -> None:
+            _wait_for(event)
+            if not self._memory.finite(work.grads[bucket], self._state.trainee.dtype):
+                work.not_finite.add(bucket)
+            report_bucket()
+
+        finished.add(bucket)
+        if callbacks.timed is not None and len(finished) == len(work.grads):
+            if event is None:
+                report_time(callbacks.timed)
+            else:
+                self._threads.gradient_check(partial(report_time, callbacks.timed))
+        if self._check_finite:
+            self._threads.gradient_check(check_and_report_bucket)
+        else:
+            report_bucket()
+
+    def _report_in_order(self, callbacks: GradientCallbacks, work: Work, bucket: int, event: Any) -> None:
+        """Report the buckets that now follow the reported ones without a gap, as the protocol needs."""
+        if work is not self.work or bucket in self._events:
+            return
+        self._events[bucket] = event
+        first = self.reported
+        while self.reported in self._events:
+            work.events.append(self._events[self.reported])
+            self.reported += 1
+        if self.reported > first:
+            callbacks.ready(work, range(first, self.reported))
+
+    def is_finite(self, bucket: int) -> bool:
+        """Return False if a check found an infinity or a NaN in this bucket of the current work."""
+        return self.work is None or bucket not in self.work.not_finite
+
+    @property
+    def computed(self) -> bool:
+        """Whether every bucket of the current work is ready."""
+        return self.work is not None and self.reported == len(self.bucket_bytes)
+
+    def as_lists(self, blocks: Sequence[Any]) -> list[list[float]]:
+        """Return gradients or sums as lists of numbers, for an audit's journal."""
+        for event in self.work.events if self.work else ():  # their streams may still write
+            _wait_for(event)
+        return as_lists([self._memory.fetch(block) for block in blocks], self._state.trainee.dtype)
+
+    def _forget_work(self) -> None:
+        self.work = None
+        self.blocks = []
+        self.earlier_parts = []
+        self._accumulation = None
+
+
+def _wait_for(event: Any) -> None:
+    if event is not None:
+        event.synchronize()

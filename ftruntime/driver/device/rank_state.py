@@ -1,0 +1,165 @@
+"""Tracks which state a rank holds, and orders each change of it after the readers of the old one.
+
+Methods are called on the control thread. The training thread carries out the changes. Copies and checksums
+read the state on background threads, and a change waits for those that are under way.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Any
+
+from ftruntime.driver.checksums import checksums
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.worker import Awaited, Order, Trainee, UpdatesInParts, Worker, compared_parts
+from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.protocol.plan import Base, Plan
+from ftruntime.wire import Loop
+
+from .staged_state import StagedState
+from .state_copy import StateCopy
+from .threads import DeviceThreads
+
+
+class RankState:
+    """Identifies the state of ``trainee`` by ``step`` and ``lineage``, starting from ``initial``.
+
+    audit:        whether ``digest`` is computed after each change, for the journal of a small model
+    last_change:  a mark of the device that follows the last change of the state
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        trainee: Trainee,
+        worker: Worker,
+        memory: ComputeMemory,
+        threads: DeviceThreads,
+        initial: Base,
+        audit: bool,
+    ) -> None:
+        self.trainee = trainee
+        self.worker = worker
+        self.memory = memory
+        self.step = initial.step
+        self.lineage = initial.lineage
+        self.digest = 0
+        self.size_bytes = sum(len(view) for view in trainee.state())
+        self._loop = loop
+        self._threads = threads
+        self._audit = audit
+        self._in_parts = trainee if isinstance(trainee, UpdatesInParts) else None
+        self._copies: list[StateCopy] = []
+        self._checksums: list[Future[Any]] = []
+        self._before_change: list[Callable[[], object]] = []
+        self._record_change()
+
+    def before_each_change(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` whenever a change is queued, so that it can drop what the old state gave."""
+        self._before_change.append(callback)
+
+    def warm_up(self, done: Callable[[], object]) -> None:
+        """Queue the trainee's throw-away step, and call ``done`` on the loop after it."""
+        self.worker.put(Order(self.trainee.warm_up, lambda: self._loop.call(done)))
+
+    # -- readers -------------------------------------------------------------------------------
+
+    def begin_copy(self) -> StateCopy:
+        """Return a copy of the current state that is yet to be made. Later changes wait for it."""
+        order = () if self._in_parts is None else self._in_parts.turns()
+        last_change = self.last_change
+        copy = StateCopy(
+            self.memory.pool,
+            self.trainee.state,
+            order,
+            lambda part, into: self.memory.save(part, into, last_change),
+        )
+        self._copies.append(copy)
+        return copy
+
+    def unfinished_copies(self) -> tuple[StateCopy, ...]:
+        self._copies = [copy for copy in self._copies if not copy.over]
+        return tuple(self._copies)
+
+    def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
+        """Call ``done`` on the loop with the checksums and the names of the current state's parts.
+
+        The state does not change until then. That delays no update, since the round's vote needs them too.
+        """
+        last_change = self.last_change  # wait for the last update, but not for later computation (!)
+
+        def compute() -> None:
+            names, parts = zip(*compared_parts(self.trainee), strict=True)
+            sums = checksums(self.memory.fetch(part, last_change) for part in parts)
+            self._loop.call(lambda: done(sums, names))
+
+        self._checksums.append(self._threads.checksum(compute))
+
+    # -- changes -------------------------------------------------------------------------------
+
+    def apply(
+        self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], done: Callable[[], object]
+    ) -> None:
+        """Queue the optimizer step from ``sums``. A trainee that updates in parts runs behind the copies."""
+        in_parts = self._in_parts
+        copies = self.unfinished_copies()
+
+        def wait_until_copied(view: int) -> None:
+            for copy in copies:
+                copy.free(view)
+
+        def update() -> None:
+            if copies and in_parts is not None:
+                in_parts.apply_in_turn(sums, plan, scalars, wait_until_copied)
+            else:
+                self.trainee.apply(sums, plan, scalars)
+
+        awaited = copies if in_parts is None else ()
+        self._change(update, plan.base.step + 1, plan.lineage_after, awaited, done)
+
+    def install(self, staged: StagedState, step: Step, lineage: Lineage, done: Callable[[], object]) -> None:
+        """Queue the replacement of the state by ``staged``."""
+        assert staged.whole, "a state is installed when all of its ranges are staged"
+
+        def replace() -> None:
+            staged.copy_into(self.trainee.state(), self.memory.load)
+            self.trainee.installed()
+
+        self._change(replace, step, lineage, self.unfinished_copies(), done)
+
+    def _change(
+        self,
+        change: Callable[[], None],
+        step: Step,
+        lineage: Lineage,
+        copies: Sequence[StateCopy],
+        done: Callable[[], object],
+    ) -> None:
+        """Have the training thread run ``change`` after ``copies`` and all checksums, then call ``done`` on
+        the loop."""
+
+        def on_loop() -> None:
+            self.step = step
+            self.lineage = lineage
+            done()
+
+        def on_training_thread() -> None:
+            self._record_change()
+            self._loop.call(on_loop)
+
+        for callback in self._before_change:
+            callback()
+        self._checksums = [checksum for checksum in self._checksums if not checksum.done()]
+        readers: tuple[Awaited, ...] = (*self._checksums, *copies)
+        self.worker.put(Order(change, on_training_thread, readers, changes_state=True))
+
+    def _record_change(self) -> None:
+        """Set ``last_change`` and ``digest``. The thread that changed the state calls this."""
+        self.last_change = self.memory.mark()
+        if self._audit:
+            digest = hashlib.blake2b(digest_size=8)
+            for view in self.trainee.state():
+                digest.update(self.memory.fetch(view).data)
+            self.digest = int.from_bytes(digest.digest(), "little")

@@ -1,0 +1,130 @@
+"""Holds the sums of each open round at one rank, from the round's start to its update or its failure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ftruntime.driver.ring_bytes import HeldBytes, RingBytes, SummedBytes, adder
+from ftruntime.driver.worker import ComputesNorm
+from ftruntime.memory import Bytes
+from ftruntime.protocol.geometry import Geometry
+from ftruntime.protocol.ids import Round
+from ftruntime.protocol.plan import Plan
+from ftruntime.seams import Summing
+from ftruntime.wire import Loop
+
+from .gradients import Gradients
+from .rank_state import RankState
+from .threads import DeviceThreads
+
+SMALL_BYTES: Final = 64 << 10  # the norm of such sums takes less time than handing them to another thread
+
+
+class RoundSums:
+    """Allocates the sums of rounds, measures them, and applies them to ``state``.
+
+    rounds:  the memory of each open round
+    kept:    the finished chunks of applied rounds, which a catching-up replica may still need
+    """
+
+    def __init__(self, loop: Loop, state: RankState, gradients: Gradients, threads: DeviceThreads) -> None:
+        self._loop = loop
+        self._state = state
+        self._memory = state.memory
+        self._gradients = gradients
+        self._threads = threads
+        self._add = adder(state.trainee.dtype)
+        self._norm = (
+            state.trainee.square_norm if isinstance(state.trainee, ComputesNorm) else self._plain_norm
+        )
+        self.rounds: dict[Round, RingBytes | HeldBytes | SummedBytes] = {}
+        self.kept: dict[Round, list[Any]] = {}
+
+    def open(self, round: Round, geometry: Geometry, index: int, zeros: bool) -> None:
+        """Open a round of the protocol's ring, in which this rank is member ``index``."""
+        work = self._gradients.work
+        assert round not in self.rounds, f"round {round} is open already"
+        assert zeros or work is not None, "FTAR sums gradients that were launched"
+        grads = None if zeros or work is None else work.grads
+        self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add)
+
+    def open_external(self, plan: Plan, geometry: Geometry, buffers: Sequence[Any] | None = None) -> Summing:
+        """Open a round of an external all-reduce, which may bring its own ``buffers`` for the sums."""
+        memory = self._memory
+        gradients = self._gradients
+        work = gradients.work
+        assert plan.round not in self.rounds, f"round {plan.round} is open already"
+        assert work is not None, "what is summed was launched"
+        blocks = [b.numpy() if memory.on_cpu else b for b in buffers] if buffers else gradients.take_blocks()
+        self.rounds[plan.round] = SummedBytes(work.grads, blocks, geometry)
+        grads = work.grads if work.replaceable else [memory.tensor(block) for block in gradients.blocks]
+        sums = buffers or [memory.tensor(block) for block in blocks]
+        # The device runs behind the host, so a backward pass may still read this memory's old content (!).
+        begins = memory.mark()
+        return Summing(
+            plan.round, plan.ring(), gradients.bucket_bytes, grads, sums, events=work.events, begins=begins
+        )
+
+    def hold(self, round: Round, geometry: Geometry, index: int) -> None:
+        """Open a round whose sums this rank receives from ring member ``index`` while it catches up."""
+        assert round not in self.rounds, f"round {round} is open already"
+        self.rounds[round] = HeldBytes(self._memory.pool, geometry, index)
+
+    def drop(self, round: Round) -> bool:
+        """Free the sums of ``round``, and return whether it was open."""
+        return self.rounds.pop(round, None) is not None
+
+    def finished(self, round: Round, index: int, done: Callable[[Bytes], object]) -> None:
+        """Give finished chunk ``index`` of ``round`` to ``done``: at once, or after a copy to the host."""
+        chunk = self.kept[round][index] if round in self.kept else self._chunk(round, index)
+        if self._memory.on_cpu:
+            done(chunk)
+            return
+        last_change = self._state.last_change  # the copy must not wait for the current computation (!)
+
+        def fetch() -> None:
+            data = self._memory.fetch(chunk, last_change)
+            self._loop.call(lambda: done(data))
+
+        self._threads.tap(fetch)
+
+    def _chunk(self, round: Round, index: int) -> Any:
+        opened = self.rounds[round]
+        assert not isinstance(opened, HeldBytes), "a member of the ring is tapped"
+        return opened.finished(index)
+
+    def keep(self, round: Round, chunks: int) -> None:
+        """Keep the finished chunks of ``round`` after its update. Its gradients are freed as usual."""
+        self.kept[round] = [self._chunk(round, index) for index in range(chunks)]
+
+    def measure(self, round: Round, done: Callable[[tuple[float, ...], bool], object]) -> None:
+        """Give ``done`` the squared norm of the sums, and whether this rank's own gradient is not finite."""
+        opened = self.rounds[round]
+        dtype = self._state.trainee.dtype
+
+        def measured() -> Callable[[], object]:
+            norm = self._norm(opened.sums)
+            own = [] if isinstance(opened, HeldBytes) else opened.grads
+            at_fault = not (math.isfinite(norm) or all(self._memory.finite(grad, dtype) for grad in own))
+            return lambda: done((norm,), at_fault)
+
+        if self._memory.on_cpu and sum(map(len, opened.sums)) <= SMALL_BYTES:
+            self._loop.soon(measured())
+        else:
+            self._threads.norm(lambda: self._loop.call(measured()))
+
+    def _plain_norm(self, sums: Sequence[Any]) -> float:
+        return self._memory.norm(sums, self._state.trainee.dtype)
+
+    def apply(self, plan: Plan, scalars: Sequence[float], done: Callable[[], object]) -> list[Any]:
+        """Close the plan's round, queue the optimizer step from its sums, and return them."""
+        sums = self.rounds.pop(plan.round).sums
+        self._state.apply(sums, plan, scalars, done)
+        return sums
+
+    def resources(self) -> dict[str, int]:
+        """Count the rounds that hold memory, so that the checker can find leaks."""
+        held = sum(opened.learned for opened in self.rounds.values())
+        return {"buffers": len(self.rounds) - held + len(self.kept), "held": held}

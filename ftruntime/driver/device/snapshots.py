@@ -1,0 +1,166 @@
+"""Holds whole states in host memory: snapshots that others fetch, and states that this rank is fetching."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ftruntime.driver.checksums import range_check, range_matches
+from ftruntime.memory import Bytes
+from ftruntime.observe import say
+from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.wire import Loop
+
+from .rank_state import RankState
+from .staged_state import RangeMemory, StagedState, bounds
+from .state_copy import StateCopy
+from .threads import DeviceThreads
+
+RangePart = tuple[int, bytes]  # sent with a range: the bytes of the whole state, and ``range_check``
+
+
+class Snapshot(NamedTuple):
+    """A state that others may fetch. ``data`` gives its bytes, or None if there was no memory for them."""
+
+    copy: StateCopy
+    data: Future[Bytes | None]
+
+
+class Snapshots:
+    """Copies ``state`` for donors and checkpoints, and stages a state that arrives in ``ranges`` ranges."""
+
+    def __init__(self, loop: Loop, state: RankState, threads: DeviceThreads, ranges: int) -> None:
+        self._loop = loop
+        self._state = state
+        self._threads = threads
+        self._ranges = ranges
+        self._frozen: dict[Lineage, Snapshot] = {}
+        self._staged: dict[Lineage, StagedState] = {}
+        self._not_paused = threading.Event()
+        self._not_paused.set()
+        self.range_memory = RangeMemory(state.memory.pool, state.size_bytes, ranges)
+
+    @property
+    def state_bytes(self) -> int:
+        return self._state.size_bytes
+
+    def reserve(self) -> None:
+        """Allocate memory for one state before the rank registers, so that no copy waits for pages."""
+        _if_there_is_memory(lambda: self._state.memory.pool.reserve(self.state_bytes))
+
+    # -- states that leave -----------------------------------------------------------------------
+
+    def freeze(self, lineage: Lineage) -> None:
+        """Take a snapshot in the background. No part of the state changes before it is copied."""
+        if lineage not in self._frozen:
+            copy = self._state.begin_copy()
+            data = self._threads.copying(lambda: _if_there_is_memory(copy.make))
+            self._frozen[lineage] = Snapshot(copy, data)
+
+    @property
+    def serving(self) -> bool:
+        """Whether this rank holds a snapshot for another one."""
+        return bool(self._frozen)
+
+    def pause_serving(self, paused: bool) -> None:
+        """Suspend or resume a donor's snapshots and range checksums (``bulk_pause.py``)."""
+        if paused:
+            self._not_paused.clear()
+        else:
+            self._not_paused.set()
+        for snapshot in self._frozen.values():
+            # The copying thread works in order, and an update may need a later copy.
+            snapshot.copy.pause(paused and len(self._state.unfinished_copies()) == 1)
+
+    def release(self, lineage: Lineage) -> None:
+        """Drop a snapshot and cancel its copy, which would delay the next copy and the step."""
+        snapshot = self._frozen.pop(lineage, None)
+        if snapshot is not None:
+            snapshot.copy.give_up()
+
+    def range_data(
+        self, lineage: Lineage, index: int, done: Callable[[RangePart, memoryview | None], object]
+    ) -> None:
+        """Call ``done`` with range ``index`` of a snapshot and its ``RangePart`` once the copy is complete,
+        or with None if there was no memory for the copy."""
+        snapshot = self._frozen.get(lineage)
+        if snapshot is None:
+            return
+
+        def cut() -> None:
+            data = snapshot.data.result()
+            if data is None:
+                self._loop.call(lambda: done((0, b""), None))
+                return
+            part = data[bounds(len(data), self._ranges, index)]
+            check = range_check(part, self._not_paused.wait)
+            self._loop.call(lambda: done((len(data), check), part.data))
+
+        self._threads.transfer(cut)
+
+    def copy_for_checkpoint(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
+        """Copy the current state before it can change, and pass it to ``done`` on the copying thread.
+
+        With ``why_not``, or without memory, ``done`` gets None and the reason, still in the order of calls.
+        """
+        make = None if why_not else self._state.begin_copy().make
+
+        def copy() -> None:
+            reason = why_not
+            data = None
+            try:
+                data = None if make is None else make()
+            except MemoryError as error:
+                reason = f"no memory for a copy of the state: {error}"
+            done(data, reason)
+
+        self._threads.copying(copy)
+
+    # -- states that arrive ----------------------------------------------------------------------
+
+    def check_range(self, index: int, part: object, data: memoryview, done: Callable[[bool], object]) -> None:
+        """Tell ``done`` whether range ``index`` matches the ``RangePart`` that came with it."""
+        where = bounds(self.state_bytes, self._ranges, index)
+
+        def check() -> None:
+            size, checksum = part if isinstance(part, list) and len(part) == 2 else (None, None)
+            fits = (size, len(data)) == (self.state_bytes, where.stop - where.start)
+            intact = fits and range_matches(np.frombuffer(data, np.uint8), checksum)
+            self._loop.call(lambda: done(intact))
+
+        self._threads.transfer(check)
+
+    def stage(self, lineage: Lineage, index: int, data: memoryview) -> None:
+        """Keep a range that has arrived and was checked."""
+        if lineage not in self._staged:
+            self._staged[lineage] = StagedState(self.state_bytes, self._ranges)
+        self._staged[lineage].keep(index, data)
+
+    def stage_whole(self, lineage: Lineage, data: Bytes) -> None:
+        staged = self._staged[lineage] = StagedState(self.state_bytes, self._ranges)
+        staged.keep_all(data)
+
+    def unstage(self, lineage: Lineage) -> None:
+        self._staged.pop(lineage, None)
+
+    def install(self, step: Step, lineage: Lineage, done: Callable[[], object]) -> None:
+        """Replace the rank's state by the staged one, and call ``done`` on the loop afterwards."""
+        self._state.install(self._staged.pop(lineage), step, lineage, done)
+
+    def resources(self) -> dict[str, int]:
+        """Count the states that hold memory, so that the checker can find leaks."""
+        return {"frozen": len(self._frozen), "staged": len(self._staged)}
+
+
+def _if_there_is_memory(allocate: Callable[[], Any]) -> Any:
+    """Return the result of ``allocate``, or warn and return None on MemoryError. A rank that lacks the
+    memory to serve others keeps training."""
+    try:
+        return allocate()
+    except MemoryError as error:
+        say(f"no memory for a copy of the state, so nobody can fetch it here: {error}")
+        return None

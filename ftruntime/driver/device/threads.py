@@ -1,0 +1,56 @@
+"""The background threads of a rank, one for each kind of work that must not wait for another kind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+from ftruntime.wire import Loop
+
+
+class BackgroundThread:
+    """Runs tasks in order on one thread, and passes any exception of a task to ``failed``."""
+
+    def __init__(self, name: str, failed: Callable[[BaseException], object]) -> None:
+        self._failed = failed
+        self._executor = ThreadPoolExecutor(1, name)
+
+    def __call__(self, task: Callable[[], Any]) -> Future[Any]:
+        future = self._executor.submit(task)
+        future.add_done_callback(self._report_error)
+        return future
+
+    def _report_error(self, future: Future[Any]) -> None:
+        error = None if future.cancelled() else future.exception()
+        if error is not None:
+            self._failed(error)
+
+    def close(self) -> None:
+        self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+class DeviceThreads:
+    """Holds the threads that use a rank's device. ``failed`` is called on the loop when a task raises."""
+
+    def __init__(self, loop: Loop, failed: Callable[[BaseException], object]) -> None:
+        def thread(name: str) -> BackgroundThread:
+            return BackgroundThread(name, lambda error: loop.call(lambda: failed(error)))
+
+        # A step waits for copies and never for ranges (!). A vote waits for norms, and for neither (!).
+        self.copying = thread("ft-copy")
+        self.transfer = thread("ft-range")
+        self.norm = thread("ft-norm")
+        # Sums for a catching-up replica must not queue behind a snapshot.
+        self.tap = thread("ft-tap")
+        # Short checks of gradients must not queue behind checksums.
+        self.gradient_check = thread("ft-check")
+        self.checksum = thread("ft-checksum")
+
+    def by_name(self) -> dict[str, BackgroundThread]:
+        """Return the threads under the names that the watchdog prints."""
+        return {name.replace("_", " "): thread for name, thread in vars(self).items()}
+
+    def close(self) -> None:
+        for thread in self.by_name().values():
+            thread.close()
