@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks.ftar import hardware
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).resolve().parents[2]
 pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
 pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")

@@ -21,6 +21,8 @@ from benchmarks.scale.peer_figures import (
     times_text,
 )
 
+pytestmark = pytest.mark.real_time
+
 EMULATOR = Row("emulate", "emulate", 12, 98_304, bytes_a_rank=1024, step_seconds=10)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from .mutants import FILES, name_of, run, run_file
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.real_time
+
 PACKAGE = Path(__file__).resolve().parents[1] / "third_party"
 SHUFFLED = "tests/test_conformance.py::TestShuffled"
 RESTARTS = "test_g5_a_job_with_restarts_reads_what_one_without_does"

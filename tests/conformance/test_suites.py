@@ -23,6 +23,8 @@ from ftruntime.protocol import store
 
 from .memory_store import MemoryStore
 
+pytestmark = pytest.mark.real_time
+
 SUITES = [
     AllReduceConformance,
     ConsensusStoreConformance,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from ftruntime.driver import Driver, Settings
 from ftruntime.protocol.events import BucketReady
 from ftruntime.stores import Where
@@ -12,6 +14,8 @@ from tests.stores.served import TOKEN
 
 from .cluster import CONFIG
 from .toy import Toy
+
+pytestmark = pytest.mark.real_time
 
 
 def launch(driver, round, reuse):

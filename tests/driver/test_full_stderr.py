@@ -11,6 +11,8 @@ import pytest
 from ftruntime.driver.process import FOR_GOOD, OWN_FAULT
 from tests.stores.served import ROOT, TOKEN
 
+pytestmark = pytest.mark.real_time
+
 PROGRAM = f"""
 import threading
 from ftruntime.driver import Driver, Settings

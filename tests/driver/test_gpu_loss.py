@@ -19,6 +19,8 @@ from tests.wire.pair import turn_until
 
 from .test_nodes import Site, running
 
+pytestmark = pytest.mark.real_time
+
 SINGLE = ShrinkRules(((0,), (1,), (2,), (3,)), (2, 3, 4))
 PAIRS = ShrinkRules(((0, 1), (2, 3)), (1, 2))
 

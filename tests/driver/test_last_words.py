@@ -15,6 +15,8 @@ from .cluster import CONFIG
 from .rank import train
 from .toy import Toy
 
+pytestmark = pytest.mark.real_time
+
 torch = pytest.importorskip("torch")
 STEPS = 4
 

@@ -33,6 +33,8 @@ from tests.wire.pair import turn_until
 from .cluster import CONFIG
 from .toy import Toy
 
+pytestmark = pytest.mark.real_time
+
 
 def test_a_stuck_thread_is_named_with_its_line_unless_the_script_has_paused(monkeypatch):
     monkeypatch.setattr(watchdog, "TICK_S", 0.002)

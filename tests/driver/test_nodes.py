@@ -20,6 +20,8 @@ from ftruntime.wire import Endpoint, Loop
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
+pytestmark = pytest.mark.real_time
+
 
 class Site:
     """Two replicas of two nodes with two ranks each. Nodes are named by letters."""

@@ -15,7 +15,7 @@ from tests.stores.served import TOKEN
 from .cluster import Cluster
 from .hosts import EtcdHost
 
-pytestmark = [needs_etcd, pytest.mark.slow]
+pytestmark = [needs_etcd, pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.stores.served import TOKEN
 from .cluster import CONFIG, Cluster
 from .hosts import TcpHost
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def test_members_fill_the_store_that_takes_the_place_of_a_dead_one(tmp_path):

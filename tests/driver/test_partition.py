@@ -7,7 +7,7 @@ import pytest
 from .cluster import Cluster
 from .namespace import STORE, address, namespace
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def test_a_replica_is_cut_off_from_its_peers_from_the_store_and_from_both(tmp_path):

@@ -11,7 +11,7 @@ from faultinject import POINTS
 from .cases import ELSEWHERE, Case, dealt, every_death, every_stop
 from .game import Game
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 # A survivor gives a round up for certain only if the first death comes before it has all gradients.
 DEATHS = [

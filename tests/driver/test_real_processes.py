@@ -9,6 +9,8 @@ import pytest
 
 from ftruntime.launch import ProcessState
 
+pytestmark = pytest.mark.real_time
+
 
 def test_a_rank_that_is_killed_costs_its_replica_and_nobody_else(cluster):
     cluster.everyone(3)

@@ -13,7 +13,7 @@ from .launched import Launched
 from .namespace import namespace
 from .schedulers import EXAMPLES, assert_saved, lose_a_host, made_hosts, start_pods
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def test_manifests_fit_the_schemas_of_kubernetes():

@@ -14,6 +14,8 @@ from tests.stores.served import TOKEN
 from .cluster import CONFIG
 from .toy import Toy
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.parametrize(
     ("store", "reason"), [("127.0.0.1:9", "connection refused"), ("tcp://127.0.0.1:9", "Connection refused")]

@@ -12,6 +12,8 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing
 from ftruntime.wire import Loop
 
+pytestmark = pytest.mark.real_time
+
 ME, PEER = MemberId(0, 1), MemberId(1, 1)
 
 

@@ -15,6 +15,8 @@ from tests.stores.served import TOKEN
 
 from .cluster import CONFIG
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def config():

@@ -9,6 +9,8 @@ import time
 import psutil
 import pytest
 
+pytestmark = pytest.mark.real_time
+
 POOL = """
 import multiprocessing, sys, time
 from concurrent.futures import ProcessPoolExecutor

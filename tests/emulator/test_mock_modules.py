@@ -16,6 +16,8 @@ from torch import nn  # noqa: E402
 from emulator import mock_modules  # noqa: E402
 from emulator.modules import footprint  # noqa: E402
 
+pytestmark = pytest.mark.real_time
+
 
 class Residual(nn.Module):
     def __init__(self, width):

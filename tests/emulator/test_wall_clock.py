@@ -20,6 +20,8 @@ from fthsdp.cli import main
 
 from .real_run import LIMIT_S, RealRun
 
+pytestmark = pytest.mark.real_time
+
 LEASE_S = 90.0
 MANY = 5_000  # steps: more than any of these runs makes
 

@@ -14,7 +14,7 @@ import pytest
 
 from .real_run import SPEED, RealRun
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 LEASE_S = 90.0
 MANY = 5_000

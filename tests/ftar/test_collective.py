@@ -20,6 +20,8 @@ from ftruntime.seams import Summing
 
 from .ranks import Ranks
 
+pytestmark = pytest.mark.real_time
+
 HOST = "127.0.0.1"
 PATIENCE_S = 60.0
 

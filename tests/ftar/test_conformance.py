@@ -12,6 +12,8 @@ from ftruntime.ftar.device.processor import Processor
 from ftruntime.ftar.library.collective import Collective, Nccl
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 
+pytestmark = pytest.mark.real_time
+
 EVERYTHING = frozenset({"bfloat16", "float16", "names"})
 
 

@@ -22,6 +22,8 @@ from ftruntime.protocol.geometry import geometry
 
 from .members import Members, gradients, wait_until, zeros
 
+pytestmark = pytest.mark.real_time
+
 both_loops = pytest.mark.parametrize("loop", ["python", "native"])
 
 

@@ -24,6 +24,8 @@ from ftruntime.protocol.messages import Chunk, Join
 
 from .members import Members
 
+pytestmark = pytest.mark.real_time
+
 SIZES = [4 * 900, 4 * 3]
 both_loops = pytest.mark.parametrize("loop", ["python", "native"])
 IMPATIENT = Patience(chunk=0.5, kernel=20.0, retries=5)

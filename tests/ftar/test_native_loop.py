@@ -28,6 +28,8 @@ from ftruntime.seams import Summing
 
 from .members import UNLIMITED, Members, wait_until
 
+pytestmark = pytest.mark.real_time
+
 SIZES = (4 * 900, 4 * 3)
 A, B, C = (MemberId(replica, 1) for replica in range(3))
 

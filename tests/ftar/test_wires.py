@@ -21,6 +21,8 @@ from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.quick
 class TestMemoryWire(WireConformance):

@@ -11,7 +11,7 @@ from tests.driver.cluster import CONFIG, Cluster
 
 from .test_live import _log, _look, _metric
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.fixture

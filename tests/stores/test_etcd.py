@@ -25,7 +25,7 @@ from ftruntime.wire import PeerIdentity
 from .etcd import Etcd, needs_etcd
 from .served import TOKEN
 
-pytestmark = needs_etcd
+pytestmark = [needs_etcd, pytest.mark.real_time]
 
 
 def reach(loop, endpoint, callbacks):

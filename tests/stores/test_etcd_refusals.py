@@ -13,6 +13,8 @@ from tests.driver.launched import Launched
 
 from .etcd import Etcd, needs_etcd
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.slow
 @needs_etcd

@@ -11,6 +11,8 @@ from torch.distributed import TCPStore
 
 from ftruntime.stores.tcp import line
 
+pytestmark = pytest.mark.real_time
+
 
 class Silent:
     """A way to ``port`` on which nothing passes any more once ``stands`` is set."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 
+import pytest
+
 from ftruntime.protocol import store as s
 from ftruntime.stores import EmbeddedClient, StoreCallbacks, client
 from ftruntime.wire import Loop, PeerIdentity
@@ -11,6 +13,8 @@ from tests.driver.namespace import STORE, address, namespace
 from tests.wire.pair import Pair, turn_until
 
 from .served import TOKEN, start_store
+
+pytestmark = pytest.mark.real_time
 
 
 def test_a_store_whose_host_has_vanished_is_dialled_anew(tmp_path, monkeypatch):

@@ -22,6 +22,8 @@ from torch.testing import assert_close  # noqa: E402
 from .running import ROOT, end_equal  # noqa: E402
 from .scripts import loss_of, two_optimizers  # noqa: E402
 
+pytestmark = pytest.mark.real_time
+
 
 def run(folder, *names):
     command = [sys.executable, "-m", "tests.train.jobs", str(folder), *names]

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 
 from .running import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.real_time]
 
 
 def benchmark(command):

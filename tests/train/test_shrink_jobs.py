@@ -9,6 +9,8 @@ pytest.importorskip("torch")
 
 from .running import ROOT
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.slow
 def test_shrunk_replicas_train_the_same_model_or_refuse(tmp_path):

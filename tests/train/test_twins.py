@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 
 from .running import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 SCRIPTS = """
 import runpy, sys
 sys.path.insert(0, sys.argv[1])

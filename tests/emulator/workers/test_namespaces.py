@@ -13,6 +13,8 @@ import pytest
 
 from .test_workers import ENV, LONG_S, command, run
 
+pytestmark = pytest.mark.real_time
+
 NETWORK = "10.77.31"
 
 

@@ -18,6 +18,8 @@ import pytest
 
 from emulator.workers.ports import free_port
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).resolve().parents[3]
 JOB = [
     "--replicas",
