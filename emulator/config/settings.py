@@ -37,21 +37,22 @@ MOST_FAULTS = (
 STOP_HOURS, STOP_FACTOR = 24.0, 20.0
 CGROUP_LIMIT = Path("/sys/fs/cgroup/memory.max")  # what a container may use, which the host does not show
 
+JOB = JobConfig()  # defines the type, the default and the meaning of the settings that a real job has too
+
 Faults = Schedule | Iterator[tuple[AnyFault, ...]]
 
 
 class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An emulation. Equal settings (and faults) give equal traces.
 
-    replicas, ranks_per_replica:  R replicas of W ranks
+    Fields that ``JobConfig`` has too are defined there. Only ``min_replicas`` has another default here.
+
     steps:              the run ends when this step is committed
     agreed_end:         replicas are asked for ``steps``: the run ends when each has ended well, or is down
     faults:             "none", "table" (drawn from the table of causes), or the path of a schedule
     mtbf_minutes:       for "table": virtual minutes between failures; None: the published figure, scaled
-    min_replicas:       fewer contributors do not train; None becomes half of the replicas
+    min_replicas:       None becomes half of the replicas, whereas a real job trains on with one
     buckets, bucket_mib, chunk_mib, slots:  FTAR: gradient buckets of a rank, chunks, chunks in flight
-    streams:            streams of the data; 0: 8 x replicas
-    checkpoint_every:   steps between checkpoints; 0: none
     step_seconds:       forward and backward of ``samples_per_step`` samples, virtual
     jitter:             share by which a replica's step may be longer or shorter
     corpus:             text files; none: documents made by faker in ``locales`` (none: several)
@@ -80,36 +81,36 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """
 
-    replicas: int = 12
-    ranks_per_replica: int = 64
+    replicas: int = JOB.replicas
+    ranks_per_replica: int = JOB.ranks_per_replica
     steps: int = 200
     seed: int = 0
     faults: str = "none"
     mtbf_minutes: float | None = None
     fidelity: Literal["fingerprint", "tensor"] = "fingerprint"
-    catch_up: Literal["tap", "zeros"] = "tap"
-    gradient_retention: Literal["device", "host", "none"] = "device"
+    catch_up: Literal["tap", "zeros"] = JOB.catch_up.mode
+    gradient_retention: Literal["device", "host", "none"] = JOB.gradient_retention
     min_replicas: int | None = None
     buckets: int = 1
     bucket_mib: int = 96
-    chunk_mib: int = 8
-    slots: int = 8
-    streams: int = 0
-    samples_per_step: int = 8
-    batch: Literal["elastic", "constant"] = "elastic"
-    microbatch: int = 1
-    recompute_every: int = 0
-    duplicate_every: int = 0
-    stragglers: Literal["ignore", "name", "ease", "replace"] = "ignore"
-    checkpoint_every: int = 0
-    divisor: Literal["contributors", "replicas"] = "contributors"
-    lr_scaling: Literal["none", "linear", "sqrt"] = "sqrt"
+    chunk_mib: int = JOB.ftar.chunk_bytes >> 20
+    slots: int = JOB.ftar.slots
+    streams: int = JOB.streams
+    samples_per_step: int = JOB.samples_per_step
+    batch: Literal["elastic", "constant"] = JOB.batch
+    microbatch: int = JOB.microbatch
+    recompute_every: int = JOB.recompute_every
+    duplicate_every: int = JOB.duplicate_every
+    stragglers: Literal["ignore", "name", "ease", "replace"] = JOB.stragglers
+    checkpoint_every: int = JOB.checkpoint_every
+    divisor: Literal["contributors", "replicas"] = JOB.divisor
+    lr_scaling: Literal["none", "linear", "sqrt"] = JOB.lr_scaling
     step_seconds: float = 20.0
     jitter: float = 0.0
     corpus: tuple[str, ...] = ()
     locales: tuple[str, ...] = ()
     max_virtual_hours: float | None = None
-    fan_out: int = 32
+    fan_out: int = JOB.fan_out
     restart_seconds: float | None = None
     restart_ranks: int = 0
     on_gpu_loss: Literal["restart", "shrink"] = "restart"

@@ -70,6 +70,7 @@ def summary(
         "ranks": settings.ranks,
         "replicas": settings.replicas,
         "ranks_per_replica": settings.ranks_per_replica,
+        "min_replicas": settings.overrides.get("min_replicas", settings.min_replicas),
         "seed": settings.seed,
         "steps_committed": counts.steps_committed,
         "step_reached": counts.step_reached,
@@ -136,6 +137,7 @@ def _run_table(s: Mapping[str, Any]) -> Table:
     table = _table(f"{s['replicas']} replicas x {s['ranks_per_replica']} ranks = {s['ranks']:,} ranks")
     table.show_header = False
     rate = s["virtual_seconds"] / s["wall_seconds"] if s["wall_seconds"] else 0.0
+    table.add_row("min_replicas", f"{s['min_replicas']} (with fewer replicas nobody trains)")
     table.add_row("steps committed", f"{s['steps_committed']:,} in {s['rounds']:,} rounds")
     table.add_row("virtual time", f"{clock(s['virtual_seconds'])} ({s['step_seconds']:.1f} s a step)")
     wall = f"{s['wall_seconds']:.1f} s ({rate:,.0f} x), check {s['check_seconds']:.1f} s"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import get_type_hints
+
 import pytest
 
 from emulator.config import settings as settings_module
-from emulator.config.settings import RunSettings
+from emulator.config.settings import SAME_NAME, RunSettings
 from emulator.config.settings_file import make_settings, to_json
 from faultinject import Schedule, ScheduleError
 from ftruntime.protocol.config import JobConfig, check
@@ -234,3 +236,12 @@ def test_against_real_time_answers_may_take_as_long_as_a_busy_machine_needs():
     fast = make_settings({"clock": "wall", "speed": 40.0}).job_config().timeouts
     assert (fast.seal, fast.store, fast.range, fast.chunk) == (20.0, 20.0, 20.0, 20.0)
     assert make_settings({"clock": "wall"}).job_config() == make_settings({}).job_config()
+
+
+def test_settings_that_a_real_job_has_too_have_its_types_and_defaults():
+    """The default of ``min_replicas`` differs, and both defaults are released."""
+    own, real = get_type_hints(RunSettings), get_type_hints(JobConfig)
+    shared = [name for name in SAME_NAME if name != "min_replicas"]
+    assert len(shared) >= 14
+    assert {name: own[name] for name in shared} == {name: real[name] for name in shared}
+    assert RunSettings(min_replicas=1, step_seconds=1).job_config() == JobConfig()
