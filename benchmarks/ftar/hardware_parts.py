@@ -365,7 +365,7 @@ def _offload(pipe: Connection, options: Options) -> None:
 
 
 def _steps(device: str, layers: int, width: int) -> Row:
-    from ftruntime.train.model.copy_lanes import lane_of
+    from ftruntime.train.model.copy_lanes import copy_queue_of
     from ftruntime.train.state.offload import Offload
 
     def made() -> tuple[list[nn.Parameter], torch.optim.Optimizer]:
@@ -378,7 +378,7 @@ def _steps(device: str, layers: int, width: int) -> Row:
         return params, optimizer
 
     (plain, optimizer), (other, carried) = made(), made()
-    offload = Offload(carried, [[param] for param in other], lane_of(torch.device(device)))
+    offload = Offload(carried, [[param] for param in other], copy_queue_of(torch.device(device)))
 
     def step() -> None:
         for param in other:

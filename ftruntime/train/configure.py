@@ -1,4 +1,4 @@
-"""The ``JobConfig`` that follows from a model, the environment and the arguments of a Trainer."""
+"""Derives a job's ``JobConfig`` from the model, the environment and the arguments of the Trainer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ DEFAULTS: Final = {"stragglers": "ease"}
 def job_config(
     me: Environment, trainee: TorchTrainee, more_buckets: Sequence[int], settings: Mapping[str, Any]
 ) -> JobConfig:
-    """``settings`` take precedence; tables may be dicts. All ranks call it together. Raises ConfigError."""
+    """Return the job's configuration. ``settings`` override the defaults, and nested tables may be dicts.
+
+    All ranks of the replica call it together. Raises ConfigError.
+    """
     for name in settings.keys() - set(JobConfig.__struct_fields__):
         (close,) = difflib.get_close_matches(name, JobConfig.__struct_fields__, 1, 0)
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
@@ -55,20 +58,22 @@ def job_config(
 
 
 def _sums(me: Environment, trainee: TorchTrainee) -> str:
-    """What sums gradients between replicas."""
+    """Return the name of the all-reduce that sums gradients between replicas."""
     if me.sums == "ring" and not trainee.place.on_cpu:
         raise ConfigError("FTHSDP_SUMS is ring, which sums on the CPU: on a GPU choose ftar or nccl")
     return me.sums or ("ring" if trainee.place.on_cpu else "ftar")
 
 
 def catch_up(trainee: TorchTrainee, given: CatchUp) -> CatchUp:
-    """With as many ranges as the largest state of a rank needs. All replicas come to the same number."""
+    """Return ``given`` with enough ranges for the largest state of any rank. All replicas get the same
+    number."""
     size = max(gathered(sum(len(part) for part in trainee.state())))
     return msgspec.structs.replace(given, ranges=max(given.ranges, -(-size // RANGE_BYTES)))
 
 
 def state_digest(trainee: TorchTrainee) -> str:
-    """Of the state at all ranks of the replica. Replicas that begin with different ones cannot join."""
+    """Return a hash of the state at all ranks of the replica. Only replicas with equal hashes can join a
+    job."""
     digest = hashlib.blake2b(digest_size=16)
     for part in trainee.state():
         digest.update(trainee.place.fetch(part).data)

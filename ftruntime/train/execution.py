@@ -1,4 +1,4 @@
-"""What connects a Trainer to its job. A rehearsal on mock GPUs puts a subclass in ``Trainer.execution``."""
+"""Connects a Trainer to its job. A rehearsal on mock GPUs puts a subclass in ``Trainer.execution``."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ from .state.trainee import TorchTrainee
 
 
 class Execution:
-    """All ranks of a replica make one together.
+    """Creates a rank's driver and passes its work to the loop. All ranks of a replica construct it together.
 
-    audit:         audit the job even if the script does not ask for it
-    state_digest:  names a state that the driver gets in place of the trainee's, which is then neither hashed
-                   nor saved; "": it gets the trainee's
+    audit:         whether to audit the job even if the script does not ask for it
+    state_digest:  set if the driver gets a substitute for the trainee's state, and then names it;
+                   the trainee's own state is neither hashed nor saved in that case
     """
 
     audit = False
     state_digest = ""
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
-        self.me, self.trainee, self.config = me, trainee, config
+        self.me = me
+        self.trainee = trainee
+        self.config = config
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
         return Driver(settings, self.trainee, shelf, self.trainee.place)
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """What the body computes for the warm-up and for each work that the driver has ordered."""
+        """Return the work that the body computes, given the warm-up and the work that the driver has
+        ``ordered``."""
         return ordered

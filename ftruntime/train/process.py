@@ -1,6 +1,6 @@
-"""A Trainer's process as a member of the job: its configuration, initial state and driver.
+"""Makes a Trainer's process a member of the job: builds its configuration, initial state and driver.
 
-This one runs one position. ``shrink`` has the subclasses for replicas that may shrink, or have shrunk.
+The class here runs one position. ``shrink`` has subclasses for replicas that may shrink or have shrunk.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from .update import UpdateHooks
 
 
 class Script(NamedTuple):
-    """What a script gave its Trainer. ``weighted``: see ``Body``. ``settings``: of the ``JobConfig``."""
+    """Holds the arguments that a script gave its Trainer. ``settings`` are those for the ``JobConfig``."""
 
     model: nn.Module
     optimizers: Optimizers
@@ -62,10 +62,10 @@ class Script(NamedTuple):
 
 
 class RankProcess:
-    """All ranks of a replica make it, and call its methods, together. Everything raises ConfigError.
+    """Runs one rank of a replica. All ranks construct it and call its methods together. Raises ConfigError.
 
-    updated, hooks:  the module and the hooks for the trainee, which ``prepare`` then gets
-    drivers:         one for each position that this process runs, the lowest first
+    updated, hooks:  the module and hooks from which the Trainer builds the trainee for ``prepare``
+    drivers:         one driver for each position that this process runs, the lowest position first
     """
 
     body: Body
@@ -73,12 +73,19 @@ class RankProcess:
     drivers: list[Driver]
 
     def __init__(self, me: Environment, script: Script) -> None:
-        self._me, self._script, self._layout, self._feed = me, script, script.layout, script.feed
-        self.updated, self.hooks, self.audit = script.model, script.hooks, script.audit
+        self._me = me
+        self._script = script
+        self._layout = script.layout
+        self._feed = script.feed
+        self.updated = script.model
+        self.hooks = script.hooks
+        self.audit = script.audit
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
-        """Make ``body``, ``config`` and ``drivers``."""
-        me, script, self.trainee = self._me, self._script, trainee
+        """Create ``body``, ``config`` and ``drivers`` for ``trainee``."""
+        me = self._me
+        script = self._script
+        self.trainee = trainee
         self.body = Body(trainee, self._layout, self._feed, script.buffers, script.weighted)
         self.config = self._configured(self._samples(script.samples_per_step, script.accumulation))
         self._data_digest = self.config.initial_digest
@@ -93,7 +100,7 @@ class RankProcess:
             durable(me.journals / "job.json", msgspec.json.encode(self.drivers[0].config))
 
     def _samples(self, samples: int | None, accumulation: int | None) -> int:
-        """Of a replica in a step."""
+        """Return the number of samples that a replica trains in a step."""
         ranks = self._layout.batch_ranks
         if accumulation is not None and accumulation < 1:
             raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
@@ -114,7 +121,10 @@ class RankProcess:
         return samples
 
     def _configured(self, samples: int) -> JobConfig:
-        me, trainee, script, origin = self._me, self.trainee, self._script, Origin()
+        me = self._me
+        trainee = self.trainee
+        script = self._script
+        origin = Origin()
         if me.begin_with is not None:
             origin = begin_with(trainee, me.begin_with, me.position, me.ranks)
         settings = {"samples_per_step": samples, "origin": origin, "streams": len(origin.ledger)}
@@ -125,13 +135,18 @@ class RankProcess:
         return config
 
     def _tell_trainee(self) -> None:
-        me, trainee, config = self._me, self.trainee, self.config
-        trainee.address, trainee.samples_per_step = (me.replica, me.position), config.samples_per_step
+        me = self._me
+        trainee = self.trainee
+        config = self.config
+        trainee.address = (me.replica, me.position)
+        trainee.samples_per_step = config.samples_per_step
         trainee.fixed_replicas = me.replicas * (config.divisor == "replicas" and config.batch == "elastic")
 
     def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
-        """Complete ``config`` with the digest of the state. Returns the checkpoints that belong to it."""
-        me, of_data = self._me, self.config.initial_digest
+        """Add the digest of the initial state to ``config``, and return the job's checkpoint storage, if
+        any."""
+        me = self._me
+        of_data = self.config.initial_digest
         if substitute := self._execution.state_digest:
             self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
             return None
@@ -157,12 +172,20 @@ class RankProcess:
         me = self._me
         journal = None if me.journals is None else me.journals / f"{me.replica}-{position}-{me.life}.log"
         return Settings(
-            config, me.replica, position, me.life, me.store, me.token, me.interface,
-            journal=journal, audit=self.audit, observe=me.observe,
-        )  # fmt: skip
+            config,
+            me.replica,
+            position,
+            me.life,
+            me.store,
+            me.token,
+            me.interface,
+            journal=journal,
+            audit=self.audit,
+            observe=me.observe,
+        )
 
     def works(self, until: int) -> Iterator[Work]:
-        """The warm-up; then this process joins, and gets its work from the job."""
+        """Yield the warm-up, then join the job, and yield the work that the job assigns to this process."""
         return self._execution.works(self._works(until))
 
     def _works(self, until: int) -> Iterator[Work]:
@@ -185,12 +208,14 @@ class RankProcess:
             yield self._warm_up_work(self.config, self._first_ranges(self.config.samples_per_step))
 
     def _first_ranges(self, samples: int) -> Ranges:
-        """What this replica would train if it were alone."""
-        c, replica = self.config, self._me.replica
+        """Return the samples that this replica would train first if it were alone."""
+        c = self.config
+        replica = self._me.replica
         return assign(beginning(c).ledger, [replica], c.replicas, samples, c.max_stream_lag)[replica]
 
     def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
-        begins, grads = beginning(config), [self.trainee.place.take(size) for size in config.ftar.buckets]
+        begins = beginning(config)
+        grads = [self.trainee.place.take(size) for size in config.ftar.buckets]
         return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
 
     def pause(self, paused: bool, final: bool = False) -> None:
@@ -202,7 +227,7 @@ class RankProcess:
             driver.watchdog.paused = paused
 
     def stop(self) -> None:
-        """After the last step."""
+        """Shut the drivers down after the last step."""
         for driver in self.drivers:
             driver.stop()
 

@@ -114,28 +114,52 @@ class Trainer:
         self._feed = feed_of(source if data is None else data, epochs=epochs, max_damaged=max_damaged)
         # A source keeps the buckets and the state of the first release, so that its jobs can go on.
         weighted = not callable(getattr(source, "tokens", None))
-        self._ends, self._started = epochs is not None, False
+        self._ends = epochs is not None
+        self._started = False
         settings = {"job": job_name(job), "batch": batch, "checkpoint_every": save_every, **(config or {})}
         self.me = self._find_job(settings)
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
-        model, optimizers = one_module(model), Optimizers(optimizer)
+        model = one_module(model)
+        optimizers = Optimizers(optimizer)
         refuse_ddp(model)
         model = trained(model, optimizers.single or optimizers)
         self.layout = ReplicaLayout(model, mesh, self.me.position, self.me.ranks)
         self.layout.check_short_batches(epochs is not None or max_damaged > 0)
         script = Script(
-            model, optimizers, mesh, self.layout, self._feed, Buffers(model, buffers or {}, device_of(model)),
-            hooks, settings, samples_per_step, accumulation, max_norm, weighted, warm_up, offload, audit,
+            model,
+            optimizers,
+            mesh,
+            self.layout,
+            self._feed,
+            Buffers(model, buffers or {}, device_of(model)),
+            hooks,
+            settings,
+            samples_per_step,
+            accumulation,
+            max_norm,
+            weighted,
+            warm_up,
+            offload,
+            audit,
             standalone=self._standalone is not None,
-        )  # fmt: skip
+        )
         self._process = process = _process_of(self.me, script)
         self.trainee = TorchTrainee(
-            process.updated, optimizer, scheduler, [*others, *filter(None, [self._feed.state])], max_norm,
-            offload, state=state, buffers=script.buffers if weighted else None, hooks=process.hooks,
+            process.updated,
+            optimizer,
+            scheduler,
+            [*others, *filter(None, [self._feed.state])],
+            max_norm,
+            offload,
+            state=state,
+            buffers=script.buffers if weighted else None,
+            hooks=process.hooks,
             values_bytes=values_bytes,
-        )  # fmt: skip
+        )
         process.prepare(self.trainee, self.execution)
-        self._body, self.config, self.driver = process.body, process.config, process.drivers[0]
+        self._body = process.body
+        self.config = process.config
+        self.driver = process.drivers[0]
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
         saves = bool(settings["checkpoint_every"])
@@ -171,7 +195,8 @@ class Trainer:
             raise ConfigError(f"until is {until}: a job ends with step 1 at the earliest")
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
-        self._started, self._feed.until = True, until or 0
+        self._started = True
+        self._feed.until = until or 0
         self._process.pause_watchdogs(self._standalone is not None)
         with closing(Guards(self.trainee, self._body.model, self._body.groups)) as guards:
             for work in self._process.works(until or 0):
@@ -215,7 +240,9 @@ class Trainer:
         """
         if self.trainee.updating:
             raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
-        work, already, began_s = self._work, self.driver.watchdog.paused, time.monotonic()
+        work = self._work
+        already = self.driver.watchdog.paused
+        began_s = time.monotonic()
         self._process.pause_watchdogs(True)
         in_round = work is not None and work.plan is not None and not already
         if in_round:

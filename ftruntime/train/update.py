@@ -1,4 +1,4 @@
-"""What a script learns about an update, and how it takes part in one."""
+"""Defines what a script learns about an update, and the hooks by which it takes part in one."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ Schedule = Callable[[int], float | Sequence[float]]
 
 
 class UpdateHooks(NamedTuple):
-    """Functions of the script that run in every update at every rank, also while a replica catches up."""
+    """Holds the script's functions that run in every update at every rank, also while a replica catches
+    up."""
 
     lr: Schedule | None = None
     before: UpdateHook | None = None

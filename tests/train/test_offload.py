@@ -94,8 +94,8 @@ def test_the_first_bucket_comes_before_the_step_and_the_next_ones_during_it(monk
 def streams(monkeypatch):
     """Trainees that offload have a stream for it, as on a GPU."""
     with Streams() as watched:
-        lane = lanes.StreamLane(torch.device("cpu"), Stream(watched), lambda: watched.stream, pin=False)
-        monkeypatch.setattr(trainee_file, "lane_of", lambda device: lane)
+        lane = lanes.StreamCopyQueue(torch.device("cpu"), Stream(watched), lambda: watched.stream, pin=False)
+        monkeypatch.setattr(trainee_file, "copy_queue_of", lambda device: lane)
         yield watched
 
 

@@ -31,7 +31,10 @@ class Body:
     def __init__(
         self, trainee: TorchTrainee, layout: ReplicaLayout, feed: Feed, buffers: Buffers, weighted: bool
     ) -> None:
-        self._trainee, self._layout, self._feed, self._buffers = trainee, layout, feed, buffers
+        self._trainee = trainee
+        self._layout = layout
+        self._feed = feed
+        self._buffers = buffers
         self._weighted = weighted
         self.model, self.groups = self._computed()
         self._gradients = Gradients(self.model, self.groups, trainee.place, layout)
@@ -50,7 +53,8 @@ class Body:
         warm_up = work.plan is None or work.discarded
         step = (self._weighted_step if self._weighted else self._step)(work, config, warm_up)
         if work.plan is not None and not warm_up:
-            step.first_attempt, self._attempted = work.step != self._attempted, work.step
+            step.first_attempt = work.step != self._attempted
+            self._attempted = work.step
             step.main_replica = work.plan.contributors[0].replica == self._trainee.address[0]
         return step
 
@@ -78,7 +82,8 @@ class Body:
 
     def _read(self, work: Work) -> list[Batch]:
         """Two passes share one read. The first gets a copy, since the script may change its batches."""
-        kept, self._for_second_pass = self._for_second_pass, None
+        kept = self._for_second_pass
+        self._for_second_pass = None
         if work.repeated:
             self._for_second_pass = self._batches(work.ranges, work.plan)
             return copy.deepcopy(self._for_second_pass)
@@ -89,13 +94,16 @@ class Body:
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
         """Of each of this rank's microbatches."""
-        size, offset = self._feed.batch * self._layout.batch_ranks, self._layout.seed_offset
+        size = self._feed.batch * self._layout.batch_ranks
+        offset = self._layout.seed_offset
         return [(offset, r.stream, r.start + at) for r in ranges for at in range(0, r.count, size)]
 
     def _weighted_step(self, work: Work, config: JobConfig, warm_up: bool) -> Step:
         """A microbatch is seeded by its first sample: it gets the same numbers whoever trains it."""
-        batches, device = self._read(work), self._trainee.device
-        size, keys = self._feed.batch * self._layout.batch_ranks, self._seed_keys(work.ranges)
+        batches = self._read(work)
+        device = self._trainee.device
+        size = self._feed.batch * self._layout.batch_ranks
+        keys = self._seed_keys(work.ranges)
 
         def seed(index: int) -> None:
             key = keys[index] if index < len(keys) else (self._layout.seed_offset, -work.step, index)
@@ -117,7 +125,8 @@ class Body:
 
     def complete(self, work: Work, step: Step) -> None:
         """Hand over the buckets that are left. Raises ConfigError."""
-        tally, place = step.finish(), self._trainee.place
+        tally = step.finish()
+        place = self._trainee.place
         if self._waits is not None:
             self._waits.end()
         self._buffers.check()

@@ -1,4 +1,4 @@
-"""How long a rank waits for FSDP's all-gathers in its forward passes.
+"""Measures how long a rank waits for FSDP's all-gathers in its forward passes.
 
 All ranks of a sharded replica take equally long for a step. The slow one is the one that does not wait.
 """
@@ -15,7 +15,8 @@ from torch.distributed.fsdp import FSDPModule
 
 
 class GatherWaits:
-    """Takes the time before and after FSDP's own hook of each module; on an accelerator, by events."""
+    """Takes timestamps before and after FSDP's forward hook of each module, using events on an
+    accelerator."""
 
     def __init__(self, model: nn.Module, device: torch.device) -> None:
         self._device = device
@@ -27,7 +28,8 @@ class GatherWaits:
                 module.register_forward_pre_hook(hook)
 
     def begin(self) -> Callable[[], float]:
-        """A step begins. Returns what tells its seconds of waiting, once the device has finished it."""
+        """Start measuring a step. The result returns the seconds waited, once the device has finished the
+        step."""
         stamps: list[Any] = []
         self._stamps = stamps
         return lambda: sum(map(self._between, stamps[::2], stamps[1::2]))

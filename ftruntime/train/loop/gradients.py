@@ -37,11 +37,15 @@ class Gradients:
     ) -> None:
         check_model(model, groups, layout)
         _broadcast_copies(model, layout)
-        self._model, self._groups, self._place, self._layout = model, groups, place, layout
+        self._model = model
+        self._groups = groups
+        self._place = place
+        self._layout = layout
         self._params = [(WRAPPERS.sub("", name), p, p.requires_grad) for name, p in model.named_parameters()]
         self._sharded = [group.module for group in groups if isinstance(group.module, FsdpGroup)]
         self._work: Work | None = None
-        self._last, self._first_step = True, True
+        self._last = True
+        self._first_step = True
         self._reductions = Counter[int]()  # of each bucket, in the last backward pass
         self._expected = Counter[int]()
         self._being_read: dict[int, Tensor] = {}  # FSDP's newest buffer of each bucket that has had one
@@ -56,8 +60,11 @@ class Gradients:
         """Gradients go to ``work`` from now on. Earlier ones are dropped."""
         if self._first_step:
             check_schedules(self._model, self._layout)
-        self._work, self._last = work, True
-        self._reductions, self._being_read, self._sent = Counter(), {}, set()
+        self._work = work
+        self._last = True
+        self._reductions = Counter()
+        self._being_read = {}
+        self._sent = set()
         for _, param, _ in self._params:
             param.grad = None
         self._reshard()
@@ -125,7 +132,9 @@ class Gradients:
             if bucket not in self._sent:
                 self._send(work, bucket)
         self._reshard()
-        self._work, self._first_step, self._being_read = None, False, {}
+        self._work = None
+        self._first_step = False
+        self._being_read = {}
 
     def _check(self) -> None:
         for name, param, trained in self._params:
@@ -164,7 +173,8 @@ def _broadcast_copies(model: nn.Module, layout: ReplicaLayout) -> None:
     for param in model.parameters():
         groups = [layout.group(dim) for dim in layout.outside(param)]
         if isinstance(param, DTensor):
-            mesh, placements = param.device_mesh, enumerate(param.placements)
+            mesh = param.device_mesh
+            placements = enumerate(param.placements)
             groups += [mesh.get_group(i) for i, p in placements if p.is_replicate() and mesh.size(i) > 1]
         for group in groups:
             dist.broadcast(local(param), group=group, group_src=0)

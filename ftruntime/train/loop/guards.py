@@ -38,13 +38,14 @@ def refuse_ddp(model: nn.Module) -> None:
 
 
 class Guards:
-    """Watches the script that trains ``trainee``, until ``close``. Everything raises ConfigError.
+    """Watches the script that trains ``trainee`` until ``close``, and raises ConfigError for forbidden lines.
 
-    model, groups:  what the body computes with
+    ``model`` and ``groups`` are the module that the body runs and its gradient buckets.
     """
 
     def __init__(self, trainee: TorchTrainee, model: nn.Module, groups: Sequence[Group]) -> None:
-        self._trainee, self._model = trainee, model
+        self._trainee = trainee
+        self._model = model
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
         self._first = True
@@ -56,7 +57,8 @@ class Guards:
         self._handles = [param.register_post_accumulate_grad_hook(self._arrived) for param in trained]
 
     def _find_helpers(self) -> None:
-        """Objects that the script has made and not handed over."""
+        """Search the heap for gradient scalers, averaged models and DDP wrappers that the Trainer was not
+        given."""
         kinds = (GradScaler, AveragedModel, DistributedDataParallel)
         found = [one for one in gc.get_objects() if issubclass(type(one), kinds)]
         state = self._trainee.content
@@ -77,7 +79,8 @@ class Guards:
             self._grads[param] = param.grad, param.grad._version
 
     def _check_accumulated(self, param: Any) -> None:
-        """FSDP's gradients are collected in each backward pass; the others must last until the body ends."""
+        """Refuse a gradient that was reset between backward passes. FSDP's gradients are exempt, because they
+        are collected after each pass."""
         if param not in self._grads or param in self._collected:
             return
         grad, version = self._grads[param]
@@ -89,7 +92,7 @@ class Guards:
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Around the body of ``step``."""
+        """Watch the block, which is the body of ``step``, and run the remaining checks when it ends."""
         self._step = step
         with ExitStack() as stack:
             for optimizer in self._trainee.optimizers.all:
@@ -103,7 +106,8 @@ class Guards:
             elif self._first:
                 stack.enter_context(_means_refused(step))
             yield
-        self._step, self._first = None, False
+        self._step = None
+        self._first = False
         self._check_helpers()
         self._check_gradients()
         self._check_state()
@@ -165,9 +169,12 @@ def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
 
 @contextmanager
 def _means_refused(step: Step) -> Iterator[None]:
-    """With a ``source`` the loss must be a sum. No hook sees the root of a backward pass, so the function
-    is wrapped, for one body."""
-    backward, means = torch.autograd.backward, list[bool]()
+    """Refuse a backward pass on a mean inside the block, because the loss of a ``source`` must be a sum.
+
+    No hook sees the root of a backward pass, so this wraps ``torch.autograd.backward``, for one body.
+    """
+    backward = torch.autograd.backward
+    means = list[bool]()
 
     def counted(tensors: Any, *args: Any, **kwargs: Any) -> None:
         means.append(is_mean(getattr(tensors, "grad_fn", None)))

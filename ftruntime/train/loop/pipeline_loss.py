@@ -25,12 +25,16 @@ LINEAR: Final = ("ToCopyBackward0", "NegBackward0", "AddBackward0", "SubBackward
 
 @contextmanager
 def pipeline_means_refused(step: WeightedStep) -> Iterator[None]:
-    """Around the body of ``step``, which may also make the schedule. Raises ConfigError at the last stage."""
+    """Examine the losses that pipeline schedules compute inside the block, which is the body of ``step``.
+
+    The body may also construct the schedule. Raises ConfigError at the last stage if the losses are means.
+    """
     pipelining = sys.modules.get("torch.distributed.pipelining.schedules")
     if pipelining is None:
         yield
         return
-    base, losses = pipelining._PipelineSchedule, Losses()
+    base = pipelining._PipelineSchedule
+    losses = Losses()
     compute = base._compute_loss
 
     def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
@@ -48,15 +52,18 @@ def pipeline_means_refused(step: WeightedStep) -> Iterator[None]:
 
 
 class Losses:
-    """The terms of the losses of one step."""
+    """Collects the terms of one step's losses, to decide whether they are means."""
 
     def __init__(self) -> None:
-        self._means, self._has_other_terms = 0, False
+        self._means = 0
+        self._has_other_terms = False
         self._divisors: list[float] = []  # of sums that are divided by what may be their number of items
 
     def add(self, loss: Any, target: Any) -> None:
-        """Of one microbatch. A mean that is scaled down or added to other means is still a mean."""
-        nodes, labels = [getattr(loss, "grad_fn", None)], target.numel() if isinstance(target, Tensor) else 0
+        """Record the terms of one microbatch's loss. A mean that is scaled down or added to means is still
+        one."""
+        nodes = [getattr(loss, "grad_fn", None)]
+        labels = target.numel() if isinstance(target, Tensor) else 0
         for _ in range(MAX_NODES):
             if not nodes:
                 return
@@ -72,7 +79,10 @@ class Losses:
         self._has_other_terms = True
 
     def check(self, weight: Tensor | float) -> None:
-        """A mean is right if it counts as one item, and a division if it is not by the recorded items."""
+        """Raise ConfigError if the losses are means that the step's ``weight`` would divide again.
+
+        A mean is accepted if it counts as one item, and a division if its divisor is not the recorded weight.
+        """
         terms = self._means + len(self._divisors)
         if self._has_other_terms or not terms or (items := float(weight)) <= terms:
             return
@@ -84,7 +94,8 @@ class Losses:
 
 
 def _averages_samples(node: Any) -> bool:
-    """False for the mean of one element or of ``x.sum(0)``: the samples may have been summed before."""
+    """Return whether ``node`` is a mean over samples. The mean of one element or of ``x.sum(0)`` is not,
+    because the samples may have been summed before."""
     if not is_mean(node) and type(node).__name__ != "MeanBackward1":
         return False
     source = node.next_functions[0][0]
@@ -93,7 +104,10 @@ def _averages_samples(node: Any) -> bool:
 
 
 def _count_divided_by(node: Any, labels: int) -> float:
-    """As in ``/ mask.sum()`` or ``/ target.numel()``; else 0. Half of a squared error is no mean."""
+    """Return the divisor if ``node`` divides by a count, as in ``/ mask.sum()`` or ``/ target.numel()``.
+
+    Otherwise return 0. Halving a squared error, for example, does not make it a mean.
+    """
     if type(node).__name__ != "DivBackward0" or node.next_functions[1][0] is not None:
         return 0.0
     divisor = _operand(node)
@@ -103,7 +117,7 @@ def _count_divided_by(node: Any, labels: int) -> float:
 
 
 def _factor(node: Any) -> float:
-    """The constant by which a node multiplies its inputs; infinite if there is none."""
+    """Return the constant by which ``node`` multiplies its inputs, or infinity if it is not linear."""
     name = type(node).__name__
     if name in LINEAR:
         return float(getattr(node, "_saved_alpha", 1))
@@ -113,7 +127,8 @@ def _factor(node: Any) -> float:
 
 
 def _operand(node: Any) -> Any:
-    """The second one. Autograd saves a Python number as a tensor, which differs only in type promotion."""
+    """Return the second operand of ``node``. Autograd saves a Python number as a tensor, which can be told
+    from a real one only by its type promotion."""
     other = getattr(node, "_saved_other", None)
     if isinstance(other, Tensor) and other.dtype in (torch.int64, torch.float64):
         narrow = torch.empty((), dtype=torch.float32 if other.is_floating_point() else torch.int32)

@@ -30,8 +30,12 @@ class Step:
     def __init__(
         self, number: int, samples: list[bytes], last: Callable[[bool], object], warm_up: bool = False
     ) -> None:
-        self.number, self._samples, self._set_last, self.warm_up = number, samples, last, warm_up
-        self.epoch, self.batch_samples = 0, len(samples)
+        self.number = number
+        self._samples = samples
+        self._set_last = last
+        self.warm_up = warm_up
+        self.epoch = 0
+        self.batch_samples = len(samples)
         self._filler = False  # whether ``samples`` are
         self.first_attempt = self.main_replica = not warm_up
 
@@ -97,12 +101,15 @@ class WeightedStep(Step):
         accumulation: int = 1,
     ) -> None:
         super().__init__(number, [], last, warm_up)
-        self._batches, self._device, self._seed = batches, device, seed
+        self._batches = batches
+        self._device = device
+        self._seed = seed
         self.epoch = batches[0].epoch
         self._tally = Tally(sum(b.samples for b in batches), sum(len(b.damaged) for b in batches))
         self._taken = self._reported = 0  # microbatches
         self._in_backward = self._unreported = self._split = False
-        self._buffers, self._accumulation = buffers, accumulation
+        self._buffers = buffers
+        self._accumulation = accumulation
         self._before_filler: list[Tensor] | None = None
         self._report(0)
 
@@ -112,8 +119,10 @@ class WeightedStep(Step):
         if len(self._batches) > 1 or not isinstance(content, list) or not isinstance(content[0], bytes):
             raise ConfigError("step.samples is for a source of bytes: write `for batch in step:`")
         if not self._taken:
-            self._taken, self.batch_samples = 1, self._batches[0].samples
-            self._split, self._filler = True, not self.batch_samples
+            self._taken = 1
+            self.batch_samples = self._batches[0].samples
+            self._split = True
+            self._filler = not self.batch_samples
         return content
 
     @property
@@ -126,7 +135,8 @@ class WeightedStep(Step):
 
     def __iter__(self) -> Iterator[Any]:
         for index, batch in enumerate(self._batches):
-            self._taken, self.batch_samples = index + 1, batch.samples
+            self._taken = index + 1
+            self.batch_samples = batch.samples
             self._set_last(self._taken == len(self._batches))
             self._seed(index)
             yield batch.content if self._device.type == "cpu" else tree_map(self._moved, batch.content)

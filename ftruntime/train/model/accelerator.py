@@ -1,7 +1,7 @@
-"""A rank that trains on an accelerator: all lines of the training side that need one are here and in
-``lanes.StreamLane``.
+"""Selects a rank's accelerator and manages its memory.
 
-They go through torch's device-agnostic interface. None of them has been run on a GPU yet (docs/results.md).
+All training code that needs an accelerator is here and in ``copy_lanes.StreamCopyQueue``. It uses torch's
+device-agnostic interface, and has not been run on a GPU yet (docs/results.md).
 """
 
 from __future__ import annotations
@@ -27,8 +27,11 @@ from .stand_in import emulated
 
 
 def local_device() -> torch.device:
-    """The device of this process, which becomes the present one: the accelerator LOCAL_RANK, or the CPU where
-    there is none or nothing is computed. Where there are more ranks than accelerators, they share them."""
+    """Return this process's device and make it the current one.
+
+    That is accelerator number LOCAL_RANK, or the CPU if there is no accelerator or the model is emulated. If
+    there are more ranks than accelerators, ranks share them.
+    """
     found = None if emulated() else torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         return torch.device("cpu")
@@ -38,14 +41,15 @@ def local_device() -> torch.device:
 
 
 def backend_of(device: torch.device) -> str:
-    """Of the process group of a replica. Beside NCCL there is gloo for what is on the host."""
+    """Return the back end for a replica's process group: the device's library, plus gloo for host tensors."""
     if device.type == "cpu":
         return "gloo"
     return f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
 
 
 def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
-    """The ranks of ``mesh`` for tensors in memory of the host, as checkpoints have them. No group is made."""
+    """Return a CPU mesh with the ranks of ``mesh``, for the tensors of checkpoints. It has no process
+    group."""
     if mesh.device_type == "cpu":
         return mesh
     names = mesh.mesh_dim_names
@@ -53,23 +57,24 @@ def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
 
 
 def place_of(device: torch.device) -> ComputeMemory:
-    """The memory of a rank whose parameters are on ``device``."""
+    """Return the memory manager for a rank whose parameters are on ``device``."""
     return OnHost() if device.type == "cpu" else OnDevice(device)
 
 
 class OnDevice:
-    """An accelerator's memory. States are copied to pinned memory by a stream beside the computing one."""
+    """Manages an accelerator's memory for the driver. A side stream copies states to pinned host memory."""
 
     on_cpu = False
 
     def __init__(self, device: torch.device) -> None:
-        self.device, self._device = str(device), device
+        self.device = str(device)
+        self._device = device
         self.pool = Pool(pinned)
         self._of_thread = threading.local()
 
     @property
     def _side(self) -> torch.Stream:
-        """This thread's copy stream. A stream that is entered keeps the one that it displaced in itself, so
+        """Return this thread's copy stream. Entering a stream stores the previous stream in the object, so
         threads cannot share one (!)."""
         if not hasattr(self._of_thread, "stream"):
             self._of_thread.stream = torch.Stream(self._device)
@@ -99,14 +104,16 @@ class OnDevice:
             return as_tensor(block).cpu().numpy()
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
-        """Only the calling thread waits, and nothing that is computed does."""
+        """Copy ``part`` to the host once the event ``after`` is over. Only the calling thread waits for the
+        copy."""
         self._side.wait_event(after)
         with self._side:
             torch.from_numpy(into).copy_(as_tensor(part), non_blocking=True)
         self._side.synchronize()
 
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
-        source, at = torch.from_numpy(state), 0
+        source = torch.from_numpy(state)
+        at = 0
         for part in parts:
             as_tensor(part).copy_(source[at : at + len(part)])
             at += len(part)
@@ -119,5 +126,5 @@ class OnDevice:
 
 
 def as_tensor(block: Any) -> Tensor:
-    """Bytes, wherever they are, without a copy."""
+    """Return a block of host or device bytes as a tensor, without copying it."""
     return block if isinstance(block, Tensor) else torch.from_numpy(np.frombuffer(block, np.uint8))

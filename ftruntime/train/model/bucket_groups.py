@@ -1,4 +1,4 @@
-"""How a model's gradients become buckets: which parameters each has, and where they are in it.
+"""Divides a model's gradients into buckets, and records where each parameter lies in its bucket.
 
 Each FSDP2 parameter group is a bucket: the flat reduced shard of its trained parameters. Parameters outside
 FSDP are cut into buckets of some megabytes. Buckets are numbered in the order in which a backward pass
@@ -28,7 +28,7 @@ WRAPPERS = re.compile(
 
 
 class Piece(NamedTuple):
-    """The local shard of ``param``: elements [start, start + numel) of its bucket."""
+    """The span of a bucket, ``numel`` elements from ``start``, that holds the local gradient of ``param``."""
 
     param: nn.Parameter
     start: int
@@ -36,7 +36,8 @@ class Piece(NamedTuple):
 
 
 class Group(NamedTuple):
-    """One bucket. ``module`` has the methods of ``FsdpGroup``; None for parameters outside FSDP."""
+    """One gradient bucket. ``module`` is the ``FsdpGroup`` that fills it, or None for parameters outside
+    FSDP."""
 
     elements: int
     pieces: tuple[Piece, ...]
@@ -45,32 +46,35 @@ class Group(NamedTuple):
 
 @runtime_checkable
 class Grouped(Protocol):
-    """A model that says itself what its buckets are."""
+    """A model that defines its own gradient buckets."""
 
     def groups(self) -> list[Group]: ...
 
 
 def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:
-    """``model``, or a container of the pipeline stages of this rank. ``WRAPPERS`` removes its prefixes."""
+    """Return ``model`` as one module, wrapping a list of this rank's pipeline stages in a container.
+
+    ``WRAPPERS`` removes the container's prefixes from parameter names.
+    """
     if isinstance(model, nn.Module):
         return model
     return nn.ModuleDict({f"_model_part_{index}": part for index, part in enumerate(model)})
 
 
 def local(tensor: Tensor) -> Tensor:
-    """This rank's shard of ``tensor``, sharing its memory."""
+    """Return this rank's shard of ``tensor``, detached and sharing its memory."""
     tensor = tensor.detach()
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
 
 
 def device_of(model: nn.Module) -> torch.device:
-    """Where its parameters are; of one that has none: the CPU."""
+    """Return the device of the model's parameters, or the CPU if it has none."""
     first = next(iter(model.parameters()), None)
     return torch.device("cpu") if first is None else local(first).device
 
 
 def groups_of(model: nn.Module) -> list[Group]:
-    """The buckets of ``model``. Raises ConfigError for a model that cannot be trained, with the reason."""
+    """Return the gradient buckets of ``model``. Raises ConfigError if the model cannot be trained."""
     _check(model)
     if isinstance(model, Grouped) and callable(model.groups):  # in a ResNet it is a number
         return model.groups()
@@ -87,7 +91,7 @@ def groups_of(model: nn.Module) -> list[Group]:
 
 
 def _padded(groups: list[Group], device: torch.device) -> list[Group]:
-    """With empty buckets at the end, so that all pipeline stages have equally many, as logs assume."""
+    """Append empty buckets until all pipeline stages have equally many, as the event logs assume."""
     only_nccl = dist.is_initialized() and "cpu" not in dist.get_backend_config()
     most = torch.tensor(len(groups), device=device if only_nccl else "cpu")
     if dist.is_initialized():
@@ -110,13 +114,14 @@ def _plain(params: list[nn.Parameter]) -> Iterator[Group]:
         start += pieces[-1].numel
         if start * 4 >= PLAIN_BYTES:
             yield Group(start, tuple(pieces), None)
-            pieces, start = [], 0
+            pieces = []
+            start = 0
     if pieces:
         yield Group(max(start, 1), tuple(pieces), None)
 
 
 def _check(model: nn.Module) -> None:
-    """Refuses parameters that the state cannot hold."""
+    """Raise ConfigError for a parameter whose device, type or memory layout is not supported."""
     device = device_of(model)
     for name, param in model.named_parameters():
         shard = local(param)

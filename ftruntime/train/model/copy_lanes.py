@@ -1,12 +1,12 @@
-"""Copies between host and device, beside whatever computes (docs/driver.md).
+"""Copies tensors between host and device, concurrently with computation (docs/driver.md).
 
-    lane        device  copies are carried out by
-    ----------  ------  ------------------------------------------------------------------------
-    ThreadLane  host    a thread; the host's own memory is the device's
-    StreamLane  GPU     a stream of its own, beside those of the backward pass and of FTAR
+    queue            device  copies are carried out by
+    ---------------  ------  -------------------------------------------------------------------
+    ThreadCopyQueue  CPU     a thread; host and device memory are the same
+    StreamCopyQueue  GPU     a stream of its own, beside those of the backward pass and of FTAR
 
-A lane carries copies out in the order in which they were asked for, each after all that was computed by then.
-Whoever computes waits by ``before_next``, which on a GPU holds up the device's next work and no thread.
+A queue runs copies in the order of submission, each after all computation that was queued before it. The
+training thread waits with ``before_next``, which on a GPU delays the device's next work and blocks no thread.
 """
 
 from __future__ import annotations
@@ -26,41 +26,42 @@ Pairs: TypeAlias = Sequence[tuple[Tensor, Tensor]]  # (where to, where from)
 
 
 class Copied(Protocol):
-    """Copies that were asked for."""
+    """A handle for copies that were submitted to a queue."""
 
     def before_next(self) -> None:
-        """What is computed from now on comes after them."""
+        """Make all later computation wait for the copies."""
 
     def wait(self) -> None:
-        """Return when they are done: what they brought to the host can be read."""
+        """Block until the copies are complete, so that the host can read their results."""
 
 
-class Lane(Protocol):
-    """Where copies are carried out."""
+class CopyQueue(Protocol):
+    """Runs copies between host and device in the background, in the order of submission."""
 
     def home(self, tensor: Tensor) -> Tensor:
-        """Memory of the host for ``tensor``, which copies reach without a detour."""
+        """Return the content of ``tensor`` in host memory that the device can copy to and from directly."""
 
     def copy(self, pairs: Pairs) -> Copied:
-        """Copy each second tensor into the first. Both must live until the copies are done."""
+        """Start copying the second tensor of each pair into the first. Both must live until the copy is
+        done."""
 
 
-def lane_of(device: torch.device) -> Lane:
-    """The lane of a rank whose parameters are on ``device``."""
+def copy_queue_of(device: torch.device) -> CopyQueue:
+    """Return a copy queue for a rank whose parameters are on ``device``."""
     if device.type == "cpu":
-        return ThreadLane()
+        return ThreadCopyQueue()
     stream = torch.Stream(device)
-    return StreamLane(device, stream, lambda: torch.accelerator.current_stream(device), pin=True)
+    return StreamCopyQueue(device, stream, lambda: torch.accelerator.current_stream(device), pin=True)
 
 
-class ThreadLane:
-    """For a device that is the host."""
+class ThreadCopyQueue:
+    """Runs copies on a background thread, for a rank that computes on the CPU."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "ft-offload")
 
     def home(self, tensor: Tensor) -> Tensor:
-        """It is at home already."""
+        """Return ``tensor`` itself, which is in host memory already."""
         return tensor
 
     def copy(self, pairs: Pairs) -> Copied:
@@ -68,7 +69,7 @@ class ThreadLane:
 
 
 class _ByThread:
-    """Whoever computes is this thread, so it waits."""
+    """A handle for copies on a thread. The calling thread does the computing, so both methods block it."""
 
     def __init__(self, future: Future[None]) -> None:
         self._future = future
@@ -84,14 +85,18 @@ def _copy(pairs: Pairs) -> None:
         target.copy_(source)
 
 
-class StreamLane:
-    """``stream`` of ``device``. ``current`` gives the stream on which this thread computes.
+class StreamCopyQueue:
+    """Runs copies on ``stream`` of ``device``.
 
-    pin:  memory at home is pinned, without which no copy goes beside anything
+    current:  returns the stream on which the calling thread computes
+    pin:      whether host memory is pinned; copies overlap with computation only if it is
     """
 
     def __init__(self, device: torch.device, stream: Any, current: Callable[[], Any], pin: bool) -> None:
-        self._device, self._stream, self._current, self._pin = device, stream, current, pin
+        self._device = device
+        self._stream = stream
+        self._current = current
+        self._pin = pin
         self._entering = threading.Lock()  # two threads must not be inside one stream's context (!)
 
     def home(self, tensor: Tensor) -> Tensor:
@@ -112,7 +117,8 @@ class StreamLane:
 
 class _OnStream:
     def __init__(self, event: Any, current: Callable[[], Any]) -> None:
-        self._event, self._current = event, current
+        self._event = event
+        self._current = current
 
     def before_next(self) -> None:
         self._current().wait_event(self._event)

@@ -1,7 +1,7 @@
-"""FSDP2's parameter groups. All use of FSDP2's private attributes for gradients is in this file.
+"""Adapts FSDP2's parameter groups. All use of FSDP2's private attributes for gradients is in this file.
 
-Its public all-reduce hook refuses a module with two groups (experts on a mesh of their own), and does not say
-which parameters are in the flat gradient that it passes.
+FSDP2's public all-reduce hook is not enough: it refuses a module with two groups (experts on a mesh of their
+own), and does not say which parameters are in the flat gradient that it passes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ftruntime.protocol.errors import ConfigError
 
 
 def fsdp_groups(model: nn.Module) -> list[FsdpGroup]:
-    """Each parameter group of ``model`` once, from the last module to the first."""
+    """Return each FSDP parameter group of ``model`` once, from the last module to the first."""
     modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
     groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
     # A group of several modules is complete when the backward pass has reached the first of them.
@@ -28,11 +28,12 @@ def fsdp_groups(model: nn.Module) -> list[FsdpGroup]:
 
 
 class FsdpGroup:
-    """One parameter group, with the methods that ``FSDPModule`` has for a module of one group.
+    """Wraps one FSDP parameter group, and offers the methods that ``FSDPModule`` has for a module of one
+    group.
 
-    mesh:    the ranks over which FSDP sums its gradients
-    params:  those that are trained, sharded
-    starts:  of each in the flat gradient, which has ``elements`` with its padding
+    mesh:    the ranks over which FSDP sums the group's gradients
+    params:  the sharded parameters that require gradients
+    starts:  the offset of each of them in the flat gradient, which has ``elements`` including padding
     """
 
     def __init__(self, group: Any) -> None:
@@ -55,7 +56,8 @@ class FsdpGroup:
         self._group.force_sum_reduction_for_comms = enable
 
     def set_all_reduce_hook(self, hook: Callable[[Tensor], None]) -> None:
-        """``hook`` always gets ``elements`` numbers: zeros for parameters without a gradient."""
+        """Call ``hook`` with each reduced flat gradient. It always has ``elements`` numbers, with zeros for
+        parameters that got no gradient."""
         self._hook = hook
         self._group._all_reduce_hook = self._reduced
         self._group.post_backward = self._post_backward
@@ -63,11 +65,11 @@ class FsdpGroup:
         self._group.reduce_scatter_unused_params = False
 
     def reshard(self) -> None:
-        """Drop gathered parameters: a forward pass without a backward pass leaves those of the root."""
+        """Free the gathered parameters. A forward pass without a backward pass leaves the root's gathered."""
         self._group.reshard()
 
     def unreduced(self) -> bool:
-        """Whether FSDP holds gradients that the hook has not seen."""
+        """Return whether FSDP still holds gradients that the hook has not seen."""
         return self._group._partial_reduce_output is not None or any(map(_has_gradient, self._start_of))
 
     def _post_backward(self, *unused: Any) -> None:
@@ -77,7 +79,8 @@ class FsdpGroup:
         type(self._group).post_backward(self._group)
 
     def _add_zeros(self) -> None:
-        """All ranks must reduce the same parameters, also if an expert got samples at only some of them."""
+        """Give unused parameters zero gradients, so that all ranks reduce the same parameters even if an
+        expert got samples at only some of them."""
         ran = len(self._by_module) == 1 and self._group._training_state is TrainingState.PRE_BACKWARD
         for params in self._by_module:
             missing = [param for param in params if not _has_gradient(param)]
@@ -103,7 +106,11 @@ class FsdpGroup:
 
 
 def changed_requires_grad(name: str, change: str) -> ConfigError:
-    """The buckets and the optimizer's state are fixed, and a replica that returns would miss the change."""
+    """Return the error for a parameter that was frozen or unfrozen during the job.
+
+    The buckets and the size of the optimizer's state are fixed, and a returning replica would miss the
+    change.
+    """
     return ConfigError(
         f"parameter {name} was {change} after the Trainer was made: keep requires_grad=True throughout, and "
         "give it a parameter group whose scheduled learning rate is 0 while it should not change"

@@ -1,4 +1,4 @@
-"""The parallel layout of one replica: which ranks get which samples, and which hold the same parameters.
+"""Describes the parallel layout of one replica: which ranks get which samples and hold which parameters.
 
     dimension  samples along it   gradients of a parameter that is not sharded along it
     ---------  -----------------  -----------------------------------------------------
@@ -28,7 +28,8 @@ BATCH = ("dp", "dp_replicate", "dp_shard", "fsdp", "batch", "ep", "efsdp")
 
 
 class Dim(NamedTuple):
-    """A dimension of a mesh as one rank sees it: the ``ranks`` along it, and its own ``coordinate``."""
+    """One dimension of a mesh as seen from this rank: the ``ranks`` along it, and this rank's
+    ``coordinate``."""
 
     name: str
     coordinate: int
@@ -36,7 +37,7 @@ class Dim(NamedTuple):
 
 
 class ReplicaLayout:
-    """Where rank ``position`` of ``ranks`` is in ``mesh``. Raises ConfigError for a mesh that does not fit.
+    """Locates rank ``position`` of ``ranks`` in ``mesh``. Raises ConfigError for a mesh that does not fit.
 
     Without ``mesh`` it is the one from which the parameters' meshes were sliced, or one batch dimension.
 
@@ -49,7 +50,8 @@ class ReplicaLayout:
     """
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh | None, position: int, ranks: int) -> None:
-        self.position, self.ranks = position, ranks
+        self.position = position
+        self.ranks = ranks
         self._mesh = _root_mesh(model) if mesh is None else mesh
         if self._mesh is None:
             self.dims = [Dim("dp", position, tuple(range(ranks)))] if ranks > 1 else []
@@ -65,34 +67,36 @@ class ReplicaLayout:
         self._spanned: dict[DeviceMesh, list[Dim]] = {}
 
     def dim(self, name: str) -> Dim:
-        """The dimension ``name``; of this rank alone if the mesh has none."""
+        """Return the dimension called ``name``. If the mesh has none, the result contains only this rank."""
         return next((dim for dim in self.dims if dim.name == name), Dim(name, 0, (self.position,)))
 
     def group(self, dim: Dim) -> dist.ProcessGroup | None:
-        """The process group along ``dim``. None is the default group."""
+        """Return the process group along ``dim``, where None stands for the default group."""
         return None if self._mesh is None or self._mesh.ndim == 1 else self._mesh.get_group(dim.name)
 
     def spanned(self, mesh: DeviceMesh) -> list[Dim]:
-        """The dimensions that lie wholly in ``mesh``."""
+        """Return the replica's dimensions whose ranks all belong to ``mesh``."""
         if mesh not in self._spanned:
             members = set(mesh.mesh.flatten().tolist())
             self._spanned[mesh] = [dim for dim in self.dims if members.issuperset(dim.ranks)]
         return self._spanned[mesh]
 
     def outside(self, param: Tensor) -> list[Dim]:
-        """The dimensions along which ranks have copies of ``param`` that torch knows nothing of."""
+        """Return the dimensions along which ranks hold copies of ``param`` that no DTensor placement
+        describes."""
         inside = self.spanned(param.device_mesh) if isinstance(param, DTensor) else []
         return [dim for dim in self.dims if dim.name != "pp" and dim not in inside]
 
     def copies(self, param: Tensor) -> int:
-        """How many ranks of the replica hold this rank's shard of ``param``."""
+        """Return how many ranks of the replica hold this rank's shard of ``param``."""
         sizes = [len(dim.ranks) for dim in self.outside(param)]
         if isinstance(param, DTensor):
             sizes += [param.device_mesh.size(i) for i, p in enumerate(param.placements) if p.is_replicate()]
         return math.prod(sizes)
 
     def check_short_batches(self, possible: bool) -> None:
-        """Raises ConfigError if they are ``possible`` in a pipeline, whose stages exchange fixed shapes."""
+        """Raise ConfigError if short batches are ``possible`` in a pipeline, whose stages exchange fixed
+        shapes."""
         if possible and self.stages > 1:
             raise ConfigError(
                 "epochs= and max_damaged= make short batches, which the stages along 'pp' cannot take: leave "
@@ -100,7 +104,7 @@ class ReplicaLayout:
             )
 
     def check_batch(self, samples: int) -> None:
-        """Raises ConfigError unless ``samples`` can be dealt evenly."""
+        """Raise ConfigError unless ``samples`` divides evenly among the data-parallel ranks."""
         if samples % self.batch_ranks:
             along = " x ".join(dim.name for dim in self.dims if dim.name in BATCH)
             raise ConfigError(
@@ -110,8 +114,9 @@ class ReplicaLayout:
 
 
 def dims_of(mesh: DeviceMesh) -> list[Dim]:
-    """All dimensions of ``mesh``, through this rank."""
-    own, ranks = list(mesh.get_coordinate() or ()), mesh.mesh
+    """Return all dimensions of ``mesh`` as seen from this rank."""
+    own = list(mesh.get_coordinate() or ())
+    ranks = mesh.mesh
     return [
         Dim(name, own[i], tuple(ranks.movedim(i, -1)[tuple(own[:i] + own[i + 1 :])].tolist()))
         for i, name in enumerate(mesh.mesh_dim_names or [""] * mesh.ndim)
@@ -119,15 +124,17 @@ def dims_of(mesh: DeviceMesh) -> list[Dim]:
 
 
 def _flatten(dims: list[Dim]) -> tuple[int, int]:
-    """Coordinate and size of ``dims`` taken as one."""
-    coordinate, size = 0, 1
+    """Return this rank's coordinate and the total size when ``dims`` are flattened into one dimension."""
+    coordinate = 0
+    size = 1
     for dim in dims:
-        coordinate, size = coordinate * len(dim.ranks) + dim.coordinate, size * len(dim.ranks)
+        coordinate = coordinate * len(dim.ranks) + dim.coordinate
+        size = size * len(dim.ranks)
     return coordinate, size
 
 
 def _root_mesh(model: nn.Module) -> DeviceMesh | None:
-    """The mesh that the script made, if it is for more than data parallelism."""
+    """Return the mesh from which the parameters' meshes were sliced, unless it is purely data-parallel."""
     for param in model.parameters():
         if isinstance(param, DTensor):
             root: DeviceMesh = param.device_mesh._get_root_mesh()

@@ -25,7 +25,7 @@ from .layout import SAME_SAMPLES, ReplicaLayout, dims_of
 
 
 class _Summary(NamedTuple):
-    """What a rank tells the others of its model. Only the first rank of a stage sends ``names``."""
+    """Describes one rank's model to the other ranks. Only the first rank of a stage fills in ``names``."""
 
     rank: int
     problem: str
@@ -36,7 +36,8 @@ class _Summary(NamedTuple):
 
 
 def check_model(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> None:
-    """A collective of the replica. Raises the same ConfigError at all ranks."""
+    """Verify that the model fits the layout. All ranks call it together, and all raise the same
+    ConfigError."""
     if layout.ranks > 1 and not dist.is_initialized():
         raise ConfigError(f"the replica's {layout.ranks} ranks have no process group: call replica_mesh()")
     summaries = [_summary(model, groups, layout)] * layout.ranks
@@ -49,7 +50,8 @@ def check_model(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout
 def _summary(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> _Summary:
     named = [(WRAPPERS.sub("", name), param) for name, param in model.named_parameters()]
     reducers = {id(piece.param): group.module for group in groups for piece in group.pieces}
-    problems, spanned = [], set[str]()
+    problems = []
+    spanned = set[str]()
     for name, param in named:
         if isinstance(param, DTensor):
             spanned.update(dim.name for dim in layout.spanned(param.device_mesh))
@@ -78,8 +80,10 @@ def _mesh_problems(mesh: DeviceMesh, layout: ReplicaLayout) -> Iterator[str]:
 
 
 def _gradient_problems(param: DTensor, reducer: Any, layout: ReplicaLayout) -> Iterator[str]:
-    """``reducer``: the ``Group.module`` of its bucket."""
-    dims, summed = dims_of(param.device_mesh), set[int]()
+    """Yield the reasons why the gradient of ``param`` would be summed wrongly. ``reducer`` is the
+    ``Group.module`` of its bucket."""
+    dims = dims_of(param.device_mesh)
+    summed = set[int]()
     if reducer is not None:
         mesh = getattr(reducer, "mesh", param.device_mesh)
         summed = set(mesh.mesh.flatten().tolist())
@@ -148,12 +152,13 @@ def check_schedules(model: nn.Module, layout: ReplicaLayout) -> None:
 
 
 def _reduction(loss_fn: Any) -> object:
-    """Of one of torch's loss modules or functions. ``pipeline_loss`` examines a script's own function."""
+    """Return the ``reduction`` of one of torch's loss modules or functions. A script's own function is
+    examined by ``pipeline_loss`` instead."""
     if isinstance(loss_fn, FunctionType | partial):
         return getattr(inspect.signature(loss_fn).parameters.get("reduction"), "default", None)
     return getattr(loss_fn, "reduction", None)
 
 
 def _bases(value: object) -> tuple[type, ...]:
-    """Unlike ``isinstance``, this runs no code of lazy proxies."""
+    """Return the classes of ``value``. Unlike ``isinstance``, this runs no code of lazy proxies."""
     return type(value).__mro__

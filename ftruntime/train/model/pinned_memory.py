@@ -1,4 +1,4 @@
-"""Host memory that a device reads and writes by itself.
+"""Allocates page-locked host memory, which a device can read and write directly.
 
 torch's allocator rounds each request up to a power of two, which can double the memory of a state's copy.
 Large blocks are therefore mapped at their exact size and registered with the CUDA driver.
@@ -14,7 +14,7 @@ from ftruntime.memory import MAPPED, Bytes, mapped
 
 
 def pinned(size: int) -> Bytes:
-    """``size`` bytes of anything. Raises MemoryError."""
+    """Return ``size`` uninitialised bytes of pinned memory. Raises MemoryError."""
     return pinned_tensor(size).numpy()
 
 

@@ -1,4 +1,4 @@
-"""Small exchanges between the ranks of a replica, which may be one rank without a process group."""
+"""Exchanges small Python objects between the ranks of a replica, also if it has no process group."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def gathered(own: T) -> list[T]:
-    """``own`` of every rank, by position."""
+    """Return the value ``own`` of every rank of the replica, ordered by position. All ranks must call it."""
     every = [own] * (dist.get_world_size() if dist.is_initialized() else 1)
     if len(every) > 1:
         dist.all_gather_object(every, own)

@@ -1,7 +1,7 @@
-"""A seam for models that are too large to compute where they run: something else stands in for them.
+"""Lets a plug-in replace a model that is too large for this machine by a small stand-in.
 
-With FTHSDP_EMULATE=1 whoever offers an entry point of the group ``fthsdp.stand_in`` is asked. It must know
-before the script makes its model, so this module asks as soon as it is imported (docs/emulate.md).
+With FTHSDP_EMULATE=1 the plug-in is loaded from the entry point group ``fthsdp.stand_in``. It must be active
+before the script builds its model, so this module loads it on import (docs/emulate.md).
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ GROUP = "fthsdp.stand_in"
 
 
 class StandIn(Protocol):
-    """``begin`` is called once, before any model is made."""
+    """The interface of a plug-in that replaces models. ``begin`` is called once, before any model is
+    built."""
 
     def begin(self) -> None: ...
 
     def train(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
-        """What is to be trained in place of ``model``, by ``optimizer``. It may be ``groups.Grouped``."""
+        """Return the module that ``optimizer`` trains in place of ``model``. It may implement ``Grouped``."""
 
 
 def _asked() -> StandIn | None:
@@ -42,10 +43,10 @@ _stand_in = _asked()
 
 
 def emulated() -> bool:
-    """Nothing is computed in this process."""
+    """Return whether this process trains a stand-in instead of computing the real model."""
     return _stand_in is not None
 
 
 def trained(model: nn.Module, optimizer: Any) -> nn.Module:
-    """``model`` itself, or what stands in for it."""
+    """Return the module to train: the stand-in under emulation, and otherwise ``model`` itself."""
     return model if _stand_in is None else _stand_in.train(model, optimizer)

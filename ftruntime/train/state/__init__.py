@@ -7,7 +7,7 @@ from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    """In earlier releases this package was the module that is now ``training_state``."""
+    """Keep ``State`` importable from here: in earlier releases this package was ``training_state``."""
     if name != "State":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return import_module(".training_state", __name__).State

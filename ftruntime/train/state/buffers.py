@@ -1,4 +1,4 @@
-"""Buffers of a model, kept equal in all replicas.
+"""Keeps the buffers of a model equal in all replicas.
 
 A forward pass may change a buffer, as BatchNorm does. The change is summed like a gradient and applied in the
 update. Until then the state has its own copy of the old value, which donors and checkpoints read.
@@ -35,22 +35,27 @@ RULES: Final = ("mean", "sum", "constant", "local")
 
 
 class _Buffer:
-    """One buffer. It is looked up at each use, since a module may assign a new tensor to it.
+    """Tracks one buffer. The tensor is looked up at each use, since a module may assign a new one.
 
     value:  this rank's shard as of the last update
-    key:    equal at the ranks that hold the same values
+    key:    a name that is equal at the ranks that hold the same values
     """
 
     def __init__(self, name: str, module: nn.Module, attribute: str, rule: str) -> None:
-        self.name, self._buffers, self._attribute = name, module._buffers, attribute
+        self.name = name
+        self._buffers = module._buffers
+        self._attribute = attribute
         self.persistent = attribute not in module._non_persistent_buffers_set
         shard = local(self.tensor)
         summable = not shard.is_complex() and shard.dtype != torch.bool and 0 not in shard.stride()
         if rule in ("mean", "sum") and not summable:
             raise ConfigError(f'buffer {name} ({shard.dtype}) has no {rule}: make it "constant" or "local"')
         self.rule = rule or ("mean" if summable and self.tensor.numel() <= SMALL else "constant")
-        self.value, self.key = shard.contiguous(), name
-        self.version, self.checksum = -1, 0  # of a constant
+        self.value = shard.contiguous()
+        self.key = name
+        # of a constant
+        self.version = -1
+        self.checksum = 0
 
     @property
     def tensor(self) -> Tensor:
@@ -66,7 +71,7 @@ class _Buffer:
         return found
 
     def moved(self) -> bool:
-        """Whether the module has another tensor than ``value``, with other content."""
+        """Return whether the module now holds another tensor than ``value``, with other content."""
         shard = self.shard()
         return shard.data_ptr() != self.value.data_ptr() and not same(shard, self.value)
 
@@ -78,7 +83,7 @@ class _Buffer:
 
 
 class _Block:
-    """Buffers of one type, device and rule in one tensor: a step needs a few kernels for all of them."""
+    """Packs buffers of one type, device and rule into one tensor, so that a few kernels handle them all."""
 
     def __init__(self, buffers: Sequence[_Buffer], starts: Mapping[str, int], device: torch.device) -> None:
         self.buffers = buffers
@@ -95,7 +100,8 @@ class _Block:
     def change(self) -> Tensor:
         wide = torch.promote_types(self.values.dtype, torch.float32)
         wide = wide if self.values.is_floating_point() else torch.int64
-        now, then = self.live().to(wide), self.values.to(wide)
+        now = self.live().to(wide)
+        then = self.values.to(wide)
         return torch.where(now == then, 0, now - then)  # a mask may hold infinities
 
     def add(self, change: Tensor) -> None:
@@ -107,10 +113,10 @@ class _Block:
 
 
 class Buffers:
-    """Of ``model``; ``rules`` has patterns of names. All ranks of a replica make it together.
+    """Tracks the buffers of ``model`` under ``rules``, which maps name patterns to the rules above.
 
-    elements:  of the float32 vector of changes; equal at all ranks
-    Raises ConfigError.
+    All ranks of a replica construct it together. ``elements``, the length of the float32 vector of changes,
+    is equal at all of them. Raises ConfigError.
     """
 
     def __init__(self, model: nn.Module, rules: Mapping[str, str], device: torch.device) -> None:
@@ -124,7 +130,8 @@ class Buffers:
         # A large constant that no state_dict has, as a rotary cache, follows from the model's configuration.
         self._stored = [b for b in self._all if b.persistent or b.rule != "constant"]
         starts, holders = _agree(self._stored, any(isinstance(p, DTensor) for p in model.parameters()))
-        self.elements, self._holders = len(holders), holders.to(device)
+        self.elements = len(holders)
+        self._holders = holders.to(device)
         self._weights: dict[str, float] = {}
         kinds: dict[object, list[_Buffer]] = {}
         for buffer in self._all:
@@ -143,7 +150,8 @@ class Buffers:
                     yield name, module, attribute, rule
 
     def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
-        """In a shrunk replica: average as ``ranks`` do, and multiply this rank's changes, by their rule."""
+        """Make a shrunk replica average as if it had ``ranks`` ranks. ``weights`` has, for each rule, a
+        factor for this rank's changes."""
         self._holders.fill_(ranks)
         self._weights = weights
 
@@ -151,7 +159,7 @@ class Buffers:
         return [buffer.part() for buffer in self._stored]
 
     def check(self) -> None:
-        """After a step's body. Raises ConfigError for a change that cannot be shared."""
+        """Raise ConfigError if a step's body has changed a buffer in a way that replicas cannot share."""
         if new := {name for name, *_ in self._find()} - {buffer.name for buffer in self._all}:
             raise _not_fixed(min(new))
         for buffer in self._infinite:
@@ -169,12 +177,12 @@ class Buffers:
                 )
 
     def changed(self) -> str:
-        """The name of a buffer with a change to share; "" if there is none. Waits for the device."""
+        """Return the name of a buffer that the body has changed, or "". This waits for the device."""
         blocks = (block for block in self._blocks if not same(block.live(), block.values))
         return next((b.name for block in blocks for b in block.buffers if b.moved()), "")
 
     def snapshot(self) -> list[Tensor]:
-        """What the model holds now, for ``revert``."""
+        """Return a copy of the model's changeable buffers, which ``revert`` can put back."""
         return [block.live() for block in self._blocks]
 
     def revert(self, snapshot: Sequence[Tensor]) -> None:
@@ -184,13 +192,13 @@ class Buffers:
                 shard.copy_(piece.view(shard.shape))
 
     def take_changes(self, changes: Tensor) -> None:
-        """Write what the body has changed into the zeros ``changes``, and undo it in the model."""
+        """Write the body's changes into the zeroed vector ``changes``, and undo them in the model."""
         for block in self._blocks:
             changes[block.index] = block.change().to(changes) * self._weights.get(block.buffers[0].rule, 1.0)
             block.restore()
 
     def apply(self, changes: Tensor, shares: float) -> None:
-        """``changes``: summed over all ranks, which have trained ``shares`` times a replica's batch."""
+        """Apply ``changes``, summed over all ranks, which have trained ``shares`` times a replica's batch."""
         for block in self._blocks:
             change = changes[block.index]
             mean = block.buffers[0].rule == "mean"
@@ -198,7 +206,7 @@ class Buffers:
             block.restore()
 
     def commit(self) -> None:
-        """What the model holds now is the state: hooks of an update may have changed it."""
+        """Take the model's present buffers as the state, since an update's hooks may have changed them."""
         for block in self._blocks:
             block.values.copy_(block.live())
         for buffer in self._constant:
@@ -206,10 +214,11 @@ class Buffers:
                 buffer.value.copy_(buffer.shard())
                 buffer.version = -1
             if buffer.version != buffer.tensor._version:
-                buffer.version, buffer.checksum = buffer.tensor._version, _checksum(buffer.value)
+                buffer.version = buffer.tensor._version
+                buffer.checksum = _checksum(buffer.value)
 
     def restore(self) -> None:
-        """Give the model what the state holds."""
+        """Copy the state's values into the model's buffers."""
         for block in self._blocks:
             block.restore()
         for buffer in self._constant:
@@ -230,24 +239,33 @@ def _not_fixed(name: str) -> ConfigError:
 
 
 def _agree(buffers: Sequence[_Buffer], sharded: bool) -> tuple[dict[str, int], Tensor]:
-    """Where the changes of each key begin in a vector that all ranks of the replica share, whatever their
-    pipeline stage; and how many ranks hold each element."""
+    """Lay out the vector of changes, which all ranks of the replica share whatever their pipeline stage.
+
+    Returns the offset of each key, and for each element the number of ranks that hold it.
+    """
     if dist.is_initialized() and dist.get_world_size() > 1:
         _set_keys(buffers, sharded)
     every = gathered({b.key: b.value.numel() for b in buffers if b.rule != "constant"})
-    starts, holders, at = {}, [torch.zeros(0)], 0
+    starts = {}
+    holders = [torch.zeros(0)]
+    at = 0
     for key, size in {key: size for sizes in every for key, size in sizes.items()}.items():
-        starts[key], at = at, at + size
+        starts[key] = at
+        at = at + size
         holders.append(torch.full((size,), float(sum(key in sizes for sizes in every))))
     return starts, torch.cat(holders)
 
 
 def _set_keys(buffers: Sequence[_Buffer], sharded: bool) -> None:
-    """Where ranks begin with different values, a plain model takes those of rank 0, as under DDP, and each
-    rank of a sharded model keeps its own, as under FSDP."""
+    """Decide what happens to buffers whose initial values differ between ranks.
+
+    A plain model takes those of rank 0, as under DDP. Each rank of a sharded model keeps its own, as under
+    FSDP.
+    """
     every = gathered({b.name: _checksum(b.value) for b in buffers})
     for buffer in buffers:
-        tensor, found = buffer.tensor, [sums[buffer.name] for sums in every if buffer.name in sums]
+        tensor = buffer.tensor
+        found = [sums[buffer.name] for sums in every if buffer.name in sums]
         if isinstance(tensor, DTensor):
             place = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=True)
             buffer.key += str([index for index, placement in place if not placement.is_replicate()])

@@ -1,6 +1,6 @@
-"""Checkpoints from before plain values were packed: what is not a tensor is JSON there.
+"""Reads the plain values of the first release's checkpoints, which stored them as JSON.
 
-JSON has words for keys that are numbers, and lists for tuples. They become again what they were.
+JSON has turned numeric keys into strings and tuples into lists; this module turns them back.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import Any
 
 
 def is_json(content: bytes) -> bool:
-    """A list that was packed never begins like one in JSON."""
+    """Return whether ``content`` is JSON. A list in msgpack never begins with a bracket."""
     return content.startswith(b"[")
 
 
 def from_json(content: bytes) -> list[Any]:
-    """The numbers of the groups of the optimizer, and state_dicts."""
+    """Return the numbers of the optimizer's parameter groups, followed by each object's state_dict."""
     groups, states = json.loads(content, object_hook=_numbered)
     return [[{key: _in_tuples(value) for key, value in group.items()} for group in groups], *states]
 
@@ -26,7 +26,7 @@ def _in_tuples(value: Any) -> Any:
 
 
 def _numbered(found: dict[str, Any]) -> dict[Any, Any]:
-    """Numbers are the keys of Counters alone: the milestones of MultiStepLR."""
+    """Turn a dict whose keys are all digits into a Counter. Only MultiStepLR's milestones had such keys."""
     if not found or not all(key.isdecimal() for key in found):
         return found
     return Counter({int(key): value for key, value in found.items()})

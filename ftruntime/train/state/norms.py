@@ -1,4 +1,4 @@
-"""A rank's share of the global gradient norm, in which a replicated parameter counts once."""
+"""Computes a rank's share of the global gradient norm, in which a replicated parameter counts once."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ftruntime.train.model.bucket_groups import Group
 
 class Copies(Protocol):
     def copies(self, param: Tensor) -> int:
-        """How many positions of a replica hold this shard."""
+        """Return how many positions of a replica hold this rank's shard of ``param``."""
 
 
 class SquareNorm:
-    """Each of ``n`` ranks that hold the same shard contributes 1/n of its square norm."""
+    """Computes this rank's share of the squared norm. Each of n ranks with the same shard contributes 1/n."""
 
     def __init__(self, groups: Sequence[Group], place: ComputeMemory, layout: Copies) -> None:
         self._place = place
@@ -32,7 +32,7 @@ class SquareNorm:
                 self._spans.setdefault(copies, []).append((bucket, slice(4 * start, 4 * end)))
 
     def __call__(self, sums: Sequence[Any]) -> float:
-        """``sums``: the bytes of each bucket. Equal bytes give equal bits."""
+        """Return the share for ``sums``, the bytes of each bucket. Equal bytes give equal bits."""
         return sum(
             self._place.norm([sums[bucket][span] for bucket, span in spans], "float32") / copies
             for copies, spans in self._spans.items()

@@ -1,4 +1,4 @@
-"""Schedulers, averages of weights and the script's own objects as part of the state.
+"""Makes schedulers, averages of weights and the script's own objects part of the state.
 
 A state_dict is split into its tensors, which are copied like parameters, and the remaining plain values.
 """
@@ -19,12 +19,15 @@ from ftruntime.train.model.bucket_groups import local
 from .plain_values import pack
 from .state_tensor import PER_RANK, Part
 
-TENSOR, ARRAY = b"\0fthsdp tensor", b"\0fthsdp array"  # stand for them among the plain values
+# stand for them among the plain values
+TENSOR = b"\0fthsdp tensor"
+ARRAY = b"\0fthsdp array"
 SEQUENCES: Final = (list, tuple)
 
 
 class Stateful(Protocol):
-    """Part of the state. Its ``state_dict`` holds plain values, and tensors or arrays of fixed shapes."""
+    """An object that can be part of the state. Its ``state_dict`` holds plain values, and tensors or arrays
+    of fixed shapes."""
 
     def state_dict(self) -> Mapping[str, Any]: ...
 
@@ -32,10 +35,10 @@ class Stateful(Protocol):
 
 
 class StateObject:
-    """``target``, which is a ``Stateful`` or a dict, as of the last update. Raises ConfigError.
+    """Records what ``target``, a ``Stateful`` or a dict, held after the last update. Raises ConfigError.
 
     values:  its plain values, packed
-    parts:   its tensors; they share memory with ``target`` where they can
+    parts:   its tensors, which share memory with ``target`` where they can
     """
 
     def __init__(self, name: str, target: Stateful | dict[str, Any]) -> None:
@@ -45,7 +48,8 @@ class StateObject:
                 f"state {name!r} is a {type(target).__name__}: give a dict, or an object with state_dict() "
                 "and load_state_dict()"
             )
-        self.name, self.target = name, target
+        self.name = name
+        self.target = target
         self._shapes = _shapes(self._split()[1])
         self.commit(set())
 
@@ -65,7 +69,8 @@ class StateObject:
         return pack(_mapped(content, self.name, take), self.name), tensors
 
     def commit(self, seen: set[int]) -> None:
-        """Read ``target`` after an update. ``seen``: addresses of the state's other tensors; it grows."""
+        """Record ``target`` after an update. ``seen`` has the addresses of the state's other tensors, and
+        this object's are added to it."""
         self.values, tensors = self._split()
         if (shapes := _shapes(tensors)) != self._shapes:
             key = min(key for key, _ in shapes.items() ^ self._shapes.items())
@@ -77,18 +82,20 @@ class StateObject:
         self.parts = [_part(key, tensors[key], seen) for key in self._shapes]
 
     def changed(self) -> str:
-        """What has changed since ``commit``; "" if nothing has."""
+        """Return the name of something that has changed since ``commit``, or "" if nothing has."""
         values, tensors = self._split()
         if values != self.values:
             return self.name
         for key, (tensor, version) in self._read.items():
-            then, now = local(tensor), local(tensors[key])
+            then = local(tensor)
+            now = local(tensors[key])
             if tensor._version != version or (then.data_ptr() != now.data_ptr() and not same(then, now)):
                 return key
         return ""
 
     def load(self, values: Any) -> None:
-        """``parts`` were overwritten: give them to ``target``, with the unpacked ``values``."""
+        """Load ``parts``, which an installed state has overwritten, and the unpacked ``values`` into
+        ``target``."""
         tensors = {part.name: part.tensor for part in self.parts}
 
         def put(key: str, value: Any) -> Any:
@@ -105,7 +112,7 @@ class StateObject:
 
 
 def same(one: Tensor, other: Tensor) -> bool:
-    """Equal shapes and values, where a NaN equals a NaN."""
+    """Return whether two tensors have equal shapes and values, counting NaN as equal to NaN."""
     return one.shape == other.shape and bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
@@ -114,7 +121,8 @@ def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def _part(key: str, tensor: Tensor, seen: set[int]) -> Part:
-    """Tensors that share memory here may differ at a donor, so each gets its own."""
+    """Describe ``tensor`` as a part of the state. It is copied if it shares memory with another part, because
+    the two may differ in a state that is installed later."""
     shard = local(tensor)
     if shard.data_ptr() in seen or not shard.is_contiguous():
         tensor = tensor.detach().clone(memory_format=torch.contiguous_format)
@@ -123,7 +131,7 @@ def _part(key: str, tensor: Tensor, seen: set[int]) -> Part:
 
 
 def _mapped(value: Any, key: str, leaf: Callable[[str, Any], Any]) -> Any:
-    """A copy of nested dicts, lists and tuples, with ``leaf`` applied to everything else."""
+    """Return a copy of nested dicts, lists and tuples, with ``leaf`` applied to everything else."""
     if isinstance(value, dict):
         copy = value.copy()
         for name, item in value.items():

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from ftruntime.train.model.bucket_groups import local
-from ftruntime.train.model.copy_lanes import Copied, Lane, Pairs
+from ftruntime.train.model.copy_lanes import Copied, CopyQueue, Pairs
 
 from .overlapped_step import give
 
@@ -29,9 +29,11 @@ class Offload:
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, buckets: Sequence[Sequence[nn.Parameter]], lane: Lane
+        self, optimizer: torch.optim.Optimizer, buckets: Sequence[Sequence[nn.Parameter]], lane: CopyQueue
     ) -> None:
-        self._optimizer, self._buckets, self._lane = optimizer, buckets, lane
+        self._optimizer = optimizer
+        self._buckets = buckets
+        self._lane = lane
         self._home = [
             [(param, key, lane.home(value)) for param, key, value in self._state_of(params)]
             for params in buckets

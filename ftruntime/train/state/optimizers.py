@@ -68,7 +68,8 @@ class Optimizers:
         loaded = {
             (id(state), key): local(state[key]).clone() for _, _, _, state, key in self._state_tensors()
         }
-        numbers, attributes = [options(group) for group in self.param_groups], self._attributes()
+        numbers = [options(group) for group in self.param_groups]
+        attributes = self._attributes()
         for param in params:
             param.grad = torch.zeros_like(param)
         self.step()

@@ -1,4 +1,5 @@
-"""An optimizer's step that runs behind a copy of the state, bucket by bucket (docs/driver.md)."""
+"""Steps an optimizer bucket by bucket while a snapshot of the state is still being copied
+(docs/driver.md)."""
 
 from __future__ import annotations
 
@@ -12,14 +13,17 @@ from ftruntime.train.model.bucket_groups import local
 
 
 def by_parameter(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether it is known to treat each parameter by itself: then steps of parts have the same bits. Hooks of
-    a script may not: they would run once for each bucket, and only where a copy is under way (!)."""
+    """Return whether the optimizer is known to treat each parameter independently, so that stepping buckets
+    one by one gives the same bits.
+
+    Step hooks rule that out: they would run once for each bucket, and only at ranks that are copying (!).
+    """
     hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
     return type(optimizer).__module__.startswith("torch.optim.") and not hooks
 
 
 def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None:
-    """Set the gradient of each of ``params``; an optimizer passes over those that have None."""
+    """Set the gradient of each of ``params``. An optimizer skips parameters whose gradient is None."""
     for param, grad in zip(params, grads, strict=True):
         param.grad = grad
 
@@ -41,7 +45,8 @@ def views_of(
 
 
 class OverlappedStep:
-    """``step`` updates one bucket after the other; ``free`` is called with each view that comes next."""
+    """Updates one bucket after the other, and first calls ``free`` for each view of the state that it
+    changes."""
 
     def __init__(
         self,
@@ -50,10 +55,13 @@ class OverlappedStep:
         views: Sequence[Sequence[int]],
         free: Callable[[int], None],
     ) -> None:
-        self._optimizer, self._buckets, self._views, self._free = optimizer, buckets, views, free
+        self._optimizer = optimizer
+        self._buckets = buckets
+        self._views = views
+        self._free = free
 
     def step(self) -> None:
-        """One step of the optimizer on the gradients that the parameters have."""
+        """Take one step of the optimizer on the parameters' present gradients."""
         grads = [[param.grad for param in params] for params in self._buckets]
         for params in self._buckets:
             give(params, [None] * len(params))

@@ -1,7 +1,7 @@
-"""Plain values as bytes, and back as just what they were (docs/driver.md).
+"""Serialises plain Python values so that they come back with their exact types (docs/driver.md).
 
-JSON makes words of keys that are numbers, lists of tuples, and nothing of infinity. Schedules mind:
-MultiStepLR looks each step up in a Counter, and in one of words it found none (!).
+JSON turns numeric keys into strings and tuples into lists, and has no infinity. That breaks schedulers:
+MultiStepLR looks each step up in a Counter, and finds nothing if its keys have become strings (!).
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ MARKED: Final[tuple[Any, ...]] = (tuple, dict, Counter, OrderedDict, int)  # eac
 
 
 def pack(value: Any, name: str) -> bytes:
-    """``name``: what people call it. Raises ConfigError for what is not plain, and says where that is."""
+    """Serialise ``value``. Raises ConfigError for an unsupported type, and locates it relative to
+    ``name``."""
     return msgspec.msgpack.encode(_marked(value, name))
 
 
 def unpack(content: bytes | memoryview) -> Any:
-    """What ``pack`` was given."""
+    """Return the value that ``pack`` serialised."""
     return _DECODER.decode(content)
 
 
 def _marked(value: Any, name: str) -> Any:
-    """``value`` as msgpack has it, with a mark wherever that would come back as something else."""
+    """Convert ``value`` for msgpack, tagging each part whose type msgpack would not preserve."""
     kind = type(value)
     if kind is int and value.bit_length() > 63:
         return _mark(int, str(value))
@@ -54,8 +55,9 @@ def _mark(kind: Any, content: Any) -> msgspec.msgpack.Ext:
 
 
 def _made(code: int, content: memoryview) -> Any:
-    """What a mark stands for."""
-    kind, parts = MARKED[code], unpack(content)
+    """Rebuild a value that ``_mark`` has tagged."""
+    kind = MARKED[code]
+    parts = unpack(content)
     return kind(parts) if kind in (int, tuple) else kind(dict(parts))
 
 

@@ -1,4 +1,4 @@
-"""Random state is derived from what is trained, so no replica has to save it or send it (design 3.1)."""
+"""Derives random seeds from what is trained, so that no replica has to save or send them (design 3.1)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def seed_all(device: torch.device, *key: int | str) -> None:
 
 
 def seed_torch(device: torch.device, seed: int) -> None:
-    """Unlike ``torch.manual_seed``, this formats no stack trace for each kind of device that is absent."""
+    """Seed torch's generators. Unlike ``torch.manual_seed``, this formats no stack trace for absent
+    devices."""
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
         torch.get_device_module(device).manual_seed(seed)
@@ -28,8 +29,9 @@ def seed_torch(device: torch.device, seed: int) -> None:
 
 @contextmanager
 def random_state_kept(device: torch.device) -> Iterator[None]:
-    """Numbers drawn inside do not change the ones drawn afterwards."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
+    """Restore the global random generators when the block ends."""
+    of_python = random.getstate()
+    of_numpy = np.random.get_state()
     with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
         try:
             yield

@@ -1,4 +1,4 @@
-"""A tensor of a rank's state, with its names."""
+"""Describes one tensor of a rank's state, with its names in messages and in checkpoints."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOT_PERSISTENT: Final = "buffers"  # key of buffers that are in no state_dict
 
 
 class Part(NamedTuple):
-    """``name`` is for messages; ``path`` has the keys that lead to ``tensor`` in a checkpoint."""
+    """One tensor of the state. Messages call it ``name``; ``path`` has its keys in a checkpoint."""
 
     name: str
     path: tuple[str, ...]
@@ -20,7 +20,7 @@ class Part(NamedTuple):
 
 
 def placed_like(shard: Tensor, like: Tensor) -> Tensor:
-    """``shard`` as this rank's part of a tensor that is distributed as ``like`` is, without a copy."""
+    """Wrap ``shard``, without a copy, as this rank's part of a tensor that is distributed like ``like``."""
     if not isinstance(like, DTensor):
         return shard
     return DTensor.from_local(

@@ -33,7 +33,8 @@ class Tally:
     """One rank's sums over the microbatches of a step. Tensors stay on their device: nothing waits."""
 
     def __init__(self, samples: int = 0, damaged: int = 0) -> None:
-        self.samples, self.damaged = samples, damaged
+        self.samples = samples
+        self.damaged = damaged
         self.loss: Tensor | float = 0.0
         self.weight: Tensor | float = 0.0
 

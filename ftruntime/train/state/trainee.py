@@ -16,7 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.accelerator import place_of
 from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
-from ftruntime.train.model.copy_lanes import lane_of
+from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.update import Update, UpdateHooks
 
 from .buffers import Buffers
@@ -58,8 +58,12 @@ class TorchTrainee:
         hooks: UpdateHooks | None = None,
         values_bytes: int = 0,
     ) -> None:
-        self.model, self.optimizer, self.optimizers = model, optimizer, Optimizers(optimizer)
-        self._max_norm, self._buffers, self._hooks = max_norm, buffers, hooks or UpdateHooks()
+        self.model = model
+        self.optimizer = optimizer
+        self.optimizers = Optimizers(optimizer)
+        self._max_norm = max_norm
+        self._buffers = buffers
+        self._hooks = hooks or UpdateHooks()
         self.schedulers = _schedulers(scheduler, self._hooks)
         self.groups: list[Group] = groups_of(model)
         self.device = device_of(model)
@@ -74,7 +78,9 @@ class TorchTrainee:
         objects = _named([*others, *self.schedulers], state or {})
         self.content = State(model, self.optimizers, self.params, buffers, objects, values_bytes)
         self._order_views()
-        self.address, self.fixed_replicas, self.samples_per_step = (0, 0), 0, 1
+        self.address = (0, 0)
+        self.fixed_replicas = 0
+        self.samples_per_step = 1
         self.square_norm: Callable[[Sequence[Any]], float] = lambda sums: self.place.norm(sums, self.dtype)
         self.last_update: Update | None = None
         self.updating = False
@@ -82,14 +88,15 @@ class TorchTrainee:
     def _offloaded(self) -> Offload:
         if self.optimizers.single is None:
             raise ConfigError("offload=True needs a single optimizer: use parameter groups, or no offload")
-        return Offload(self.optimizers.single, self._buckets, lane_of(self.device))
+        return Offload(self.optimizers.single, self._buckets, copy_queue_of(self.device))
 
     def _order_views(self) -> None:
         parts = [part for part in self.content.parts if local(part.tensor).numel()]
         self._views = views_of([part.tensor for part in parts], self._buckets, self.optimizers.state)
         stepped = {view for views in self._views for view in views}
         rest = (i for i, part in enumerate(parts) if part.tensor not in self.content.param_names)
-        self._other_views, self._values_view = [i for i in rest if i not in stepped], len(parts)
+        self._other_views = [i for i in rest if i not in stepped]
+        self._values_view = len(parts)
 
     # -- the state -----------------------------------------------------------------------------
 
@@ -135,9 +142,12 @@ class TorchTrainee:
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
         """As ``apply``, bucket by bucket, where the optimizer allows it."""
-        step, single, first = (self._offload or self.optimizers).step, self.optimizers.single, self.turns()
+        step = (self._offload or self.optimizers).step
+        single = self.optimizers.single
+        first = self.turns()
         if self._offload is None and single is not None and by_parameter(single):
-            step, first = OverlappedStep(single, self._buckets, self._views, free).step, self._other_views
+            step = OverlappedStep(single, self._buckets, self._views, free).step
+            first = self._other_views
         for view in first:
             free(view)
         self._update(sums, plan, scalars, step, free)
@@ -151,7 +161,8 @@ class TorchTrainee:
         free: Callable[[int], None],
     ) -> None:
         self.updating = True
-        totals, changes = Totals(math.nan, plan.divisor, plan.divisor, 0), None
+        totals = Totals(math.nan, plan.divisor, plan.divisor, 0)
+        changes = None
         divisor = totals.weight
         if self._buffers is not None:
             totals, changes = read_totals([self.place.tensor(block) for block in sums[len(self.groups) :]])

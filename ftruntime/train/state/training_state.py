@@ -46,7 +46,9 @@ class State:
         objects: Sequence[tuple[str, Any]],
         values_bytes: int = 0,
     ) -> None:
-        self._optimizers, self._trained, self._buffers = optimizers, trained, buffers
+        self._optimizers = optimizers
+        self._trained = trained
+        self._buffers = buffers
         self.param_names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._params = [Part(name, ("model", name), param) for param, name in self.param_names.items()]
         self._buffer_parts = [] if buffers is None else buffers.parts()
@@ -55,7 +57,8 @@ class State:
         self.objects = [StateObject(name, target) for name, target in objects]
         needed = len(self._packed())
         room = values_bytes or (VALUES_BYTES if needed <= VALUES_BYTES else 4 << needed.bit_length())
-        self.values, self._used = np.zeros(room, np.uint8), 0
+        self.values = np.zeros(room, np.uint8)
+        self._used = 0
         self.commit()
 
     @property
@@ -110,7 +113,8 @@ class State:
                 f"reserved: give the Trainer values_bytes={4 << len(packed).bit_length()} or more"
             )
         self.values[len(packed) : self._used] = 0
-        self.values[: len(packed)], self._used = np.frombuffer(packed, np.uint8), len(packed)
+        self.values[: len(packed)] = np.frombuffer(packed, np.uint8)
+        self._used = len(packed)
 
     def _follow(self) -> None:
         """Optimizers and objects may replace a tensor instead of changing it."""
@@ -149,7 +153,8 @@ class State:
         if self._buffers is not None:
             self._buffers.restore()
         self._follow()
-        self._numbers, self._used = [options(group) for group in groups], used_bytes(self.values)
+        self._numbers = [options(group) for group in groups]
+        self._used = used_bytes(self.values)
 
     def changed(self) -> tuple[str, str] | None:
         """What the script has changed outside an update, and what it should do instead."""
