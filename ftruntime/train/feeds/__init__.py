@@ -1,4 +1,4 @@
-"""How the data of a training script becomes the batches that the ledger asks for (docs/data.md)."""
+"""Turns the data of a training script into the batches that each plan assigns to a rank (docs/data.md)."""
 
 from __future__ import annotations
 

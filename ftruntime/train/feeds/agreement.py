@@ -1,5 +1,8 @@
-"""Ranks along tp, cp and pp each read the same samples. If they got different batches, the gradient would
-belong to no sample, and replicas would not notice."""
+"""Verifies that ranks which train on the same samples have read the same batches.
+
+Ranks along the tp, cp and pp dimensions each read their own copy of a batch. If the copies differed, the
+gradient would belong to no sample, and comparing replicas would not reveal it.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +19,28 @@ from .feed import Batch
 
 
 class _Read(NamedTuple):
+    """What one rank has read in a step, as it reports it to the other ranks."""
+
     part: int
-    damaged: list[tuple[int | SampleId, ...]]  # of each batch
+    damaged: list[tuple[int | SampleId, ...]]  # the skipped samples of each batch
     content: str
 
 
 class Agreement:
-    """Compares the ranks that train ``part``: the content of their first step, and if they ``may_skip``
-    samples, those of every step. That is a collective of the replica."""
+    """Compares the batches of all ranks that train the same ``part`` of the replica's batch.
+
+    It compares their content in the first step. If ranks ``may_skip`` unreadable samples, it also compares
+    the skipped samples in every step.
+    """
 
     def __init__(self, part: int, may_skip: bool) -> None:
-        self._part, self._may_skip, self._first = part, may_skip, True
+        self._part = part
+        self._may_skip = may_skip
+        self._first = True
 
     def check(self, batches: Sequence[Batch]) -> None:
-        """Raises the same SampleError or ConfigError at all ranks of the replica."""
+        """Verify that ranks which share samples have read the same batches. All ranks of the replica must
+        call it; on a mismatch all raise the same SampleError or ConfigError."""
         if not (self._first or self._may_skip):
             return
         content = fingerprint([batch.content for batch in batches if batch.samples]) if self._first else ""

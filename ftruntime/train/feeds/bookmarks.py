@@ -1,4 +1,8 @@
-"""Saved positions of one shard of a loader. They shorten a seek; only the ledger says what is trained."""
+"""Saves and loads the positions of an iterable loader, so that a restart need not read a shard from its
+start.
+
+Bookmarks only make seeking faster. The ledger alone decides which batches are trained.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,10 @@ _KEPT_PER_LEVEL = 2
 
 
 class Bookmark(NamedTuple):
-    """The position before batch ``number`` of the shard, which is batch ``offset`` of epoch ``epoch``.
+    """A loader's position just before batch ``number`` of a shard, which is batch ``offset`` of ``epoch``.
 
     state:        the loader's pickled ``state_dict`` there; empty if it has none
-    fingerprint:  of the batch that followed
+    fingerprint:  the hash of the batch at this position
     """
 
     number: int
@@ -32,18 +36,22 @@ class Bookmark(NamedTuple):
 
 
 class Bookmarks:
-    """A folder with a file for every ``every`` batches. Older ones are thinned out, so that a rollback finds
-    one nearby and n batches leave about 2 log n files. Without a folder nothing is kept."""
+    """The bookmark files of one shard: one file in ``folder`` after each ``every`` batches.
+
+    Older files are thinned out, so that a rollback finds one nearby and n batches leave about 2 log n files.
+    If ``folder`` is None, nothing is saved.
+    """
 
     def __init__(self, folder: Path | None, every: int) -> None:
-        self.folder, self.every = folder, every
+        self.folder = folder
+        self.every = every
         self._warned = False
 
     def due(self, number: int) -> bool:
         return self.folder is not None and number > 0 and number % self.every == 0
 
     def save(self, mark: Bookmark) -> None:
-        """A failure is reported once and does not stop training."""
+        """Write a bookmark and thin out older ones. A write error is printed once, and training goes on."""
         assert self.folder is not None
         partial = self.folder / f"{uuid.uuid4().hex}.part"
         try:
@@ -62,7 +70,8 @@ class Bookmarks:
             self._warned = True
 
     def newest(self, at_most: float) -> Bookmark | None:
-        """The last readable one up to batch ``at_most``. Raises ConfigError for a newer format."""
+        """Return the latest readable bookmark at or before batch ``at_most``, or None. Raises ConfigError if
+        its format is too new."""
         for number, path in self._files():
             if number <= at_most:
                 with suppress(OSError, msgspec.DecodeError):

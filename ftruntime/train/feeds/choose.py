@@ -1,4 +1,4 @@
-"""Chooses the feed for what a script gives to the trainer."""
+"""Chooses the ``Feed`` class that fits the data which a script passes to the Trainer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ _SHARDED = "Sharded(lambda shard, shards: <the loader of that shard>, batch_size
 
 
 def feed_of(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
-    """The feed for ``data``. Nothing is read yet. Raises ConfigError for what cannot be trained exactly once.
+    """Return a feed for ``data`` without reading from it. Raises ConfigError for data whose samples cannot
+    each be trained exactly once.
 
     epochs:       the job ends when every sample was trained this often; None: the data repeats
     max_damaged:  different unreadable samples that one process may skip
@@ -77,7 +78,8 @@ def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
 
 
 def _loader_for(dataset: Any) -> DataLoader[Any]:
-    """In order, with the default collate function, and one worker unless the samples are in memory."""
+    """Wrap a bare dataset in a DataLoader that reads it in order with the default collate function. The
+    loader has one worker process, or none if the samples are in memory."""
     if remedy := _remedy(dataset):
         raise ConfigError(f"data of type {type(dataset).__name__} cannot be trained on: give {remedy}")
     if is_hugging_face(dataset) and dataset.format["type"] is None:
@@ -87,7 +89,7 @@ def _loader_for(dataset: Any) -> DataLoader[Any]:
 
 
 def _remedy(data: Any) -> str:
-    """What to give in place of ``data``; "" for a map-style dataset."""
+    """Return what the user should pass in place of ``data``, or "" if it is a usable map-style dataset."""
     if isinstance(data, str | bytes | os.PathLike):
         return "a dataset over the file, such as TokenFile(path, block_size)"
     if isinstance(data, Mapping):

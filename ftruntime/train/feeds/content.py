@@ -1,4 +1,4 @@
-"""Looks into batches of any structure, and makes their random parts repeatable."""
+"""Helpers that hash and measure batches of any nested structure, and seed the code that makes them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def seeded(*key: int) -> Iterator[None]:
 
 
 def fingerprint(content: Any) -> str:
-    """A digest of the arrays, numbers and strings in ``content``; other objects count by their type."""
+    """Return a hash of the arrays, numbers and strings in ``content``. Of other objects, only the name of the
+    type is hashed."""
     digest = hashlib.blake2b(digest_size=8)
     for leaf in _leaves(content):
         if isinstance(leaf, torch.Tensor):
@@ -47,7 +48,7 @@ def fingerprint(content: Any) -> str:
 
 
 def rows(content: Any) -> int | None:
-    """The length of the first array in ``content``."""
+    """Return the length of the first array in ``content``, or None if it contains no array."""
     arrays = (leaf for leaf in _leaves(content) if isinstance(leaf, torch.Tensor | np.ndarray))
     return next((len(array) for array in arrays if array.ndim), None)
 

@@ -1,4 +1,4 @@
-"""Samples that cannot be read: each is reported, and skipped up to a limit."""
+"""Reports samples that cannot be read, and skips them up to the limit ``max_damaged``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class SampleError(RuntimeError):
-    """A sample cannot be read and may not be skipped. The message names it."""
+    """Raised when a sample cannot be read and may not be skipped. The message names the sample."""
 
 
 class ReadTraceback(Exception):
@@ -23,7 +23,8 @@ class ReadTraceback(Exception):
 
 @dataclass(frozen=True)
 class Damage:
-    """A failed read. ``sample``: an index of the dataset, or (stream, index) of a source."""
+    """The record of a failed read. ``sample`` is an index into the dataset, or the (stream, index) pair of a
+    ``SampleSource``."""
 
     sample: int | SampleId
     error: str
@@ -31,7 +32,8 @@ class Damage:
 
 
 def read_or_damage(sample: int | SampleId, read: Callable[[], T]) -> T | Damage:
-    """What ``read`` returns. It gets two attempts, since storage also fails for a moment."""
+    """Return the result of ``read()``, or a ``Damage`` if it raises twice. The second attempt covers brief
+    storage failures."""
     for _ in range(2):
         try:
             return read()
@@ -51,7 +53,8 @@ class DamageLimit:
         self._skipped: set[int | SampleId] = set()
 
     def skip(self, damages: Iterable[Damage]) -> None:
-        """Report those that are new. Raises SampleError for the first one over the limit."""
+        """Count and print each unreadable sample that was not seen before. Raises SampleError for the first
+        one over the limit."""
         for damage in damages:
             if damage.sample in self._skipped:
                 continue

@@ -1,4 +1,4 @@
-"""Batches that a function draws at random, as nanoGPT's ``get_batch`` does."""
+"""A feed for batches that a function draws at random, as nanoGPT's ``get_batch`` does."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from .feed import Batch, Feed, Share
 
 
 class RandomBatches(Feed):
-    """``draw()`` returns a batch of ``batch_size`` samples, chosen with a global CPU generator.
+    """Training data from a function: ``draw()`` returns a batch of ``batch_size`` samples, which it chooses
+    with a global CPU random generator.
 
     The generators of torch, NumPy and Python are seeded from the batch's place in the ledger, so a repeated
     step gets the same draws. ``draw`` runs on the training thread and may use the device.
@@ -25,10 +26,12 @@ class RandomBatches(Feed):
     def __init__(self, draw: Callable[[], Any], batch_size: int, *, seed: int = 0) -> None:
         if batch_size < 1:
             raise ConfigError(f"batch_size is {batch_size}: it must be at least 1")
-        self._draw, self.batch, self._seed = draw, batch_size, seed
+        self._draw = draw
+        self.batch = batch_size
+        self._seed = seed
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
-        """Raises ConfigError if the seed does not decide what is drawn."""
+        """Check that two draws with one seed give the same batch. Raises ConfigError if they do not."""
         super().open(config, share)
         if fingerprint(self._drawn(0, 0)) != fingerprint(self._drawn(0, 0)):
             raise ConfigError(
@@ -40,7 +43,7 @@ class RandomBatches(Feed):
         return [Batch(self._drawn(*first), self.batch) for first in self._microbatches(ranges)]
 
     def close(self) -> None:
-        """It holds nothing."""
+        """Do nothing, since this feed has no workers or buffers."""
 
     def _drawn(self, stream: int, index: int) -> Any:
         with seeded(self._seed, stream, index):

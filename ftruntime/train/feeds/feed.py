@@ -1,4 +1,4 @@
-"""The seam between trainer and data: a feed turns the ranges of a plan into the batches of one rank."""
+"""The interface between Trainer and data: a feed turns a plan's sample ranges into one rank's batches."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from .content import fingerprint
 
 
 class Batch(NamedTuple):
-    """What one forward pass gets.
+    """The input of one forward pass.
 
-    content:  collated, as the script sees it
-    samples:  how many it has. 0: a filler, which keeps the rank's collectives in step and must not be trained
-    epoch:    of its first sample, from 0
-    damaged:  the samples that were skipped
+    content:  the collated batch, as the script sees it
+    samples:  the number of samples. 0 marks a filler, which must not be trained on and only keeps this
+              rank's collectives in step with the others
+    epoch:    the epoch of the first sample, counted from 0
+    damaged:  the samples that were skipped because they could not be read
     """
 
     content: Any
@@ -37,7 +38,8 @@ class Batch(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The batch of ``replica`` has ``ranks`` parts, and this rank trains number ``part``."""
+    """Says which samples a rank trains on: the batch of ``replica`` is split into ``ranks`` parts, and this
+    rank gets number ``part``."""
 
     replica: int
     part: int
@@ -45,7 +47,8 @@ class Share(NamedTuple):
 
 
 class FeedState:
-    """Constants that give the ledger its meaning. Checkpoints keep them for jobs of another shape."""
+    """The constants that map ledger positions to samples. They are saved in checkpoints, so that a job with
+    other numbers of replicas or ranks can continue at the same sample."""
 
     def __init__(self, *names: str) -> None:
         self.values = dict.fromkeys(names, 0)
@@ -60,13 +63,13 @@ class FeedState:
 
 
 class Feed(ABC):
-    """The data of one rank. Equal ranges give equal batches in every process, as often as asked.
+    """Supplies the batches of one rank. The same sample ranges always give the same batches, in any process.
 
-    The order of calls is ``configure``, ``open``, ``batches`` for each attempt at a step, ``close``.
+    The Trainer calls ``configure``, ``open``, then ``batches`` for each attempt at a step, and ``close``.
 
-    batch:  samples in one microbatch of one rank; 0: the data does not say
-    state:  belongs into the state of the job, and is loaded before ``configure``
-    until:  nothing is read ahead for this step and later ones; 0: no limit
+    batch:  samples in one microbatch of one rank; 0 if the data does not define it
+    state:  saved with the state of the job, and loaded before ``configure``
+    until:  nothing is prefetched for this step or later ones; 0 means no limit
     """
 
     batch = 0
@@ -74,7 +77,8 @@ class Feed(ABC):
     until = 0
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
-        """``config`` with what the data decides. ``ranks``: as in ``Share``. All ranks call it together."""
+        """Return ``config`` with the settings that follow from the data, such as the microbatch size.
+        ``ranks`` is the number of data-parallel ranks. All ranks of a replica must call it together."""
         unit = config.microbatch if config.microbatch > ranks else config.samples_per_step
         self.batch = self.batch or max(unit // ranks, 1)
         if config.samples_per_step % (self.batch * ranks):
@@ -85,20 +89,22 @@ class Feed(ABC):
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
-        """Start workers, and do whatever else the other replicas should not wait for."""
+        """Start the workers and do other slow preparation, before other replicas depend on this one."""
         self._share = share
         self._sampler = LedgerSampler.for_job(config, share.replica)
 
     @abstractmethod
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
-        """This rank's part of ``ranges``. All ranks of a whole replica get equally many batches.
+        """Return this rank's batches for the samples in ``ranges``.
 
-        plan:  tells what to read ahead. None: the warm-up, whose batches are not trained
-        Raises SampleError. The global random generators are left as they were.
+        All ranks of a replica that is not shrunk get equally many batches. ``plan`` determines what to
+        prefetch; it is None in the warm-up, whose batches are not trained on. The global random generators
+        are left unchanged. Raises SampleError if a sample cannot be read.
         """
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:
-        """64 bits over all samples of ``ranges``, for audits; 0 where a rank knows only its own."""
+        """Return a 64-bit hash of all samples in ``ranges`` for audits, or 0 if a rank can read only its own
+        samples."""
         return 0
 
     @abstractmethod
@@ -112,17 +118,20 @@ class Feed(ABC):
                 yield from ranges
 
     def _microbatches(self, ranges: Iterable[SampleRange]) -> Iterator[SampleId]:
-        """The first sample of each of this rank's batches; the others follow it in its stream."""
-        part, ranks = self._share.part, self._share.ranks
+        """Yield the first sample of each of this rank's batches. The rest of a batch follows that sample in
+        its stream."""
+        part = self._share.part
+        ranks = self._share.ranks
         for r in ranges:
             assert r.count % self.batch == 0, "a plan deals whole batches"
             for start in range(r.start + part * self.batch, r.start + r.count, self.batch * ranks):
                 yield r.stream, start
-            part = (part - r.count // self.batch) % ranks  # in a shrunk replica the turn goes on
+            part = (part - r.count // self.batch) % ranks  # a shrunk replica resumes with the next rank
 
 
 def with_identity(config: JobConfig, identity: str) -> JobConfig:
-    """Make ``identity``, which describes data and order, something all ranks of the job must share."""
+    """Add ``identity``, a description of the data and its order, to the digest that all replicas must share.
+    Raises ConfigError if the ranks of this replica have different identities."""
     if config.ranks_per_replica > 1 and dist.is_initialized():
         identities = [identity] * dist.get_world_size()
         dist.all_gather_object(identities, identity)

@@ -1,4 +1,5 @@
-"""The feed of a map-style dataset. Epochs follow each other in one sequence, which the streams share."""
+"""The feed for map-style datasets. All epochs form one sequence of samples, which is striped over the job's
+data streams."""
 
 from __future__ import annotations
 
@@ -31,12 +32,15 @@ _BATCH_ATTEMPTS = 4
 
 
 class IndexedFeed(Feed):
-    """Takes dataset, order, collate function and worker settings from ``loader``, which is never iterated."""
+    """Reads a map-style dataset by index. It takes the dataset, order, collate function and worker settings
+    from ``loader``, but never iterates over that loader."""
 
     state: FeedState
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
-        self._loader, self.batch, self._limit = loader, batch, DamageLimit(max_damaged)
+        self._loader = loader
+        self.batch = batch
+        self._limit = DamageLimit(max_damaged)
         self._order = order_of(loader)
         self._total = (epochs or 0) * self._order.size  # 0: no end
         if not self._order.size:
@@ -49,8 +53,11 @@ class IndexedFeed(Feed):
         self._prefetcher: Prefetcher | None = None
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
-        """A job that begins with a checkpoint keeps its striping, whatever its own batch size."""
-        config, order, saved = super().configure(config, ranks), self._order, self.state.values
+        """Set the striping of samples over streams and the end of the data. A job that starts from a
+        checkpoint keeps the checkpoint's striping, whatever its own batch size."""
+        config = super().configure(config, ranks)
+        order = self._order
+        saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
         identity = f"{order.size} samples (content {content}, {order.name}, seed {order.seed})"
         order_id = int(fingerprint(identity)[:12], 16)
@@ -69,7 +76,8 @@ class IndexedFeed(Feed):
         return with_identity(config, identity)
 
     def _check_other_data(self, config: JobConfig, identity: str) -> None:
-        """The ledger goes on from the checkpoint's position, whatever the data."""
+        """Warn that the checkpoint was trained on other data; reading still continues at its position. Raises
+        ConfigError if that position is past the last epoch."""
         ledger = config.origin.ledger
         what = f"the checkpoint was not trained on these {identity}, and is {sum(ledger)} samples in"
         if self._total and exhausted(ledger, self._striping.ends(self._total)):
@@ -77,8 +85,11 @@ class IndexedFeed(Feed):
         say(f"fthsdp: {what}, which count as trained: this epoch will be incomplete")
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
+        """Start the loader's workers, and prepare to compare batches with the ranks that read the same
+        samples."""
         super().open(config, share)
-        shared, max_damaged = config.ranks_per_replica > share.ranks, self._limit.max_damaged
+        shared = config.ranks_per_replica > share.ranks
+        max_damaged = self._limit.max_damaged
         self._agreement = Agreement(share.part, max_damaged > 0) if shared else None
         reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._total, shared)
         self._prefetcher = Prefetcher(
@@ -86,7 +97,8 @@ class IndexedFeed(Feed):
         )
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
-        """Damage counts only here, when its batch is needed, and not when it is read ahead."""
+        """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
+        needed, and not when it is prefetched."""
         assert self._prefetcher is not None, "the feed is not open"
         results = self._prefetcher.get(list(self._numbers(ranges)), self._numbers(self._upcoming(plan)))
         for batch, damages in results:
@@ -109,20 +121,26 @@ class IndexedFeed(Feed):
 
 
 class _Reader(Dataset[Any]):
-    """Reads and collates one batch, in a worker if there are any. ``shared``: other ranks read it too."""
+    """Reads and collates one batch, in a worker process if the loader has workers. ``shared`` says that other
+    ranks read the same batch."""
 
     def __init__(
         self, loader: DataLoader[Any], order: Order, batch: int, max_damaged: int, total: int, shared: bool
     ) -> None:
         self._dataset: Any = loader.dataset
-        self._collate, self._batched = loader.collate_fn, loader.batch_sampler is not None
-        self._order, self._batch, self._max_damaged = order, batch, max_damaged
-        self._epoch, self._total = -1, total
+        self._collate = loader.collate_fn
+        self._batched = loader.batch_sampler is not None
+        self._order = order
+        self._batch = batch
+        self._max_damaged = max_damaged
+        self._epoch = -1
+        self._total = total
         self._shared = shared
         self._recovered = False  # a read of the present batch failed and then succeeded
 
     def __getitem__(self, numbers: Numbers) -> tuple[Batch | None, list[Damage]]:
-        """A failed read may have drawn random numbers that the other ranks have not: then start again."""
+        """Return a batch and its unreadable samples. If a read succeeded only when retried, a shared batch is
+        read again: the failed attempt may have drawn random numbers that the other ranks have not."""
         for _ in range(_BATCH_ATTEMPTS):
             self._recovered = False
             result = self._collated(numbers)
@@ -175,7 +193,8 @@ class _Reader(Dataset[Any]):
         return read_or_damage(index, read)
 
     def _filler(self) -> list[Any]:
-        """Real samples, in a batch of the usual shape, so that the loss is finite."""
+        """Return the samples of a filler batch. They are real and fill the usual shape, so that the loss is
+        finite."""
         samples: list[Any] = []
         for number in range(self._batch + self._max_damaged):
             samples += [result for result in self._read((number,)) if not isinstance(result, Damage)]
@@ -185,7 +204,8 @@ class _Reader(Dataset[Any]):
 
 
 def _probe(dataset: Any) -> Any:
-    """What tells two datasets apart without reading from storage, such as an unseeded ``random_split``."""
+    """Return values that distinguish this dataset from others without reading from storage, such as the
+    indices of an unseeded ``random_split``."""
     if isinstance(dataset, Subset):
         return dataset.indices, _probe(dataset.dataset)
     if isinstance(dataset, Mixture):

@@ -1,4 +1,5 @@
-"""The feed of iterable data. Each stream has one shard for each rank, and its cursor counts their batches."""
+"""The feed for iterable data. Each data stream has one shard for each rank, and the stream's position in the
+ledger says how many of their batches are trained."""
 
 from __future__ import annotations
 
@@ -27,19 +28,24 @@ _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker
 
 
 class IteratedFeed(Feed):
-    """``files``: into how many parts the data splits without being read; 0: the script splits it."""
+    """Reads the shards of iterable data. ``files`` is the number of parts into which the data can be split
+    without reading it, or 0 if the script does the splitting."""
 
     state: FeedState
 
     def __init__(self, data: Sharded, files: int = 0) -> None:
-        self._data, self.batch, self._files = data, data.batch_size, files
+        self._data = data
+        self.batch = data.batch_size
+        self._files = files
         self.state = FeedState("shards", "batch")
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
-        """One stream for each replica, by default. The first batch of shard 0 identifies the data."""
+        """Set one stream for each replica, unless the script chose a number. The hash of the first batch of
+        shard 0 identifies the data."""
         config = replace(super().configure(config, ranks), streams=config.streams or config.replicas)
-        self._shards, saved = config.streams * ranks, self.state.values
+        self._shards = config.streams * ranks
+        saved = self.state.values
         shape = {"shards": self._shards, "batch": self.batch}
         if config.origin.ledger and saved != shape:
             raise ConfigError(
@@ -53,7 +59,8 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
-        """Check the own shards and seek to where they were last, before the other replicas depend on it."""
+        """Check this rank's shards and seek to their last known positions, before other replicas wait for
+        this one."""
         super().open(config, share)
         self._folder = checkpoints / "loaders" / self._identity if checkpoints else None
         self._own = range(share.replica, config.stream_count, config.replicas)
@@ -66,8 +73,10 @@ class IteratedFeed(Feed):
             self._reader(stream).get(max(begins, mark.number if mark else 0))
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
-        """The loaders read ahead themselves. The warm-up does not move them."""
-        firsts, stride = list(self._microbatches(ranges)), self.batch * self._share.ranks
+        """Return this rank's batches; prefetching is left to the script's loaders. The warm-up gets copies of
+        the first batch, so that it does not advance any loader."""
+        firsts = list(self._microbatches(ranges))
+        stride = self.batch * self._share.ranks
         if plan is None:
             return [self._batch(copy.deepcopy(self._first), 0) for _ in firsts]
         batches = [self._batch(*self._reader(stream).get(index // stride)) for stream, index in firsts]

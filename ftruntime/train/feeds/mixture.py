@@ -1,4 +1,4 @@
-"""Several map-style datasets as one, in fixed proportions."""
+"""Combines several map-style datasets into one, in fixed proportions."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ class Mixture(Dataset[Any]):
         for part, dataset in enumerate(datasets):
             if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__") or not len(dataset):
                 raise ConfigError(f"dataset {part} of the mixture is empty or iterable: give a map-style one")
-        self.datasets, self.weights, self.seed = list(datasets), [float(w) for w in weights], seed
+        self.datasets = list(datasets)
+        self.weights = [float(w) for w in weights]
+        self.seed = seed
         exact = [Fraction(str(weight)) for weight in self.weights]
         # Each dataset takes its fraction of the places that those before it have left; the last takes all.
         self._fractions = [weight / sum(exact[part:]) for part, weight in enumerate(exact)]
-        self._size, self._epoch = sum(map(len, datasets)), 0
+        self._size = sum(map(len, datasets))
+        self._epoch = 0
 
     def __len__(self) -> int:
         return self._size
@@ -40,12 +43,15 @@ class Mixture(Dataset[Any]):
         self._epoch = epoch
 
     def locate(self, index: int) -> tuple[int, int]:
-        """Which dataset has sample ``index`` of the present epoch, and at which index."""
+        """Return the number of the dataset that supplies sample ``index`` of the current epoch, and the index
+        in that dataset."""
         if not 0 <= index < self._size:
             raise IndexError(f"index {index} is not in a mixture of {self._size} samples")
-        place, part = self._epoch * self._size + index, 0
+        place = self._epoch * self._size + index
+        part = 0
         while (taken := int(place * self._fractions[part])) == int((place + 1) * self._fractions[part]):
-            place, part = place - taken, part + 1
+            place = place - taken
+            part = part + 1
         size = len(self.datasets[part])
         return part, shuffled(taken % size, size, random_bits(self.seed, part, taken // size))
 

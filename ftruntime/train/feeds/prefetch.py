@@ -1,4 +1,5 @@
-"""Runs torch's DataLoader workers on a forecast of requests, and redirects them when it proves wrong."""
+"""Prefetches the predicted batches in torch's DataLoader workers, and starts over if a prediction is
+wrong."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ from .workers import start_worker
 
 
 class Prefetcher:
-    """Evaluates ``reader[request]`` with the worker settings of ``loader``, at least ``depth`` ahead."""
+    """Evaluates ``reader[request]`` at least ``depth`` requests ahead, with the worker settings of
+    ``loader``."""
 
     def __init__(self, reader: Dataset[Any], loader: DataLoader[Any], depth: int) -> None:
         self._requests = _Requests()
@@ -35,14 +37,15 @@ class Prefetcher:
             sampler=self._requests,
             collate_fn=_unchanged,
             pin_memory=loader.pin_memory,
-            generator=torch.Generator(),  # or each redirection would draw from the global one
+            generator=torch.Generator(),  # or each restart would draw from the global generator
             **workers,
         )
         self._results: Any = iter(self._loader)
 
     def get(self, requests: Sequence[Any], forecast: Iterator[Any]) -> list[Any]:
-        """The results of ``requests``. ``forecast``: the requests that are expected to follow."""
-        results, sent = [], self._requests.sent
+        """Return the results of ``requests``, and go on to prefetch the requests in ``forecast``."""
+        results = []
+        sent = self._requests.sent
         for done, request in enumerate(requests):
             if not sent or sent[0] != request:
                 sent.clear()

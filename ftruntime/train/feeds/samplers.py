@@ -1,4 +1,4 @@
-"""The sampler of a DataLoader, as an order that every rank can enter at any place."""
+"""Converts a DataLoader's sampler into a sample order that any rank can evaluate at any position."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ _LIBRARIES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
 
 
 class Order(NamedTuple):
-    """An epoch has ``size`` places, and ``index_at(key, place)`` is what to read from the dataset for one."""
+    """The order of samples in an epoch of ``size`` positions. ``index_at(key, position)`` returns the dataset
+    index at a position, where ``key`` is the random key of the epoch."""
 
     name: str
     size: int
@@ -26,14 +27,16 @@ class Order(NamedTuple):
     index_at: Callable[[int, int], int]
 
     def locate(self, number: int) -> tuple[int, int]:
-        """(epoch, index in the dataset) of the job's sample ``number``."""
+        """Return the epoch and the dataset index of the job's sample ``number``."""
         epoch, place = divmod(number, self.size)
         return epoch, int(self.index_at(random_bits(self.seed, epoch), place))
 
 
 def order_of(loader: Any) -> Order:
-    """The order for the whole job. Raises ConfigError for a sampler whose rule is not known."""
-    sampler, batches = loader.sampler, loader.batch_sampler
+    """Return the sample order that the sampler of ``loader`` defines for the whole job. Raises ConfigError
+    for an unknown kind of sampler."""
+    sampler = loader.sampler
+    batches = loader.batch_sampler
     if batches is not None:
         if _library_class(batches) != "BatchSampler":
             raise _unknown(batches)
@@ -62,7 +65,8 @@ def order_of(loader: Any) -> Order:
 
 
 def _library_class(sampler: object) -> str:
-    """A subclass may have any rule, so it does not count."""
+    """Return the class name of a sampler from torch or torchdata, and "" for any other. A user's subclass
+    counts as unknown, because it may order samples in any way."""
     return type(sampler).__name__ if type(sampler).__module__.startswith(_LIBRARIES) else ""
 
 
@@ -93,7 +97,9 @@ def _uniform(indices: Sequence[int], key: int, place: int) -> int:
 
 class _Weighted:
     def __init__(self, sampler: Any) -> None:
-        self.weights, self.size, self._replacement = sampler.weights.cpu(), len(sampler), sampler.replacement
+        self.weights = sampler.weights.cpu()
+        self.size = len(sampler)
+        self._replacement = sampler.replacement
         needed = 1 if self._replacement else self.size
         if not (self.weights.isfinite() & (self.weights >= 0)).all() or self.weights.count_nonzero() < needed:
             raise ConfigError(
@@ -108,6 +114,6 @@ class _Weighted:
         return int(np.searchsorted(self._bounds, point, side="right"))
 
 
-@lru_cache(maxsize=2)  # streams that lag are still in the epoch before
+@lru_cache(maxsize=2)  # a lagging stream may still be in the previous epoch
 def _without_replacement(weighted: _Weighted, key: int) -> torch.Tensor:
     return torch.multinomial(weighted.weights, weighted.size, generator=torch.Generator().manual_seed(key))

@@ -1,4 +1,4 @@
-"""Gives the batches of one shard of an iterable loader by their numbers."""
+"""Provides access by number to the batches of one shard of an iterable loader."""
 
 from __future__ import annotations
 
@@ -22,20 +22,24 @@ _END = object()
 
 
 class ShardReader:
-    """``make()`` builds the loader, anew for each epoch. The last ``kept`` batches are kept for retries.
+    """Reads the batches of one shard, and seeks when they are requested out of order. ``make()`` builds a new
+    loader for each epoch. The last ``kept`` batches are cached for retries.
 
     Seeds do not depend on the shard: a loader that shuffles and then splits needs one order in all shards.
     """
 
     def __init__(self, name: str, make: Callable[[], Any], bookmarks: Bookmarks, kept: int) -> None:
-        self._name, self._make, self._bookmarks, self._kept = name, make, bookmarks, kept
+        self._name = name
+        self._make = make
+        self._bookmarks = bookmarks
+        self._kept = kept
         self._recent: dict[int, tuple[Any, int]] = {}
-        self._number = self._epoch = self._offset = 0  # of the next batch
+        self._number = self._epoch = self._offset = 0  # the position of the next batch
         self._loader: Any = None
         self._iterator: Iterator[Any] | None = None
 
     def get(self, number: int) -> tuple[Any, int]:
-        """(content, epoch) of a batch. The caller may change the content."""
+        """Return the content and the epoch of batch ``number``. The caller may modify the content."""
         if number not in self._recent and number != self._number:
             self._seek(number)
         if number in self._recent:
@@ -57,7 +61,8 @@ class ShardReader:
         self._skip_to(number)
 
     def _restore(self, mark: Bookmark) -> bool:
-        """Whether the saved state leads to the right batch. Shuffle buffers are often not part of it."""
+        """Load the bookmark's loader state, and return whether the expected batch follows. It may not,
+        because a ``state_dict`` often leaves out shuffle buffers."""
         if not mark.state:
             return False
         self._rewind(mark.number, mark.epoch, mark.offset)
@@ -68,7 +73,9 @@ class ShardReader:
         return False
 
     def _rewind(self, number: int = 0, epoch: int = 0, offset: int = 0) -> None:
-        self._number, self._epoch, self._offset = number, epoch, offset
+        self._number = number
+        self._epoch = epoch
+        self._offset = offset
         self._loader = self._iterator = None
         self._recent.clear()
 
@@ -103,7 +110,9 @@ class ShardReader:
                     f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "
                     "data for every shard"
                 )
-            self._epoch, self._offset, self._iterator = self._epoch + 1, 0, None
+            self._epoch = self._epoch + 1
+            self._offset = 0
+            self._iterator = None
             return self._next(save)
         if due:
             self._bookmarks.save(
@@ -111,7 +120,8 @@ class ShardReader:
             )
         self._recent[self._number] = copy.deepcopy(content), self._epoch
         self._recent.pop(self._number - self._kept, None)
-        self._number, self._offset = self._number + 1, self._offset + 1
+        self._number = self._number + 1
+        self._offset = self._offset + 1
         return content
 
     def _read(self) -> Any:

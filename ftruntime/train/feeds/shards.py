@@ -1,4 +1,4 @@
-"""Iterable data, split into shards that any replica can open."""
+"""Splits iterable data into shards that any replica can open."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from .workers import tie_workers
 
 @dataclass(frozen=True)
 class Sharded:
-    """``make(shard, shards)`` builds a new iterable over the batches of one shard, the same ones each time.
+    """Iterable training data that the script splits into shards. ``make(shard, shards)`` must build a new
+    iterable over the batches of one shard, and give the same batches each time.
 
     batch_size:      samples in a batch
     bookmark_every:  batches between two saved positions; a restart reads about as many again
@@ -38,7 +39,7 @@ class Sharded:
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
-    """Do what a plain training loop does before each epoch."""
+    """Call ``set_epoch`` on the loader, its dataset and its samplers, as a plain training loop would."""
     batches = getattr(loader, "batch_sampler", None)
     samplers = (getattr(owner, "sampler", None) for owner in (loader, batches))
     for part in (loader, getattr(loader, "dataset", None), batches, *samplers):
@@ -51,7 +52,7 @@ def is_hugging_face(dataset: object) -> bool:
 
 
 def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
-    """One shard of a loader over a whole iterable dataset."""
+    """Return an iterable over one shard of ``loader``, whose iterable dataset is not split yet."""
     if is_hugging_face(loader.dataset):
         from datasets.distributed import split_dataset_by_node
 
@@ -74,10 +75,13 @@ def _with_dataset(loader: DataLoader[Any], dataset: Any) -> DataLoader[Any]:
 
 
 class _EveryNth:
-    """One batch of each ``shards``. All else, such as ``state_dict``, is the loader's."""
+    """Wraps a loader and yields one batch out of every ``shards``. Other attributes, such as ``state_dict``,
+    are forwarded to the loader."""
 
     def __init__(self, loader: DataLoader[Any], shard: int, shards: int) -> None:
-        self._loader, self._shard, self._shards = loader, shard, shards
+        self._loader = loader
+        self._shard = shard
+        self._shards = shards
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

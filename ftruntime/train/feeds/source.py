@@ -1,4 +1,4 @@
-"""The feed of a ``SampleSource``: one batch in a step, a list with the bytes of each sample."""
+"""The feed for a ``SampleSource``. Each step has one batch, which is a list with the bytes of each sample."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from .feed import Batch, Feed, Share
 
 class SourceFeed(Feed):
     def __init__(self, source: SampleSource, max_damaged: int) -> None:
-        self._source, self._limit = source, DamageLimit(max_damaged)
+        self._source = source
+        self._limit = DamageLimit(max_damaged)
         self._thread = ThreadPoolExecutor(1, "fthsdp-data")
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
@@ -38,7 +39,8 @@ class SourceFeed(Feed):
         self._loader = StatefulLoader(self._source, self._sampler, max_ahead=ahead, executor=self._thread)
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
-        """Samples go to the ranks in turn. A thread reads those of the next two steps."""
+        """Return this rank's batch. Samples are dealt to the ranks in turn, and a thread prefetches those of
+        the next two steps."""
         results = [self._read(sample) for sample in self._own(ranges)]
         readable = [result for result in results if not isinstance(result, Damage)]
         damaged = tuple(result.sample for result in results if isinstance(result, Damage))

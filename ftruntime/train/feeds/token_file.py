@@ -1,4 +1,4 @@
-"""A flat file of token ids, such as nanoGPT's ``train.bin``, as a dataset."""
+"""Presents a flat file of token ids, such as nanoGPT's ``train.bin``, as a dataset."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from ftruntime.protocol.errors import ConfigError
 
 
 class TokenFile(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """Sample i is (inputs, targets), int64: block i of ``block_size`` tokens, and the same shifted by one.
+    """A dataset over a file of token ids. Sample i is a pair of int64 tensors (inputs, targets): block i of
+    ``block_size`` tokens, and the same block shifted by one token.
 
-    dtype, header_bytes:  of a raw file; a ``.npy`` file says both itself
-    Raises ConfigError for a file that is missing, too short, or not made of such integers.
+    ``dtype`` and ``header_bytes`` describe a raw file; a ``.npy`` file states both itself. Raises ConfigError
+    for a file that is missing, too short, or not made of such integers.
     """
 
     def __init__(
         self, path: str | Path, block_size: int, dtype: str = "uint16", header_bytes: int = 0
     ) -> None:
-        self._path, self._block_size = Path(path).absolute(), block_size
+        self._path = Path(path).absolute()
+        self._block_size = block_size
         try:
             with self._path.open("rb") as file:
-                is_npy, size = file.read(6) == b"\x93NUMPY", os.fstat(file.fileno()).st_size
-            self._dtype, self._header_bytes = np.dtype(dtype), header_bytes
+                is_npy = file.read(6) == b"\x93NUMPY"
+                size = os.fstat(file.fileno()).st_size
+            self._dtype = np.dtype(dtype)
+            self._header_bytes = header_bytes
             if is_npy:
                 array = np.load(path, mmap_mode="r")
                 if array.ndim != 1:
                     raise ValueError(f"its shape is {array.shape}; flatten it")
-                self._dtype, self._header_bytes = array.dtype, array.offset
+                self._dtype = array.dtype
+                self._header_bytes = array.offset
         except (OSError, TypeError, ValueError) as error:
             raise ConfigError(f"cannot read token file {path}: {error}") from None
         self._tokens, rest = divmod(size - self._header_bytes, self._dtype.itemsize)

@@ -1,4 +1,4 @@
-"""Ties the life of DataLoader workers to that of their rank."""
+"""Makes DataLoader worker processes live exactly as long as the rank that started them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PARENT_POLL_SECONDS = 0.2
 
 
 def tie_workers(loader: object) -> None:
-    """Have the workers of ``loader``, if it has any, begin with ``start_worker``."""
+    """Make the worker processes of ``loader``, if it has any, run ``start_worker`` when they start."""
     if isinstance(loader, DataLoader) and loader.num_workers:
         loader.worker_init_fn = partial(start_worker, loader.worker_init_fn)
 
@@ -27,8 +27,11 @@ def start_worker(worker_init_fn: Callable[[int], None] | None, worker: int) -> N
 
 
 def _exit_with_parent(parent: int) -> None:
-    """Obey only the rank's SIGTERM. A scheduler's notice goes to all processes, and the rank needs data
-    until it has saved. A worker that outlived its rank would keep the rank's sockets open."""
+    """Exit when the parent rank dies or sends SIGTERM, and ignore SIGTERM from any other process.
+
+    A scheduler sends its notice to all processes, but the rank needs data until it has saved a checkpoint. A
+    worker that outlived its rank would keep the rank's sockets open.
+    """
     while os.getppid() == parent:
         received = signal.sigtimedwait({signal.SIGTERM}, _PARENT_POLL_SECONDS)
         if received is not None and received.si_pid == parent:

@@ -1,7 +1,8 @@
-"""Training with fewer GPUs than positions (docs/shrink.md).
+"""Lets a replica train on with fewer GPUs than it has ring positions (docs/shrink.md).
 
-The script builds its model on the smaller mesh, and the body computes with that. The state keeps the whole
-layout: each process has *master* shards for the positions that it owns, and the optimizer updates those.
+The script builds its model on the smaller mesh, and the loop body computes with that model. The training
+state keeps the layout of a *whole* replica, one that has all of its GPUs: each process holds *master* shards
+for the positions that it owns, and the optimizer updates those.
 """
 
 from .recording import RecordingProcess

@@ -1,4 +1,5 @@
-"""The body of a shrunk replica: parameters go to the model before it, gradients to the positions after it."""
+"""Runs the loop body in a shrunk replica. Parameters are resharded to the model before the body, and
+gradients to the ring positions after it."""
 
 from __future__ import annotations
 
@@ -30,10 +31,13 @@ from .model_link import ModelLink
 
 
 class ShrunkBody(Body):
-    """Its work is a ``JointWork``. Ranks take the batches of a whole replica in turn, with their seeds."""
+    """Prepares and completes the loop body for all positions of a process, whose work is one ``JointWork``.
+    The remaining ranks take the batches of a whole replica in turn, with the same random seeds."""
 
     def __init__(self, trainee: TorchTrainee, script: Script, link: ModelLink) -> None:
-        self._script, self._link, self._whole = script, link, link.masters.whole
+        self._script = script
+        self._link = link
+        self._whole = link.masters.whole
         super().__init__(trainee, script.layout, script.feed, script.buffers, script.weighted)
         self._params = named_parameters(self.model)
         totals = bucket_bytes(script.buffers) if script.weighted else []
@@ -49,7 +53,8 @@ class ShrunkBody(Body):
         return super().begin(work, config)
 
     def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
-        """A rank for which no batch is left in the last pass gets a filler."""
+        """Return this rank's batches, with a filler at the end if no batch is left for it in the last
+        pass."""
         batches = super()._batches(ranges, plan)
         short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(ranges)
         if short and not isinstance(self._feed, SourceFeed):
@@ -57,32 +62,40 @@ class ShrunkBody(Body):
         return batches
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
-        batch, size = self._feed.batch, self._feed.batch * self._whole.batch_ranks
+        batch = self._feed.batch
+        size = self._feed.batch * self._whole.batch_ranks
         offsets = [(r, at) for r in ranges for at in range(0, r.count, batch)]
         own = offsets[self._layout.batch_index :: self._layout.batch_ranks]
         return [(at % size // batch, r.stream, r.start + at - at % size) for r, at in own]
 
     def complete(self, work: Work, step: Step) -> None:
-        """Fill and hand over the buckets of all positions. Raises ConfigError."""
+        """Reshard the gradients into the buckets of all owned positions, and hand those to the drivers.
+        Raises ConfigError if the body changed a parameter, or if the warm-up's gradients differ from a whole
+        replica's."""
         assert isinstance(work, JointWork)
         super().complete(work, step)
-        place, masters = self._trainee.place, self._link.masters
-        computed, wanted = gradient_shards(self.groups, work.grads, place), dict[Tensor, Tensor]()
+        place = self._trainee.place
+        masters = self._link.masters
+        computed = gradient_shards(self.groups, work.grads, place)
+        wanted = dict[Tensor, Tensor]()
         self._check(work, computed)
         for position, part in zip(masters.positions, work.parts, strict=True):
             self._fill_rest(masters.buckets[position], part.grads, work.grads[len(self.groups) :])
             wanted |= gradient_shards(masters.buckets[position], part.grads, place)
         self._link.move_gradients(computed, wanted)
-        work.grads, moved = [], place.mark()
+        work.grads = []
+        moved = place.mark()
         for param in self._params.values():
             param.grad = None
         for part in work.parts:
-            part.began_s, part.waited_s, part.corpus_digest = work.began_s, work.waited_s, work.corpus_digest
+            part.began_s = work.began_s
+            part.waited_s = work.waited_s
+            part.corpus_digest = work.corpus_digest
             for bucket in range(len(part.grads)):
                 part.ready(bucket, moved)
 
     def _fill_rest(self, groups: Sequence[Group], blocks: Sequence[Any], totals: Sequence[Any]) -> None:
-        """Padding, which counts in the norm, and the totals."""
+        """Zero the buckets that have padding, since it counts in the norm, and copy the buckets of totals."""
         tensor = self._trainee.place.tensor
         for group, block in zip(groups, blocks, strict=False):
             if sum(piece.numel for piece in group.pieces) < group.elements:

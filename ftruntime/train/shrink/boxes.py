@@ -1,4 +1,5 @@
-"""Which box of a tensor each rank holds, in a form whose size does not grow with the ranks."""
+"""Describes which rectangular block (box) of a tensor each rank holds. The size of the description does not
+grow with the number of ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from ftruntime.train.model.layout import Dim, dims_of
 
 
 class Box(NamedTuple):
-    """The elements from ``starts`` up to ``ends`` in each dimension."""
+    """A rectangular block of a tensor: the elements from ``starts`` up to ``ends`` in each dimension."""
 
     starts: tuple[int, ...]
     ends: tuple[int, ...]
@@ -33,7 +34,7 @@ class Box(NamedTuple):
         return Box(tuple(map(max, self.starts, other.starts)), tuple(map(min, self.ends, other.ends)))
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Its index in a tensor that holds ``outer``."""
+        """Return the slices that select this box from a tensor that holds the box ``outer``."""
         spans = zip(self.starts, self.ends, outer.starts, strict=True)
         return tuple(slice(start - origin, end - origin) for start, end, origin in spans)
 
@@ -48,29 +49,33 @@ class Axis(NamedTuple):
         return rank // self.stride % self.size
 
     def moved(self, rank: int, coordinate: int) -> int:
-        """The rank that differs from ``rank`` only by having ``coordinate``."""
+        """Return the rank that has ``coordinate`` on this axis, and the coordinates of ``rank`` on all
+        others."""
         return rank + (coordinate - self.coordinate(rank)) * self.stride
 
 
 class Split(NamedTuple):
-    """Dimension ``dim`` of a tensor is cut along ``axis``, as by ``torch.chunk``."""
+    """Says that tensor dimension ``dim`` is divided among the ranks along ``axis``, as by ``torch.chunk``."""
 
     axis: Axis
     dim: int
 
     def length(self, box: Box) -> int:
-        """Of all chunks but the last ones, which may be shorter or empty."""
+        """Return the length of a full chunk of ``box``. The last chunks may be shorter or empty."""
         return -(-box.shape[self.dim] // self.axis.size)
 
     def chunk(self, box: Box, coordinate: int) -> Box:
-        starts, ends, dim = list(box.starts), list(box.ends), self.dim
+        starts = list(box.starts)
+        ends = list(box.ends)
+        dim = self.dim
         starts[dim] = min(starts[dim] + coordinate * self.length(box), ends[dim])
         ends[dim] = min(starts[dim] + self.length(box), ends[dim])
         return Box(tuple(starts), tuple(ends))
 
 
 class Sharding(NamedTuple):
-    """A tensor of ``shape`` after ``splits``, in that order. Ranks along other axes hold copies."""
+    """Describes how a tensor of ``shape`` is distributed: ``splits`` are applied in order, and ranks along
+    all other axes hold copies."""
 
     shape: tuple[int, ...]
     splits: tuple[Split, ...] = ()
@@ -85,7 +90,8 @@ class Sharding(NamedTuple):
         return box
 
     def holders(self, wanted: Box, near: int) -> Iterator[tuple[int, Box]]:
-        """Ranks with their parts of ``wanted``, each element once. Of copies, those in line with ``near``."""
+        """Yield the ranks that hold parts of ``wanted``, with those parts, so that each element occurs once.
+        Among ranks with copies, choose the one that shares its other coordinates with the rank ``near``."""
         found = [(near, Sharding(self.shape).box(0))] if wanted.numel else []
         for split in self.splits:
             found = [
@@ -97,12 +103,14 @@ class Sharding(NamedTuple):
 
 
 def _overlapping(split: Split, box: Box, wanted: Box) -> range:
-    span, length = box.overlap(wanted).within(box)[split.dim], split.length(box)
+    span = box.overlap(wanted).within(box)[split.dim]
+    length = split.length(box)
     return range(span.start // length, -(-span.stop // length))
 
 
 def axis_of(dim: Dim) -> Axis:
-    """Of a dimension with several ranks. Raises ConfigError."""
+    """Return the ``Axis`` of a mesh dimension that has several ranks. Raises ConfigError if those ranks are
+    not evenly spaced and ascending."""
     axis = Axis(dim.ranks[1] - dim.ranks[0], len(dim.ranks))
     if axis.stride < 1 or dim.ranks != tuple(axis.moved(dim.ranks[0], at) for at in range(axis.size)):
         raise ConfigError(f"the ranks along mesh dimension {dim.name!r} are permuted: use replica_mesh()")
@@ -110,7 +118,8 @@ def axis_of(dim: Dim) -> Axis:
 
 
 def shardings_of(params: dict[str, Tensor], rank: int) -> list[Sharding]:
-    """Raises ConfigError for a parameter whose shard at ``rank``, this one, is not such a box."""
+    """Return the ``Sharding`` of each parameter. Raises ConfigError if the local shard of a parameter is not
+    the box that its sharding gives for ``rank``, the calling rank."""
     meshes = {param.device_mesh for param in params.values() if isinstance(param, DTensor)}
     axes = {mesh: {i: axis_of(d) for i, d in enumerate(dims_of(mesh)) if len(d.ranks) > 1} for mesh in meshes}
     found = []
@@ -119,14 +128,16 @@ def shardings_of(params: dict[str, Tensor], rank: int) -> list[Sharding]:
         found.append(Sharding(tuple(param.shape), splits))
         if type(local(param)) is not Tensor:
             raise ConfigError(f"parameter {name} is a {type(local(param)).__name__}: use plain tensors")
-        box, shard = found[-1].box(rank), local(param)
+        box = found[-1].box(rank)
+        shard = local(param)
         if box.shape != shard.shape and (box.numel or shard.numel()):
             raise ConfigError(f"parameter {name} is not cut as by torch.chunk: use distribute_tensor")
     return found
 
 
 def _splits(name: str, param: DTensor, axes: dict[int, Axis]) -> tuple[Split, ...]:
-    """FSDP's strided shard is a chunk of what tensor parallelism has left."""
+    """Convert a DTensor's placements to splits. FSDP's strided shard comes last, because it divides the shard
+    that tensor parallelism has made."""
     splits: list[Split] = []
     placed = [(param.placements[index], axis) for index, axis in axes.items()]
     for placement, axis in sorted(placed, key=lambda pair: isinstance(pair[0], _StridedShard)):

@@ -23,9 +23,9 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .boxes import Sharding
 from .whole_layout import DIGEST_BYTES
 
-PROBED: Final = 32  # elements of each matrix
-TOLERANCE: Final = 0.2  # relative: above the rounding of bfloat16, below the effect of other heads
-NEGLIGIBLE: Final = 1e-6  # of the largest gradient
+PROBED_ELEMENTS: Final = 32  # sampled from each gradient matrix
+TOLERANCE: Final = 0.2  # relative: above the rounding of bfloat16, below the effect of a changed head size
+NEGLIGIBLE: Final = 1e-6  # share of the largest gradient below which errors are ignored
 
 
 def named_parameters(model: nn.Module) -> dict[str, Tensor]:
@@ -40,7 +40,8 @@ def described(params: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def constants(script: Script, trainee: TorchTrainee, data: str, first: int, until: int) -> dict[str, str]:
-    """What decides the updates from step ``first`` on, besides the state."""
+    """Return, by description, the settings and schedule values that determine the updates from step ``first``
+    on. They must not depend on the number of ranks."""
     found = {"until": str(until), "max_norm": repr(script.max_norm), "the digest of the data": data}
     found |= {name: repr(value) for name, value in script.settings.items()}
     found["accumulation"] = repr(script.accumulation)
@@ -51,7 +52,7 @@ def constants(script: Script, trainee: TorchTrainee, data: str, first: int, unti
 
 
 def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> None:
-    """Raises ConfigError."""
+    """Raise LayoutError for the first value that differs between a whole replica and this shrunk one."""
     for what in {**whole, **shrunk}:
         if whole.get(what) != shrunk.get(what):
             raise LayoutError(
@@ -71,7 +72,7 @@ def digest_of(place: ComputeMemory, views: Iterable[Any]) -> bytes:
 def gradient_shards(
     groups: Sequence[Group], blocks: Sequence[Any], place: ComputeMemory
 ) -> dict[Tensor, Tensor]:
-    """By parameter, as views of the buckets."""
+    """Return each parameter's local gradient, as a view into its bucket in ``blocks``."""
     return {
         param: place.tensor(block).view(torch.float32)[start : start + numel].view(local(param).shape)
         for group, block in zip(groups, blocks, strict=False)
@@ -82,16 +83,17 @@ def gradient_shards(
 def probed(
     shards: Sequence[Tensor | None], shardings: Sequence[Sharding], layout: ReplicaLayout
 ) -> list[list[float]]:
-    """The same elements of each gradient in any layout. A collective.
+    """Sample elements of each gradient, at indices that are the same in every layout. All ranks must call it.
 
-    Vectors are left out: the gradient of a bias before a softmax or a normalisation is only rounding.
+    Vectors are left out, because the gradient of a bias before a softmax or a normalisation consists only of
+    rounding errors.
     """
-    values = next(shard for shard in shards if shard is not None).new_zeros(len(shards), PROBED)
+    values = next(shard for shard in shards if shard is not None).new_zeros(len(shards), PROBED_ELEMENTS)
     for number, (shard, sharding) in enumerate(zip(shards, shardings, strict=True)):
         if shard is None or shard.ndim < 2 or not shard.numel():
             continue
         starts = sharding.box(layout.position).starts
-        for at in range(PROBED):
+        for at in range(PROBED_ELEMENTS):
             index = tuple(random_bits(at, d) % size - starts[d] for d, size in enumerate(sharding.shape))
             if all(0 <= i < size for i, size in zip(index, shard.shape, strict=True)):
                 values[number, at] = shard[index] / sharding.copies(layout.ranks)
@@ -101,7 +103,7 @@ def probed(
 
 
 def typical_sizes(shards: Sequence[Tensor | None], layout: ReplicaLayout) -> list[float]:
-    """For each gradient, the root mean square of the elements that are not 0. A collective."""
+    """Return the root mean square of the nonzero elements of each gradient. All ranks must call it."""
     sums = next(shard for shard in shards if shard is not None).new_zeros(2, len(shards))
     for number, shard in enumerate(shards):
         if shard is not None:
@@ -114,14 +116,16 @@ def typical_sizes(shards: Sequence[Tensor | None], layout: ReplicaLayout) -> lis
 def check_gradients(
     names: Iterable[str], whole: list[list[float]], shrunk: list[list[float]], typical: list[float]
 ) -> None:
-    """Of results of ``probed`` and ``typical_sizes``. Raises ConfigError.
+    """Raise ConfigError if the sampled gradient elements of a shrunk replica differ too much from a whole
+    replica's. ``whole`` and ``shrunk`` come from ``probed``, and ``typical`` from ``typical_sizes``.
 
     The probe of a sparse gradient, such as an embedding's, may hit only one element, and one that is so small
     that it is mostly rounding. So an error counts relative to at least one typical element.
     """
     floor = NEGLIGIBLE * max(math.hypot(*row) for row in whole + shrunk)
     for name, expected, found, element in zip(names, whole, shrunk, typical, strict=True):
-        error, size = math.dist(expected, found), max(math.hypot(*expected), element, floor)
+        error = math.dist(expected, found)
+        size = max(math.hypot(*expected), element, floor)
         if not error <= TOLERANCE * size:
             raise ConfigError(
                 f"the gradient of {name} differs by {error / (size or 1):.0%} with fewer ranks along 'tp': "

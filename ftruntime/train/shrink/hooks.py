@@ -1,4 +1,5 @@
-"""Refuses update hooks that use parameters: in a shrunk replica the model's are stale during an update."""
+"""Refuses update hooks that use parameters, because the model's parameters are stale during an update in a
+shrunk replica."""
 
 from __future__ import annotations
 
@@ -21,11 +22,14 @@ Tensors = Callable[[], Iterable[Tensor]]
 
 class _Watch(TorchFunctionMode):
     def __init__(self, name: str, forbidden: Tensors) -> None:
-        self._name, self._forbidden, self._touched = name, forbidden, False
+        self._name = name
+        self._forbidden = forbidden
+        self._touched = False
 
     @cached_property
     def _storages(self) -> set[int]:
-        """A hook may hold a view, such as an entry of a state_dict."""
+        """The addresses of the forbidden tensors' storages. Storages are compared because a hook may hold a
+        view, such as an entry of a state_dict."""
         return {local(tensor).untyped_storage().data_ptr() for tensor in self._forbidden()} - {0}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -46,7 +50,7 @@ class _Watch(TorchFunctionMode):
 
 
 def watched(name: str, hook: UpdateHook | None, forbidden: Tensors) -> UpdateHook | None:
-    """``hook``, which raises ConfigError before it uses one of the ``forbidden`` tensors."""
+    """Wrap ``hook`` so that it raises ConfigError before it uses one of the ``forbidden`` tensors."""
     if hook is None:
         return None
 
@@ -54,6 +58,6 @@ def watched(name: str, hook: UpdateHook | None, forbidden: Tensors) -> UpdateHoo
         watch = _Watch(name, forbidden)
         with watch:
             hook(update)
-        watch.check()  # the hook may have caught it
+        watch.check()  # the hook may have caught the error
 
     return run

@@ -19,25 +19,29 @@ from .whole_layout import WholeLayout
 
 
 class Slot(NamedTuple):
-    """A master shard: the ``number`` of its parameter, and its ``position``."""
+    """Identifies a master shard by the ``number`` of its parameter and its ring ``position``."""
 
     number: int
     position: int
 
 
 class Masters(nn.Module):
-    """Stands for ``model`` in a ``TorchTrainee``. Each name occurs once for each of ``positions``.
+    """Holds the master shards of a process, and takes the place of ``model`` in a ``TorchTrainee``. Each
+    parameter name occurs once for each of ``positions``.
 
     originals:  the model's parameters
-    shards:     by position and number
-    buckets:    by position
+    shards:     the master shards, by position and parameter number
+    buckets:    the gradient buckets, by position
     """
 
     def __init__(self, model: nn.Module, whole: WholeLayout, positions: Sequence[int]) -> None:
         super().__init__()
-        self.whole, self.positions, self.originals = whole, positions, list(model.parameters())
+        self.whole = whole
+        self.positions = positions
+        self.originals = list(model.parameters())
         self.number_of: dict[Tensor, int] = {param: at for at, param in enumerate(self.originals)}
-        self._named, self._state_dict = model.named_parameters, model.state_dict
+        self._named = model.named_parameters
+        self._state_dict = model.state_dict
         self.shards = {position: self._allocate(position) for position in positions}
         self.buckets = {position: list(self._buckets(position)) for position in positions}
         self.slots: dict[Tensor, Slot] = {
@@ -53,7 +57,8 @@ class Masters(nn.Module):
         ]
 
     def _buckets(self, position: int) -> Iterator[Group]:
-        kind, shards = self.whole.at(position), self.shards[position]
+        kind = self.whole.at(position)
+        shards = self.shards[position]
         for size, pieces in zip(kind.config.ftar.buckets, kind.buckets, strict=False):
             yield Group(
                 size // 4, tuple(Piece(shards[n], start, shards[n].numel()) for n, start in pieces), None
@@ -68,19 +73,22 @@ class Masters(nn.Module):
                 yield name, self.shards[position][self.number_of[param]]
 
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """The model's: checkpoints take from it what is no part of the state."""
+        """Return the model's state_dict. Checkpoints take from it the entries that are not part of the
+        training state."""
         return self._state_dict(*args, **kwargs)
 
     def copies(self, param: Tensor) -> int:
-        """As ``ReplicaLayout.copies`` in a whole replica."""
+        """Return how many ranks of a whole replica hold this shard, as ``ReplicaLayout.copies`` does
+        there."""
         return self.whole.shardings[self.slots[param].number].copies(self.whole.ranks)
 
     def of(self, param: Tensor) -> list[nn.Parameter]:
-        """The shards that stand for a parameter of the model."""
+        """Return the master shards of a parameter of the model, one for each owned position."""
         return [self.shards[position][self.number_of[param]] for position in self.positions]
 
     def give_to(self, optimizer: torch.optim.Optimizer) -> None:
-        """In place of the model's parameters. State that it has keeps its keys and loses its values."""
+        """Replace the model's parameters in ``optimizer`` with the master shards. Existing optimizer state
+        keeps its keys and counters; its other tensors become zeros."""
         for group in optimizer.param_groups:
             group["params"] = [
                 s for p in group["params"] for s in (self.of(p) if p in self.number_of else [p])
@@ -92,19 +100,21 @@ class Masters(nn.Module):
 
 
 def is_sharded(value: object) -> bool:
-    """Of an elementwise optimizer's state: all but counters has the shape of its parameter."""
+    """Return whether a value in an elementwise optimizer's state has the shape of its parameter. All values
+    except counters do."""
     return isinstance(value, Tensor) and value.ndim > 0
 
 
 def state_like(value: Any, param: Tensor) -> Any:
-    """Room for an optimizer's ``value`` that fits ``param``; a copy if it is a counter."""
+    """Return zeros of the shape of ``param`` for the optimizer's state ``value``, or a copy if the value is a
+    counter."""
     if is_sharded(value):
         return torch.zeros_like(param, dtype=value.dtype)
     return local(value).clone() if isinstance(value, Tensor) else value
 
 
 def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
-    """For each part of the state, the parameter that it is or belongs to."""
+    """Return, for each part of the training state, the parameter that it is or belongs to, or None."""
     found: dict[int, Tensor] = {id(param): param for param in trainee.content.param_names}
     found |= {
         id(value): param for param, state in trainee.optimizers.state.items() for value in state.values()
@@ -113,13 +123,14 @@ def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
 
 
 def parameters_of_views(trainee: TorchTrainee) -> list[Tensor | None]:
-    """The same for each view of the state."""
+    """Return, for each view in ``trainee.state()``, the parameter that it belongs to, or None."""
     pairs = zip(trainee.tensors, parameters_of_parts(trainee), strict=True)
     return [*(param for tensor, param in pairs if tensor.numel()), None]
 
 
 def unsharded_views(trainee: TorchTrainee) -> list[Any]:
-    """Buffers, objects and plain values. A process has them once, however many positions it owns."""
+    """Return the views of buffers, ``state=`` objects and plain values. A process has these once, however
+    many positions it owns."""
     return [
         view for view, of in zip(trainee.state(), parameters_of_views(trainee), strict=True) if of is None
     ]

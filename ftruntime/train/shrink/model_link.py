@@ -1,4 +1,5 @@
-"""Between master shards and the script's model. These are the only collectives that shrinking adds."""
+"""Moves parameters and gradients between the master shards and the script's model. These are the only
+collectives that shrinking adds to a step."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ from .reshard import Reshard, Side
 
 
 class ModelLink:
-    """``shardings``: of the model. ``owned``: the positions of each process, its own first."""
+    """Reshards tensors between ``masters`` and the script's model, which is sharded as ``shardings`` says.
+    ``owned`` lists the positions of each process, beginning with the one that it has in a whole replica."""
 
     def __init__(
         self,
@@ -26,13 +28,13 @@ class ModelLink:
         layout: ReplicaLayout,
         owned: Sequence[Sequence[int]],
     ) -> None:
-        self.masters, self.shardings, self._params = masters, shardings, masters.originals
+        self.masters = masters
+        self.shardings = shardings
+        self._params = masters.originals
         owners = {position: process for process, positions in enumerate(owned) for position in positions}
         whole = Side(masters.whole.shardings, owned[layout.position], owners)
-        shrunk, device = (
-            Side(shardings, [layout.position], range(layout.ranks)),
-            local(self._params[0]).device,
-        )
+        shrunk = Side(shardings, [layout.position], range(layout.ranks))
+        device = local(self._params[0]).device
         self._to_model = Reshard(whole, shrunk, layout.ranks, device)
         self._to_masters = Reshard(shrunk, whole, layout.ranks, device)
         self._stale: dict[int, torch.dtype] = {}
@@ -41,8 +43,10 @@ class ModelLink:
         self._stale |= {n: p.dtype for n, p in enumerate(self._params) if frozen_too or p.requires_grad}
 
     def refresh_model(self) -> None:
-        """Copy the parameters that have changed."""
-        stale, self._stale, shards = self._stale, {}, self.masters.shards
+        """Copy the master shards that have changed into the model's parameters."""
+        stale = self._stale
+        self._stale = {}
+        shards = self.masters.shards
         self._to_model(stale, lambda n, at: shards[at][n].detach(), lambda n, _: local(self._params[n]))
 
     def move_gradients(self, of_model: Mapping[Tensor, Tensor], of_masters: Mapping[Tensor, Tensor]) -> None:
@@ -53,7 +57,8 @@ class ModelLink:
         )
 
     def give_back(self, optimizer: torch.optim.Optimizer) -> None:
-        """After the last step: the optimizer gets the model's parameters again, and its state for them."""
+        """Put the model's parameters back into ``optimizer`` after the last step, and reshard its state to
+        fit them."""
         original = {shard: self._params[slot.number] for shard, slot in self.masters.slots.items()}
         for group in optimizer.param_groups:
             group["params"] = list(dict.fromkeys(original.get(param, param) for param in group["params"]))

@@ -1,4 +1,5 @@
-"""What the driver of each position sees of the one trainee in its process."""
+"""Presents the single training state of a shrunk process to each position's driver as that position's
+state."""
 
 from __future__ import annotations
 
@@ -18,23 +19,29 @@ T = TypeVar("T")
 
 
 class JointTrainee:
-    """Updates or installs once, when the last position has asked. ``JointWorker`` has them ask in a row."""
+    """Applies an update, or installs a fetched state, once for all positions of a process. It acts when the
+    last position has asked; ``JointWorker`` makes the positions ask one after another."""
 
     def __init__(self, trainee: TorchTrainee, link: ModelLink) -> None:
-        self.trainee, self.masters, self._link = trainee, link.masters, link
+        self.trainee = trainee
+        self.masters = link.masters
+        self._link = link
         self._sums: dict[int, Sequence[Any]] = {}
         self._installed: list[bytes] = []
 
     def apply(self, position: int, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """The buckets of totals are equal at all positions."""
-        self._sums[position], count = sums, len(self.masters.buckets[position])
+        """Record one position's summed gradients, and run the update once all positions have theirs. The
+        buckets of totals are equal at all positions, so those of the last one are used."""
+        self._sums[position] = sums
+        count = len(self.masters.buckets[position])
         if len(self._sums) == len(self.masters.positions):
             gradients = [block for at in self.masters.positions for block in self._sums.pop(at)[:count]]
             self.trainee.apply([*gradients, *sums[count:]], plan, scalars)
             self._link.masters_changed(frozen_too=False)
 
     def installed(self) -> None:
-        """Each position has overwritten the parts that they share. Raises ConfigError."""
+        """Record that a position has installed its state, and finish once all have. Raises ConfigError if
+        they wrote different values into the buffers and ``state=`` that they share."""
         self._installed.append(digest_of(self.trainee.place, unsharded_views(self.trainee)))
         if len(self._installed) == len(self.masters.positions):
             if len(set(self._installed)) > 1:
@@ -45,12 +52,15 @@ class JointTrainee:
 
 
 class PositionTrainee:
-    """A ``Trainee`` with the bytes that ``position`` has in a whole replica."""
+    """A ``Trainee`` that exposes exactly the state which ``position`` has in a whole replica."""
 
     dtype = TorchTrainee.dtype
 
     def __init__(self, joint: JointTrainee, position: int) -> None:
-        self._joint, self._trainee, self._position, masters = joint, joint.trainee, position, joint.masters
+        self._joint = joint
+        self._trainee = joint.trainee
+        self._position = position
+        masters = joint.masters
         self._foreign = {
             view
             for view, param in enumerate(parameters_of_views(joint.trainee))

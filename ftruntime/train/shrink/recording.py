@@ -1,4 +1,5 @@
-"""A process of a whole replica in a job that may shrink: before it joins, it stores rules and layout."""
+"""The process of a whole replica in a job that may shrink. Before it joins the job, it stores the shrink
+rules and its layout for later shrunk starts."""
 
 from __future__ import annotations
 
@@ -27,7 +28,8 @@ from .whole_layout import PositionKind, Probe, WholeLayout, write_layout
 class RecordingProcess(RankProcess):
     def __init__(self, me: Environment, script: Script, folder: Path) -> None:
         super().__init__(me, script)
-        self._folder, self._params = folder, named_parameters(script.model)
+        self._folder = folder
+        self._params = named_parameters(script.model)
 
     def _before_joining(self, until: int) -> Iterator[Work]:
         warm_up = list(super()._before_joining(until))
@@ -67,7 +69,8 @@ class RecordingProcess(RankProcess):
         return rules_of(self._script, self.config, self._dim, by_name)
 
     def _whole_layout(self, until: int, warm_up: list[Work]) -> WholeLayout:
-        trainee, numbers = self.trainee, {param: at for at, param in enumerate(self._params.values())}
+        trainee = self.trainee
+        numbers = {param: at for at, param in enumerate(self._params.values())}
         buckets = [[(numbers[p.param], p.start) for p in group.pieces] for group in trainee.groups]
         kinds, kind_of = _distinct(
             msgspec.msgpack.encode(PositionKind(msgspec.to_builtins(self.config), buckets))
@@ -91,15 +94,15 @@ class RecordingProcess(RankProcess):
 
 
 def _distinct(own: bytes) -> tuple[list[bytes], list[int]]:
-    """The different values among the ranks, each sent once, and which of them each rank has."""
-    digests, values, index_of = (
-        gathered(hashlib.blake2b(own, digest_size=16).digest()),
-        list[bytes](),
-        dict[bytes, int](),
-    )
+    """Gather ``own`` from all ranks, sending each distinct value only once. Return the distinct values, and
+    for each rank the index of its value."""
+    digests = gathered(hashlib.blake2b(own, digest_size=16).digest())
+    values = list[bytes]()
+    index_of = dict[bytes, int]()
     for rank, digest in enumerate(digests):
         if digest not in index_of:
-            index_of[digest], value = len(values), [own]
+            index_of[digest] = len(values)
+            value = [own]
             dist.broadcast_object_list(value, rank)
             values += value
     return values, [index_of[digest] for digest in digests]

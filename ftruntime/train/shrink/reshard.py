@@ -13,12 +13,13 @@ from torch import Tensor
 
 from .boxes import Box, Sharding
 
-BATCH_ELEMENTS: Final = 16 << 20  # of a rank in one collective: this bounds the staging memory
-Shards = Callable[[int, int], Tensor]  # by number of the tensor and rank
+BATCH_ELEMENTS: Final = 16 << 20  # for each rank and collective; this bounds the staging memory
+Shards = Callable[[int, int], Tensor]  # returns a shard, given the number of the tensor and a rank
 
 
 class Side(NamedTuple):
-    """A layout of all tensors. ``ranks``: those in this process. ``process_of``: by rank."""
+    """The source or target layout of a reshard. ``ranks`` are the layout's ranks that this process holds, and
+    ``process_of`` gives the process that holds each rank."""
 
     shardings: Sequence[Sharding]
     ranks: Sequence[int]
@@ -26,7 +27,8 @@ class Side(NamedTuple):
 
 
 class _Transfer(NamedTuple):
-    """``where`` in the shard of ``rank`` goes to the process ``peer``, or comes from it."""
+    """One piece to send to the process ``peer`` or receive from it: the slice ``where`` of the shard of
+    ``rank``."""
 
     peer: int
     tensor: int
@@ -35,10 +37,12 @@ class _Transfer(NamedTuple):
 
 
 class Reshard:
-    """All ``processes`` make it and call it together."""
+    """Copies tensors from the ``source`` layout to the ``target`` layout with all-to-all collectives. All
+    processes must construct it and call it together."""
 
     def __init__(self, source: Side, target: Side, processes: int, device: torch.device) -> None:
-        self._processes, self._device = processes, device
+        self._processes = processes
+        self._device = device
         self._elements = [each.box(0).numel for each in target.shardings]
         self._receives: list[list[_Transfer]] = [[] for _ in target.shardings]
         self._sends: list[list[_Transfer]] = [[] for _ in target.shardings]
@@ -56,7 +60,8 @@ class Reshard:
                 self._sends[tensor].append(_Transfer(peer, tensor, holder, box.within(held)))
 
     def __call__(self, dtypes: Mapping[int, torch.dtype], source: Shards, target: Shards) -> None:
-        """Copy the tensors whose numbers ``dtypes`` has."""
+        """Copy the tensors whose numbers are the keys of ``dtypes`` from the source shards to the target
+        shards."""
         for dtype in dict.fromkeys(dtypes.values()):
             for batch in self._batches(tensor for tensor in dtypes if dtypes[tensor] == dtype):
                 sent, sent_sizes = self._views(self._sends, batch, source)
@@ -68,21 +73,24 @@ class Reshard:
                     view.copy_(piece)
 
     def _batches(self, tensors: Iterable[int]) -> Iterator[list[int]]:
-        batch, elements = [], 0
+        batch = []
+        elements = 0
         for tensor in tensors:
             batch.append(tensor)
             elements += self._elements[tensor]
             if elements >= BATCH_ELEMENTS:
                 yield batch
-                batch, elements = [], 0
+                batch = []
+                elements = 0
         if batch:
             yield batch
 
     def _views(
         self, transfers: list[list[_Transfer]], batch: list[int], shards: Shards
     ) -> tuple[list[Tensor], list[int]]:
-        """In the order of the peers, and the elements for each peer."""
-        views, sizes = [], [0] * self._processes
+        """Return the views to transfer, ordered by peer, and the number of elements for each peer."""
+        views = []
+        sizes = [0] * self._processes
         for each in sorted((each for tensor in batch for each in transfers[tensor]), key=lambda t: t.peer):
             views.append(shards(each.tensor, each.rank)[each.where])
             sizes[each.peer] += math.prod(span.stop - span.start for span in each.where)
@@ -103,8 +111,10 @@ def _all_to_all(sent: Tensor, sent_sizes: list[int], sizes: list[int]) -> Tensor
 
 
 def _exchanged(messages: list[bytes], device: torch.device) -> list[bytes]:
-    """One message for each process; returns one from each. The group may take only tensors on ``device``."""
-    lengths, ones = list(map(len, messages)), [1] * len(messages)
+    """Send one message to each process, and return the message from each. They travel as tensors on
+    ``device``, because the process group may accept no others."""
+    lengths = list(map(len, messages))
+    ones = [1] * len(messages)
     sizes = _all_to_all(torch.tensor(lengths, device=device), ones, ones).tolist()
     sent = torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).to(device)
     received = _all_to_all(sent, lengths, sizes).cpu()

@@ -1,4 +1,4 @@
-"""How a script's replica can shrink, or why it cannot."""
+"""Determines to which sizes a script's replica can shrink, or why it cannot shrink."""
 
 from __future__ import annotations
 
@@ -26,14 +26,23 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .boxes import Axis, Sharding, axis_of
 
 ELEMENTWISE: Final = (
-    optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.ASGD, optim.NAdam,
-    optim.RAdam, optim.RMSprop, optim.Rprop, optim.SGD,
-)  # fmt: skip
+    optim.Adadelta,
+    optim.Adagrad,
+    optim.Adam,
+    optim.Adamax,
+    optim.AdamW,
+    optim.ASGD,
+    optim.NAdam,
+    optim.RAdam,
+    optim.RMSprop,
+    optim.Rprop,
+    optim.SGD,
+)
 HEADS: Final = re.compile(r"(\w+_)?n?heads|n_?(kv_)?head")
 
 
 def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Iterator[str]:
-    """Reasons that hold for any smaller mesh."""
+    """Yield the reasons why this script cannot run on any smaller mesh."""
     if emulated():
         yield "FTHSDP_EMULATE is set, so the model has no shards"
     for dim in script.layout.dims:
@@ -58,7 +67,8 @@ def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Itera
 
 
 def shrinking_dim(script: Script) -> Dim:
-    """The one that is smaller when the script runs on fewer ranks. Raises ConfigError."""
+    """Return the mesh dimension that gets smaller when the script runs on fewer ranks. Raises ConfigError if
+    there is none."""
     mesh = script.mesh or _mesh_of(script.model)
     dims = script.layout.dims if mesh is None else [dim for dim in dims_of(mesh) if len(dim.ranks) > 1]
     if not dims:
@@ -78,14 +88,19 @@ def _mesh_of(model: nn.Module) -> DeviceMesh | None:
 
 
 def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str, Sharding]) -> ShrinkRules:
-    """At least half of the ranks stay, so no process holds more than two states. Raises ConfigError."""
-    axis, along_tp = axis_of(dim), dim.name == "tp"
+    """Return the groups of ranks that leave together, and the sizes to which ``dim`` may shrink. At least
+    half of the ranks stay, so no process holds more than two states. Raises ConfigError if no size fits."""
+    axis = axis_of(dim)
+    along_tp = dim.name == "tp"
     if along_tp and not script.warm_up:
         raise ConfigError("warm_up is False, so gradients cannot be checked on a smaller 'tp': leave it out")
     if not along_tp and isinstance(script.feed, SourceFeed) and config.batch == "constant":
         raise ConfigError("a source cannot deal a constant batch to fewer ranks: use a map-style dataset")
     counts = list(range(-(-axis.size // 2), axis.size))
-    for what, number in [*(_heads(script.model) if along_tp else ()), *_even(shardings, axis, along_tp)]:
+    for what, number in [
+        *(_head_counts(script.model) if along_tp else ()),
+        *_sizes_to_divide(shardings, axis, along_tp),
+    ]:
         if not (fitting := [count for count in counts if number % count == 0]):
             raise ConfigError(
                 f"{what} is {number}, which does not divide among fewer ranks along {dim.name or 'dp'!r}: "
@@ -98,8 +113,9 @@ def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str
     return ShrinkRules(tuple(map(tuple, groups)), (*counts, axis.size))
 
 
-def _heads(model: nn.Module) -> Iterator[tuple[str, int]]:
-    """Found by their usual names. What this misses is left to the comparison of gradients."""
+def _head_counts(model: nn.Module) -> Iterator[tuple[str, int]]:
+    """Yield the model's numbers of attention heads, found by their usual attribute names. The comparison of
+    gradients in the warm-up catches those that this misses."""
     for module in model.modules():
         for holder in (module, getattr(module, "config", None)):
             for name, value in getattr(holder, "__dict__", {}).items():
@@ -107,8 +123,11 @@ def _heads(model: nn.Module) -> Iterator[tuple[str, int]]:
                     yield f"{type(holder).__name__}.{name}", value
 
 
-def _even(shardings: Mapping[str, Sharding], axis: Axis, along_tp: bool) -> Iterator[tuple[str, int]]:
-    """Sizes that must divide. Only FSDP pads, and only the first dimension."""
+def _sizes_to_divide(
+    shardings: Mapping[str, Sharding], axis: Axis, along_tp: bool
+) -> Iterator[tuple[str, int]]:
+    """Yield the tensor sizes that must divide evenly among the ranks along ``axis``. Only FSDP pads uneven
+    shards, and only in the first dimension."""
     for name, sharding in shardings.items():
         for at, split in enumerate(sharding.splits):
             if split.axis == axis and (along_tp or split.dim):

@@ -1,4 +1,5 @@
-"""Checkpoints of a shrunk replica. They hold the shards of the whole layout, in fewer files."""
+"""Writes and reads the checkpoints of a shrunk replica. They hold the same shards as those of a whole
+replica, in fewer files."""
 
 from __future__ import annotations
 
@@ -24,11 +25,11 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .boxes import Sharding
 from .masters import Masters, is_sharded, parameters_of_parts
 
-MEETING_S: Final = 1800.0  # as long as gloo waits for the other processes
+BARRIER_TIMEOUT_S: Final = 1800.0  # as long as gloo waits for the other processes
 
 
 class _Shards(Tensor):
-    """Any number of shards of one tensor, by offset, for torch.distributed.checkpoint."""
+    """Presents any number of shards of one tensor, keyed by offset, to torch.distributed.checkpoint."""
 
     shards: dict[Size, Tensor]
 
@@ -55,17 +56,19 @@ def _placed(shard: Tensor, sharding: Sharding, position: int) -> Tensor:
 
 
 class _PositionNames(Names):
-    """Of one position's share of the state that ``joint`` names."""
+    """The checkpoint names of the part of the state that belongs to one position. ``joint`` has the names for
+    the whole process."""
 
     def __init__(self, joint: Names, trainee: TorchTrainee, masters: Masters, position: int) -> None:
-        vars(self).update(vars(joint))  # making them anew is a collective
+        vars(self).update(vars(joint))  # computing the names again would need a collective
         slots = [None if param is None else masters.slots[param] for param in parameters_of_parts(trainee)]
         own = [
             (p, slot)
             for p, slot in zip(self._parts, slots, strict=True)
             if not slot or slot.position == position
         ]
-        self._parts, self._position = [part for part, _ in own], position
+        self._parts = [part for part, _ in own]
+        self._position = position
         self._shardings = [masters.whole.shardings[slot.number] if slot else None for _, slot in own]
 
     def parts(self, state: Bytes) -> Iterator[Part]:
@@ -77,35 +80,39 @@ class _PositionNames(Names):
 
 
 class JointShelf(TorchShelf):
-    """The disk threads of a process's positions meet, and one of them writes for all."""
+    """Stores checkpoints for all positions of a process. Their writer threads meet at a barrier, and one of
+    them writes for all."""
 
     def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
         super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
         self._positions = masters.whole.ranks
         self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
-        self._meeting = threading.Barrier(len(masters.positions), self._write_all)
+        self._barrier = threading.Barrier(len(masters.positions), self._write_all)
         self._states: dict[int, Bytes] = {}
         self._name = self._why = ""
         self._error: Exception | None = None
 
     def write_position(self, position: int, name: str, state: Bytes | None, why: str) -> None:
-        """See ``Shelf.write``."""
+        """Hand over one position's state, and return when the states of all positions are written. The
+        arguments are those of ``Shelf.write``."""
         self._name = name
         if state is None:
             self._why = why
         else:
             self._states[position] = state
-        self._meeting.wait(MEETING_S)
+        self._barrier.wait(BARRIER_TIMEOUT_S)
         if self._error is not None:
             raise self._error
 
     def _write_all(self) -> None:
-        complete, self._error = len(self._states) == len(self._names_at), None
+        complete = len(self._states) == len(self._names_at)
+        self._error = None
         try:
             self.write(self._name, max(self._states.values(), key=len) if complete else None, self._why)
         except Exception as error:  # it would break the barrier for all later checkpoints
             self._error = OSError(str(error))
-        self._states, self._why = {}, ""
+        self._states = {}
+        self._why = ""
 
     def _content(self, state: Bytes) -> dict[str, Any]:
         content: dict[str, Any] = {}
@@ -114,7 +121,8 @@ class JointShelf(TorchShelf):
         return content
 
     def read_position(self, position: int, name: str, size: int) -> Bytes:
-        names, state = self._names_at[position], np.zeros(size, np.uint8)
+        names = self._names_at[position]
+        state = np.zeros(size, np.uint8)
         return read_state(names, self.folder / name, state, position, self._positions)
 
 
@@ -128,10 +136,11 @@ def _merge(into: dict[str, Any], more: dict[str, Any]) -> None:
 
 
 class PositionShelf:
-    """The ``Shelf`` of one position."""
+    """The checkpoint storage that one position's driver sees. It forwards to the process's ``JointShelf``."""
 
     def __init__(self, joint: JointShelf, position: int) -> None:
-        self._joint, self._position = joint, position
+        self._joint = joint
+        self._position = position
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         self._joint.write_position(self._position, name, state, why)

@@ -38,13 +38,15 @@ from .whole_layout import read_layout
 
 
 class ShrunkProcess(RankProcess):
-    """The configuration is the one that a whole life has stored in ``folder``, whatever the script says."""
+    """Runs the positions that one process of a shrunk replica owns. It uses the job configuration that a
+    whole replica has stored in ``folder``, and not the one that the script computes."""
 
     def __init__(self, me: Environment, script: Script, folder: Path) -> None:
         super().__init__(me, script)
         if refusal := read_rules(folder).refusal:
             raise ConfigError(refusal)
-        self._whole, params = read_layout(folder), named_parameters(script.model)
+        self._whole = read_layout(folder)
+        params = named_parameters(script.model)
         self._check_mesh()
         check_equal(self._whole.parameters, described(params))
         owned = list(owned_positions(self._whole.ranks, me.missing).values())
@@ -58,16 +60,19 @@ class ShrunkProcess(RankProcess):
             before=watched("before_update", script.hooks.before, self._sharded_tensors),
             after=watched("after_update", script.hooks.after, self._sharded_tensors),
         )
-        self._worker, self._is_main = JointWorker(len(self._positions)), False
+        self._worker = JointWorker(len(self._positions))
+        self._is_main = False
 
     def _check_mesh(self) -> None:
-        me, whole = self._me, self._whole
+        me = self._me
+        whole = self._whole
         if me.ranks + len(me.missing) != whole.ranks or me.missing[-1] >= whole.ranks:
             raise LayoutError(
                 f"FTHSDP_MISSING is {list(me.missing)} and WORLD_SIZE {me.ranks}: together they must be the "
                 f"{whole.ranks} positions of a replica"
             )
-        tp, whole_tp = me.ranks // self._layout.batch_ranks, whole.ranks // whole.batch_ranks
+        tp = me.ranks // self._layout.batch_ranks
+        whole_tp = whole.ranks // whole.batch_ranks
         if whole.probe is None:
             check_equal({"the size of 'tp'": whole_tp}, {"the size of 'tp'": tp})
         else:
@@ -83,8 +88,10 @@ class ShrunkProcess(RankProcess):
         return [*self._masters.originals, *self._masters.slots, *(v for v in values if isinstance(v, Tensor))]
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
-        """See ``RankProcess.prepare``."""
-        me, whole, self.trainee = self._me, self._whole, trainee
+        """Load the job's initial state, open the data, and make one driver for each owned position."""
+        me = self._me
+        whole = self._whole
+        self.trainee = trainee
         if me.checkpoints is None:
             raise LayoutError("FTHSDP_CHECKPOINTS is not set: a shrunk replica reads the initial state there")
         self.config = whole.at(self._positions[0]).config
@@ -114,7 +121,8 @@ class ShrunkProcess(RankProcess):
         ]
 
     def _load_initial_state(self, trainees: dict[int, PositionTrainee], shelf: JointShelf) -> None:
-        """A new life claims to hold it (!), and a script's initialisation may depend on the mesh."""
+        """Load the initial checkpoint into the master shards, and verify it. A restarted replica claims to
+        hold the job's initial state (!), but the script's own initialisation may depend on the mesh."""
         for position, trainee in trainees.items():
             try:
                 state = shelf.read_position(position, INITIAL, sum(map(len, trainee.state())))
@@ -133,7 +141,8 @@ class ShrunkProcess(RankProcess):
         self._link.refresh_model()
 
     def _prepare_feed(self) -> None:
-        feed, whole = self._feed, self._whole
+        feed = self._feed
+        whole = self._whole
         feed.batch = feed.batch or whole.batch
         check_equal({"the batch size": whole.batch}, {"the batch size": feed.batch})
         given = replace(self.config, initial_digest=self._script.settings.get("initial_digest", ""))
@@ -148,7 +157,8 @@ class ShrunkProcess(RankProcess):
         return replace(super()._settings(config, position), observe=observe, layout=self._shrunk)
 
     def _before_joining(self, until: int) -> Iterator[Work]:
-        whole, first = self._whole, self.config.origin.step
+        whole = self._whole
+        first = self.config.origin.step
         check_equal(whole.constants, constants(self._script, self.trainee, self._data_digest, first, until))
         if self._script.warm_up or whole.probe:
             ranges = (
@@ -160,7 +170,7 @@ class ShrunkProcess(RankProcess):
         return self._worker.works()
 
     def stop(self) -> None:
-        """The script's model and optimizer get the last state."""
+        """Stop the drivers, and copy the final state into the script's model and optimizer."""
         super().stop()
         self._link.refresh_model()
         for optimizer, handle in zip(self._script.optimizers.all, self._handles, strict=True):
@@ -169,7 +179,8 @@ class ShrunkProcess(RankProcess):
         self._is_main = any(gathered(super().is_main())) and self._me.position == 0
 
     def is_main(self) -> bool:
-        """At rank 0 of the process group, where torch gathers a state_dict, wherever the leader is."""
+        """Return whether this is the job's main rank. That is rank 0 of the process group, where torch
+        gathers a state_dict, even if another process runs the replica's leader."""
         return self._is_main
 
 

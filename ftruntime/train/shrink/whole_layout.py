@@ -1,4 +1,5 @@
-"""What a whole replica stores for the shrunk lives of its job: one file, with 17 bytes for each position."""
+"""The file in which a whole replica describes its layout to the job's shrunk replicas. It grows by 17 bytes
+for each position."""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ DIGEST_BYTES: Final = 16
 
 
 class PositionKind(msgspec.Struct, frozen=True):
-    """What positions with equal buckets share. ``buckets``: number and first element of each parameter."""
+    """The settings shared by all positions that have the same buckets. ``buckets`` lists, for each bucket,
+    the number and the first element of each parameter in it."""
 
     settings: dict[str, Any]
     buckets: list[list[tuple[int, int]]]
@@ -33,7 +35,8 @@ class PositionKind(msgspec.Struct, frozen=True):
 
 
 def _with_integers(converted: Any, given: Any) -> Any:
-    """A timeout of 20 and one of 20.0 give different digests, so the conversion must not change it (!)."""
+    """Restore the integers of ``given`` that msgspec converted to floats. A timeout of 20 and one of 20.0
+    give different digests, so the conversion must not change it (!)."""
     if isinstance(converted, msgspec.Struct) and isinstance(given, dict):
         fields = {name: _with_integers(getattr(converted, name), value) for name, value in given.items()}
         return msgspec.structs.replace(converted, **fields)
@@ -41,19 +44,20 @@ def _with_integers(converted: Any, given: Any) -> Any:
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """Some elements of each parameter's gradient, for ``ranges`` on the initial state."""
+    """Sampled elements of each parameter's gradient, computed from the initial state on the data in
+    ``ranges``."""
 
     ranges: tuple[SampleRange, ...]
     gradients: list[list[float]]
 
 
 class WholeLayout(msgspec.Struct, frozen=True):
-    """Parameters are numbered in the order of ``named_parameters``.
+    """Describes a whole replica to shrunk ones. Parameters are numbered in the order of ``named_parameters``.
 
     kind_of:    for each position, an index into ``kinds``
-    digests:    of the initial state of each position, joined
-    constants:  what the script must not derive from the number of ranks, by description
-    probe:      if shrinking changes the degree of tensor parallelism
+    digests:    the hashes of each position's initial state, concatenated
+    constants:  the values that the script must not derive from the number of ranks, by description
+    probe:      sampled gradients if shrinking changes the degree of tensor parallelism, otherwise None
     """
 
     shardings: list[Sharding]
@@ -78,12 +82,12 @@ class WholeLayout(msgspec.Struct, frozen=True):
 
 
 def write_layout(folder: Path, layout: WholeLayout) -> None:
-    """Raises OSError."""
+    """Write ``layout`` durably into ``folder``. Raises OSError if that fails."""
     durable(folder / FILE, header(FORMAT), msgspec.msgpack.encode(layout))
 
 
 def read_layout(folder: Path) -> WholeLayout:
-    """Raises ConfigError."""
+    """Read the layout in ``folder``. Raises LayoutError if the file is missing, damaged or too new."""
     path = folder / FILE
     try:
         content = path.read_bytes()
