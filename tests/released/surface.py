@@ -1,10 +1,11 @@
 """Reads what users can call, set and ask for in a source tree, as plain data by which two trees are compared.
 
-``surface.json`` is what this file found in the first release. It was written once, with that on the path::
+``surface.json`` is what this file found in release 033fc3d, and ``surface-4eab3f2.json`` what it found in
+4eab3f2. Each was written once, with its release on the path::
 
     PYTHONPATH=CHECKOUT python tests/released/surface.py CHECKOUT > tests/released/surface.json
 
-It is never written again: ``test_surface.py`` holds every later tree to it.
+They are never written again: ``test_surface.py`` checks every later tree against them.
 """
 
 from __future__ import annotations
@@ -40,12 +41,20 @@ MODULES = (
     "ftruntime.build", "ftruntime.checkpoints.shelf", "ftruntime.data", "ftruntime.ftar.build",
     "ftruntime.launch", "ftruntime.protocol.store", "ftruntime.seams", "ftruntime.stores.seam",
     "ftruntime.stores.serve", "ftruntime.train",
+    # since 4eab3f2
+    "conformance.loaders", "fthsdp", "ftruntime.stores",
 )  # fmt: skip
 # Single names of modules that are no part of the surface otherwise.
 NAMES = (
     "emulator.cli.main", "ftruntime.protocol.config.Timeouts", "ftruntime.protocol.errors.ConfigError",
     "ftruntime.stores.Seat", "ftruntime.stores.Where", "ftruntime.stores.connect", "ftruntime.stores.where",
     "ftruntime.wire.Endpoint", "ftruntime.wire.Loop", "ftruntime.wire.Who",
+    # since 4eab3f2
+    "fthsdp.cli.main", "ftruntime.data.TextFileCorpus", "ftruntime.driver.Driver",
+    "ftruntime.driver.worker.Worker", "ftruntime.ftar.Communicator", "ftruntime.launch.parent_death.bound",
+    "ftruntime.observe.Report", "ftruntime.protocol.config.Origin", "ftruntime.protocol.errors.ErrorClass",
+    "ftruntime.ftar.waiting.Failure", "ftruntime.ftar.waiting.as_they_come",
+    "ftruntime.ftar.waiting.check_given_up", "ftruntime.ftar.waiting.failure",
 )  # fmt: skip
 # Of these classes only some members are for users: the others are how its parts reach each other.
 MEMBERS = {
@@ -53,7 +62,12 @@ MEMBERS = {
         "effective_training_time", "faults_injected", "messages", "now", "replica_states", "rounds", "run",
         "steps_committed",
     ),
+    "ftruntime.driver.Driver": (),
+    "ftruntime.driver.worker.Worker": (),
+    "ftruntime.ftar.Communicator": (),
 }  # fmt: skip
+# Members without an underscore that only the runtime itself calls.
+INTERNAL = {"execution", "finish", "gradient_arrived"}
 PROGRAMS = (
     "emulator.worker", "ftruntime.build", "ftruntime.ftar.build", "ftruntime.launch",
     "ftruntime.stores.serve",
@@ -109,7 +123,7 @@ def _described(path: str, value: typing.Any) -> dict[str, str]:
             if re.search(rf"``{name}``|^\s*([\w, ]*, )?{name}[\w, ]*:", said, re.M)
         }  # fmt: skip
         for name in sorted(MEMBERS.get(path, members)):
-            if not name.startswith("_"):
+            if not name.startswith("_") and not (name in INTERNAL and ".train." in value.__module__):
                 found[f"{path}.{name}"] = member(value, name)
     return found
 

@@ -1,4 +1,4 @@
-"""Commands that the documentation of the first release shows are still taken as they stand there."""
+"""Every command line that the documentation of a release shows is still accepted unchanged."""
 
 from __future__ import annotations
 

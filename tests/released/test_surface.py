@@ -1,6 +1,6 @@
-"""A program written against the first release goes on working: what ``surface.json`` lists is still there.
+"""Programs written against a release keep working: everything that its ``surface*.json`` lists still exists.
 
-More may be there: new names, options and keys, and new parameters that have a default.
+Additions are allowed: new names, options and keys, and new parameters that have a default.
 """
 
 from __future__ import annotations
@@ -15,7 +15,16 @@ import pytest
 from tests.released import surface
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = json.loads(Path(__file__).with_name("surface.json").read_text(encoding="utf-8"))
+SURFACES = {
+    release: json.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
+    for release, name in (("033fc3d", "surface.json"), ("4eab3f2", "surface-4eab3f2.json"))
+}
+RELEASED = SURFACES["033fc3d"]
+
+
+@pytest.fixture(params=SURFACES)
+def released(request):
+    return SURFACES[request.param]
 
 
 def _calls(text: str) -> ast.arguments:
@@ -68,7 +77,7 @@ def test_a_change_that_breaks_calls_is_seen(old, new, lost):
 
 
 def _name_lost(path: str, called: str) -> str:
-    """Why users of a name of the first release would fail, or ""."""
+    """Why users of a name of a release would fail, or ""."""
     holder, _, name = path.rpartition(".")
     try:
         value, owner = surface.find(path), surface.find(holder)
@@ -78,26 +87,26 @@ def _name_lost(path: str, called: str) -> str:
     return _lost_by(called, now)
 
 
-def test_every_name_is_there_and_takes_what_it_took():
-    lost = {path: why for path, called in RELEASED["names"].items() if (why := _name_lost(path, called))}
+def test_every_name_is_there_and_takes_what_it_took(released):
+    lost = {path: why for path, called in released["names"].items() if (why := _name_lost(path, called))}
     assert not lost, "\n".join(f"{path}: {why}" for path, why in lost.items())
 
 
-def test_nothing_more_is_asked_of_parts_that_others_have_written():
-    """A store, a device or an all-reduce of somebody else has the methods that the first release called."""
+def test_nothing_more_is_asked_of_parts_that_others_have_written(released):
+    """A third party's store, device or all-reduce has only the methods that its release called."""
     asked = []
-    for path in RELEASED["names"]:
+    for path in released["names"]:
         kind = surface.find(path)
         if not getattr(kind, "_is_protocol", False):
             continue
         for name in {*vars(kind), *surface.of_instances(kind)}:
             if name.startswith("_"):
                 continue
-            known = RELEASED["names"].get(f"{path}.{name}")
+            known = released["names"].get(f"{path}.{name}")
             if known is None:
-                asked.append(f"{path}: a part made for the first release has no {name}; do without it there")
+                asked.append(f"{path}: a part made for that release has no {name}; do without it there")
             elif why := _lost_by(surface.member(kind, name), known):
-                asked.append(f"{path}.{name} of a part made for the first release {why}")
+                asked.append(f"{path}.{name} of a part made for that release {why}")
     assert not asked, "\n".join(asked)
 
 
@@ -137,12 +146,12 @@ def _tables_lost(old: dict[str, dict[str, str]], new: dict[str, dict[str, str]])
     return found
 
 
-def test_every_command_takes_what_it_took():
-    assert not _tables_lost(RELEASED["commands"], _commands())
+def test_every_command_takes_what_it_took(released):
+    assert not _tables_lost(released["commands"], _commands())
 
 
-def test_every_key_of_a_file_may_still_be_written():
-    assert not _tables_lost(RELEASED["files"], surface.files())
+def test_every_key_of_a_file_may_still_be_written(released):
+    assert not _tables_lost(released["files"], surface.files())
 
 
 def test_a_key_that_is_gone_or_narrower_is_seen():
@@ -164,17 +173,17 @@ def test_a_key_that_is_gone_or_narrower_is_seen():
         ("metrics", surface.metrics),
     ],
 )
-def test_every_word_is_still_known(what, now):
-    assert set(RELEASED[what]) <= set(now())
+def test_every_word_is_still_known(released, what, now):
+    assert set(released[what]) <= set(now())
 
 
-def test_the_live_page_is_where_it_was():
+def test_the_live_page_is_where_it_was(released):
     now = surface.live_page()
-    for route, sent in RELEASED["live page"].items():
+    for route, sent in released["live page"].items():
         assert set(sent.split()) <= set(now[route].split())
 
 
-def test_an_installation_has_what_it_had():
+def test_an_installation_has_what_it_had(released):
     now = surface.packaged(ROOT)
-    lost = {group: set(names) - set(now.get(group, ())) for group, names in RELEASED["packaged"].items()}
+    lost = {group: set(names) - set(now.get(group, ())) for group, names in released["packaged"].items()}
     assert not any(lost.values()), lost
