@@ -2,10 +2,10 @@
 
 All replicas on one machine:
 
-    python -m ftruntime.launch --replicas 3 --ranks 2 -- examples/train_lm.py --steps 200
+    fthsdp launch --replicas 3 --ranks 2 -- examples/train_lm.py --steps 200
 
-Kill any of its processes with ``kill -9``: the others train on, and the replica comes back. With torchrun,
-one for each replica, see docs/driver.md. The lines that make it fault tolerant are marked with (ft).
+Kill any of its processes with ``kill -9``: the others train on, and the replica comes back. docs/tutorial.md
+walks through this. The lines that make the script fault tolerant are marked with (ft).
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from faker import Faker
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
+from fthsdp import Trainer, local_device, replica_mesh  # (ft)
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train import Trainer, local_device, replica_mesh  # (ft)
 
 LENGTH = 64  # bytes of a document that are trained
 
@@ -32,7 +33,8 @@ class Documents:
     """An endless corpus: document ``index`` of ``stream`` is the same in every process."""
 
     def __init__(self, seed=0):
-        self.seed, self.fake = seed, Faker("en_US")
+        self.seed = seed
+        self.fake = Faker("en_US")
 
     def tokens(self, stream, index):
         self.fake.seed_instance(zlib.crc32(f"{self.seed}/{stream}/{index}".encode()))
@@ -67,9 +69,11 @@ def rotate(x):
 class Block(nn.Module):
     def __init__(self, width, heads):
         super().__init__()
-        self.norm1, self.norm2 = nn.RMSNorm(width), nn.RMSNorm(width)
+        self.norm1 = nn.RMSNorm(width)
+        self.norm2 = nn.RMSNorm(width)
         self.attention = Attention(width, heads)
-        self.gate, self.up = nn.Linear(width, 2 * width, bias=False), nn.Linear(width, 2 * width, bias=False)
+        self.gate = nn.Linear(width, 2 * width, bias=False)
+        self.up = nn.Linear(width, 2 * width, bias=False)
         self.down = nn.Linear(2 * width, width, bias=False)
 
     def forward(self, x):
@@ -85,7 +89,8 @@ class Llama(nn.Module):
         super().__init__()
         self.embed = nn.Embedding(256, width)
         self.blocks = nn.ModuleList(Block(width, heads) for _ in range(depth))
-        self.norm, self.head = nn.RMSNorm(width), nn.Linear(width, 256, bias=False)
+        self.norm = nn.RMSNorm(width)
+        self.head = nn.Linear(width, 256, bias=False)
 
     def forward(self, tokens):
         x = self.embed(tokens)
@@ -95,11 +100,10 @@ class Llama(nn.Module):
 
 
 def loss_of(model, documents, device="cpu"):
-    """Summed over documents (the runtime divides by all replicas' documents), averaged over their bytes."""
+    """Return the mean loss over all bytes of ``documents``."""
     tokens = torch.tensor([list(document) for document in documents], device=device)
     logits = model(tokens[:, :-1])
-    losses = F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")
-    return losses / (tokens.shape[1] - 1)
+    return F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
 def shard(model):
@@ -124,7 +128,7 @@ def main():
     parser.add_argument("--audit", action="store_true", help="write what the checker needs")
     parser.add_argument("--checkpoint-every", type=int, default=0, help="steps; 0: no checkpoints")
     parser.add_argument("--save", help="file for the parameters of rank 0 at the end")
-    parser.add_argument("--timeouts", help="seconds, as in chunk=1.5,round=6 (docs/driver.md)")
+    parser.add_argument("--timeouts", help="seconds, as in chunk=1.5,round=6 (docs/operate.md)")
     arguments = parser.parse_args()
 
     torch.manual_seed(0)
@@ -136,30 +140,36 @@ def main():
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: 0.5 + 0.5 * math.cos(math.pi * min(1.0, step / arguments.steps))
     )
-    trainer = Trainer(  # (ft)
-        model, optimizer, Documents(), scheduler=scheduler, samples_per_step=arguments.samples,
-        max_norm=1.0, audit=arguments.audit, config=more_config(arguments),
-    )  # fmt: skip
-    for step in trainer.steps(until=arguments.steps):  # (ft)
-        total = 0.0
-        for documents in step.batches(of=4):  # (ft)
-            loss = loss_of(model, documents, device)
-            loss.backward()
-            total += loss.item()
-        if trainer.me.position == 0 and step.number % 10 == 0 and not step.warm_up:
-            mean = total / len(step.samples)
-            print(f"replica {trainer.me.replica} step {step.number} loss {mean:.4f}", flush=True)
-    if arguments.save and trainer.me.position == 0:
-        torch.save([p.detach() for p in trainer.trainee.tensors], f"{arguments.save}.{trainer.me.replica}")
+
+    def log(update):
+        number = update.step - 1  # update.step counts the updates, and steps are numbered from 0
+        if job.me.position == 0 and number % 10 == 0:
+            line = f"replica {job.me.replica} step {number} loss {update.loss:.4f}"
+            print(f"{line} ({update.replicas} trained)", flush=True)
+
+    job = Trainer(  # (ft)
+        model,
+        optimizer,
+        data=Documents(),
+        samples_per_step=arguments.samples,
+        scheduler=scheduler,
+        max_norm=1.0,
+        after_update=log,
+        save_every=arguments.checkpoint_every,
+        audit=arguments.audit,
+        config={"timeouts": timeouts(arguments.timeouts)},
+    )
+    for step in job.steps(until=arguments.steps):  # (ft)
+        for documents in step:  # (ft)
+            step.backward(loss_of(model, documents, device))  # (ft)
+    if arguments.save and job.me.position == 0:
+        torch.save([p.detach() for p in job.trainee.tensors], f"{arguments.save}.{job.me.replica}")
 
 
-def more_config(arguments):
-    """The job's configuration, beyond what the trainer knows."""
-    from ftruntime.protocol.config import Timeouts
-
-    pairs = [part.split("=") for part in arguments.timeouts.split(",")] if arguments.timeouts else []
-    timeouts = Timeouts(**{name: float(value) for name, value in pairs})
-    return {"timeouts": timeouts, "checkpoint_every": arguments.checkpoint_every}
+def timeouts(text):
+    """Parse the value of --timeouts."""
+    pairs = [part.split("=") for part in text.split(",")] if text else []
+    return Timeouts(**{name: float(value) for name, value in pairs})
 
 
 if __name__ == "__main__":

@@ -75,7 +75,7 @@ def rank(folder: Path, width: int, depth: int) -> None:
             _await_file(folder / "warm", 5.0)
             _await_file(folder / "back", 0.5)
         for documents in step.batches(of=2):
-            loss_of(model, documents, device).backward()
+            (loss_of(model, documents, device) * len(documents)).backward()
         if not step.warm_up:
             steps.append((began, time.monotonic()))
     state = b"".join(param.detach().to_local().cpu().numpy().tobytes() for param in model.parameters())

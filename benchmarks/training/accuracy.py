@@ -126,7 +126,7 @@ def train(name: str, steps: list[Step], seed: int) -> Run:
 def _gradients(trainee: TorchTrainee, samples: tuple[tuple[int, int], ...]) -> list[np.ndarray[Any, Any]]:
     """Summed over the samples of all replicas, in the buckets of ``trainee``."""
     trainee.model.zero_grad()
-    loss_of(trainee.model, [_document(*sample) for sample in samples]).backward()
+    (loss_of(trainee.model, [_document(*sample) for sample in samples]) * len(samples)).backward()
     return [
         torch.cat([piece.param.grad.reshape(-1) for piece in group.pieces]).numpy()
         for group in trainee.groups
@@ -136,7 +136,7 @@ def _gradients(trainee: TorchTrainee, samples: tuple[tuple[int, int], ...]) -> l
 def _held_out(model: torch.nn.Module) -> float:
     documents = [_document(HELD_OUT, index) for index in range(32)]
     with torch.no_grad():
-        return float(loss_of(model, documents)) / len(documents)
+        return float(loss_of(model, documents))
 
 
 @cache

@@ -105,7 +105,7 @@ def ours(job: Job, replica: int, position: int, port: int) -> None:
         if not step.warm_up:
             trained.append((step.number, [document.decode() for document in step.samples]))
         for documents in step.batches(of=job.samples):
-            loss_of(model, documents).backward()
+            (loss_of(model, documents) * len(documents)).backward()
     Path(f"{job.folder}/samples.{replica}.{position}").write_text(json.dumps(trained))
     _save(model, job, f"ours.{replica}.{position}")
 
@@ -127,7 +127,7 @@ def torchs(job: Job, replica: int, position: int, port: int) -> None:
         module.set_force_sum_reduction_for_comms(True)  # gloo knows no mean
     optimizer = _optimizer(model)
     for _, documents in json.loads(Path(f"{job.folder}/samples.{replica}.{position}").read_text()):
-        loss_of(model, [document.encode() for document in documents]).backward()
+        (loss_of(model, [document.encode() for document in documents]) * len(documents)).backward()
         optimizer.step()
         optimizer.zero_grad()
     _save(model, job, f"torchs.{replica}.{position}")
