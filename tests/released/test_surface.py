@@ -185,5 +185,8 @@ def test_the_live_page_is_where_it_was(released):
 
 def test_an_installation_has_what_it_had(released):
     now = surface.packaged(ROOT)
+    # The entry point has a new name. "-p conformance.plugin" still works: tests/test_pytest_plugin.py.
+    assert "fthsdp.pytest_plugin" in now["pytest11"]
+    now["pytest11"].append("conformance.plugin")
     lost = {group: set(names) - set(now.get(group, ())) for group, names in released["packaged"].items()}
     assert not any(lost.values()), lost
