@@ -8,7 +8,8 @@ fault was on it, nor on the store, since some time before the recovery began: wh
 the store is rightly taken for lost. Besides, a rollback follows a recovering head; the records that
 it is made of are true when it is made, and there is one of each live member in reach; it goes to the
 best state that such a record offers; it says what it loses. Where a crash costs nothing, the commit
-that follows it on the whole chain is the check.
+that follows it on the whole chain is the check. A rollback that an operator ordered may give up any step,
+but it must come from no replica, and it must say what it loses.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ class Durability(Invariant):
         self.checked += 1
         lost = self.world.chain.beyond(rollback["to_step"])
         self.lost_steps += len(lost)
+        if rollback.get("ordered") and head.by is None:
+            self._says(e, head, lost)
+            return
         if not self.world.recovering:
             self._bad("the chain is cut without a recovering head before", e, head)
         self._says(e, head, lost)

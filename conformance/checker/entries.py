@@ -76,6 +76,7 @@ class Plan(msgspec.Struct, frozen=True):
     """The plan of the round that a head opens; ``ranges[i]`` belongs to ``contributors[i]``.
 
     ``catchers``: (replica, incarnation, fetch_step or -1, donor replicas).
+    ``skips``: the samples ahead of ``base_ledger`` that an operator has told the job to skip.
     """
 
     kind: str
@@ -88,10 +89,14 @@ class Plan(msgspec.Struct, frozen=True):
     divisor: int
     lr_factor: float
     reason: str = ""
+    skips: list[Range] = []
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """A cut of the chain. ``live``: (replica, incarnation, step, lineage) of the records used."""
+    """A cut of the chain. ``live``: (replica, incarnation, step, lineage) of the records used.
+
+    ``ordered``: an operator chose the target.
+    """
 
     to_step: int
     to_lineage: str
@@ -99,6 +104,7 @@ class Rollback(msgspec.Struct, frozen=True):
     from_step: int
     live: list[tuple[int, int, int, str]]
     source: str = "live"
+    ordered: bool = False
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

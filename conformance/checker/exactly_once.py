@@ -7,6 +7,8 @@ Judged by what the devices computed, not by what the ledger claims:
 - From the ranges so counted each stream's cursor is computed anew along the chain: a range must
   begin at the cursor, neither before it (trained twice) nor after it (skipped). The ledger that the
   next plan writes must be this one; after a rollback it must be the target's.
+- The one exception is what an operator has told the job to skip. A cursor passes exactly those samples
+  without training them, and no plan contains one of them.
 - All that read one row of ranges read the same tokens, at whatever position, in whatever round.
 - Gradients are reused only by the rank that computed them, on the same state and ranges, unchanged.
   With a constant batch it may add to them: kept and added ranges together must be the plan's.
@@ -117,6 +119,11 @@ class ExactlyOnce(Invariant):
         """The ranges of a plan begin where its own ledger ends, and neither overlap nor leave gaps."""
         cursors = dict(enumerate(book.base_ledger))
         for stream, start, count in book.in_order():
+            if stream in cursors:
+                cursors[stream] = book.next_sample(stream, cursors[stream])
+            if any(s == stream and at < start + count and start < at + n for s, at, n in book.skips):
+                message = f"round {book.round} plans {span([[stream, start, count]])}, which is to be skipped"
+                self.fail(message, e, round=book.round)
             if cursors.get(stream) != start or count < 1:
                 planned = span([[stream, start, count]])
                 message = f"round {book.round} plans {planned}; its ledger says {cursors.get(stream)}"
@@ -138,7 +145,11 @@ class ExactlyOnce(Invariant):
             cursors = list(book.base_ledger)
         for stream, start, count in book.in_order():
             self.checked += 1
-            if not 0 <= stream < len(cursors) or count < 1 or cursors[stream] != start:
+            if (
+                not 0 <= stream < len(cursors)
+                or count < 1
+                or book.next_sample(stream, cursors[stream]) != start
+            ):
                 self._off(e, book, stream, start, count, cursors)
             else:
                 cursors[stream] = start + count

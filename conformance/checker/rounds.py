@@ -14,6 +14,7 @@ class Book:
     index:    contributor -> its place in the plan
     done:     for each contributor one flag a position: it has computed (or reused) its gradients
     missing:  for each contributor how many positions have not
+    skips:    the ranges ahead of the base that an operator has told the job to skip
     corpus:   for each contributor the digest of the samples that it read
     sums:     for each position the sum of gradients so far, one number a bucket
     counts:   for each position how many contributors are in that sum
@@ -23,7 +24,7 @@ class Book:
     __slots__ = (
         "after", "base_ledger", "base_lineage", "base_step", "by", "catchers", "contributors", "corpus",
         "counts", "divisor", "done", "index", "kind", "lineage_after", "lr_factor", "missing", "opened",
-        "outcome", "ranges", "round", "scalars", "step_after", "sums",
+        "outcome", "ranges", "round", "scalars", "skips", "step_after", "sums",
     )  # fmt: skip
 
     def __init__(self, round: int, t: float, plan: dict[str, Any], ranks: int, run: int) -> None:
@@ -36,6 +37,7 @@ class Book:
         self.base_ledger: list[int] = list(plan["base_ledger"])
         self.contributors: list[Member] = [(r, k) for r, k in plan["contributors"]]
         self.ranges: list[list[list[int]]] = plan["ranges"]
+        self.skips: list[list[int]] = plan.get("skips", [])
         self.catchers: list[Any] = plan["catchers"]
         self.divisor: int = plan["divisor"]
         self.lr_factor: float = plan["lr_factor"]
@@ -54,6 +56,13 @@ class Book:
         self.sums: list[Any] | None = [None] * width if n else None
         self.counts = [0] * width if n else []
         self.after: list[int | None] | None = [None] * width if n else None
+
+    def next_sample(self, stream: int, cursor: int) -> int:
+        """Return the first sample of ``stream`` from ``cursor`` on that is not to be skipped."""
+        for skipped, start, count in self.skips:
+            if skipped == stream and start <= cursor < start + count:
+                cursor = start + count
+        return cursor
 
     def reseat(self, positions: Sequence[int]) -> None:
         """Other positions are run from here on."""

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from ftruntime.formats import refusal_of_json
-from ftruntime.protocol.head import Checkpoint
+from ftruntime.protocol.head import MILESTONE, Checkpoint
 from ftruntime.protocol.ids import Lineage, Step
 
 RECORDED = "recorded.json"
@@ -83,16 +83,17 @@ def settle(folder: Path, recorded: Sequence[Checkpoint], kept: int) -> None:
     """Mark the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
 
     Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
-    protects the newest one and any that is still being written. Raises OSError.
+    protects the newest one and any that is still being written. Milestones are never deleted, and do not
+    count towards ``kept``. Raises OSError.
     """
     for c in recorded:
         if (folder / c.name).is_dir() and not (folder / c.name / RECORDED).exists():
             durable(folder / c.name / RECORDED, msgspec.json.encode(Manifest(c.step, c.lineage, c.ledger)))
-    if len(recorded) >= kept:
-        oldest = min(c.step for c in recorded)
-        names = {c.name for c in recorded}
+    rotating = [c for c in recorded if not c.milestone]
+    if len(rotating) >= kept:
+        oldest = min(c.step for c in rotating)
         for path in folder.glob("step-*"):
-            if path.name not in names and int(path.name.split("-")[1]) < oldest:
+            if not path.name.endswith(MILESTONE) and int(path.name.split("-")[1]) < oldest:
                 delete(path)
 
 

@@ -8,6 +8,7 @@ from ftruntime.protocol.head import Fate, Head, Rollback, Status, descends
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record
+from ftruntime.protocol.skips import ahead
 
 Fields = list[object]
 
@@ -30,9 +31,10 @@ class HeadLog:
         if last is not None and (after.epoch > last.epoch or before is None):
             before = last
         self._last = after
-        if before is None or after.round != before.round or after.chain != before.chain:
-            found.append(_head(before, after, live, now))
-        return found + self._ended(after, now)
+        changed = before is None or after.round != before.round or after.chain != before.chain
+        head = [_head(before, after, live, now)] if changed else []
+        ended = self._ended(after, now)
+        return found + (head + ended if after.finished else ended + head)
 
     def _ended(self, after: Head, now: float) -> list[Fields]:
         """An entry if this head finishes the job, or extends a finished job."""
@@ -64,8 +66,8 @@ def _head(before: Head | None, after: Head, live: Iterable[Record], now: float) 
         "running" if running else "recovering",
         _member(after.by) if after.by else None,
         _closed(before, after),
-        _plan(after.plan) if running else None,
-        _rollback(rolled, live) if rolled else None,
+        _plan(after.plan) | _skips(after) if running else None,
+        _rollback(rolled, live) | ({"ordered": True} if after.sent_back else {}) if rolled else None,
     ]
 
 
@@ -98,6 +100,12 @@ def _plan(plan: Plan) -> dict[str, object]:
         "lr_factor": plan.lr_factor,
         "reason": plan.reason,
     }
+
+
+def _skips(head: Head) -> dict[str, object]:
+    """The samples ahead of the plan's base that an operator has told the job to skip, if there are any."""
+    skips = ahead(head.plan.base.ledger, head.steering.skips)
+    return {"skips": [[r.stream, r.start, r.count] for r in skips]} if skips else {}
 
 
 def _rollback(rollback: Rollback, live: Iterable[Record]) -> dict[str, object]:

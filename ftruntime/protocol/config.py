@@ -115,6 +115,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_stream_lag:               samples that a stream may lag before anyone takes it
     scalars:                      numbers that ride on the vote (global norm, found-inf), summed
     checkpoint_every:             steps between recorded checkpoints; 0 means none
+    milestone_every:              steps between checkpoints that are never deleted; 0 means none
     checksum_every:               steps between comparisons of all states; 0 means none (design 3.10)
     compare_every:                instead: also in the first steps, and replicas stop if there is no majority
     not_finite:                   a gradient that is infinite or not a number: ``skip`` the update, or first
@@ -170,6 +171,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stream_ends: tuple[int, ...] = ()
     compare_every: int = 0
     duplicate_every: int = 0
+    milestone_every: int = 0
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -204,7 +206,14 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 # Settings that a restart may change. Members must agree on compare_every, and may differ in the others.
-ADVISORY: tuple[str, ...] = ("stragglers", "slow_factor", "slow_seconds", "served_rounds", "compare_every")
+ADVISORY: tuple[str, ...] = (
+    "stragglers",
+    "slow_factor",
+    "slow_seconds",
+    "served_rounds",
+    "compare_every",
+    "milestone_every",
+)
 # Settings that the first release did not have, as "timeouts.name". With their defaults they are no part of
 # the digest: a job that an earlier release began is the same job, and goes on.
 LATER: tuple[str, ...] = (
@@ -274,9 +283,12 @@ def _complaints(c: JobConfig) -> Iterator[str]:
         "recompute_every",
         "duplicate_every",
         "served_rounds",
+        "milestone_every",
     ):
         if getattr(c, name) < 0:
             yield f"{name} is {getattr(c, name)}: it must not be negative"
+    if c.milestone_every and not c.checkpoint_every:
+        yield f"milestone_every is {c.milestone_every}, but no checkpoints are written: set save_every too"
     if c.max_skipped and not c.scalars:
         yield f"max_skipped is {c.max_skipped}, but no norm rides on the votes: set scalars to 1"
     if c.origin.ledger and len(c.origin.ledger) != c.stream_count:

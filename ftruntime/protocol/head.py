@@ -10,10 +10,12 @@ from typing import TypeAlias
 import msgspec
 
 from .ids import Incarnation, Lineage, MemberId, Replica, Round, Step
-from .ledger import Ledger
+from .ledger import Ledger, SampleRange
 from .plan import Plan
 
 TRAIL = 64  # number of ancestors in a head's trail
+MILESTONE = "-milestone"  # ends the name of a checkpoint that is never deleted
+RELEASED_FIELDS = 18  # the fields that a head had in the first release
 
 
 class Status(enum.IntEnum):
@@ -46,6 +48,10 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     step: Step
     lineage: Lineage
     ledger: Ledger
+
+    @property
+    def milestone(self) -> bool:
+        return self.name.endswith(MILESTONE)
 
 
 Quarrel: TypeAlias = tuple[Replica, Replica]  # two replicas that could not talk, the lower one first
@@ -81,6 +87,36 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     mark: str
 
 
+class SaveRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An operator's request for a checkpoint of ``step`` or of a later step.
+
+    version:  the version of the head to which it was added, which tells requests apart
+    keep:     whether the checkpoint is to be a milestone
+    """
+
+    version: int
+    step: Step
+    keep: bool
+
+    def met_by(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.step >= self.step and (checkpoint.milestone or not self.keep)
+
+
+class Steering(msgspec.Struct, frozen=True, array_like=True):
+    """The standing orders of an operator (``steering.py``).
+
+    skips:  samples that no plan may contain, as sorted ranges that do not touch
+    save:   the latest request for a checkpoint
+    goal:   while the job is told to stop, the value that ``Head.until`` has without that order
+    revive: the latest request to the launcher: the version of the head, and the replicas to start again
+    """
+
+    skips: tuple[SampleRange, ...] = ()
+    save: SaveRequest | None = None
+    goal: Step | None = None
+    revive: tuple[int, tuple[Replica, ...]] | None = None
+
+
 class Head(msgspec.Struct, frozen=True, array_like=True):
     """The register. ``round`` is the open round, and ``plan.round == round`` while RUNNING.
 
@@ -95,6 +131,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
                 came back older and was written to since) is detected; None where a job keeps none
     quarrels:   which pairs could not talk in rounds of this step; a commit ends them (``blame.py``)
     skipped:    consecutive commits whose gradients were not finite, so that the update was left out
+    steering:   the standing orders of an operator
     """
 
     version: int
@@ -115,6 +152,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     until: Step = 0
     quarrels: tuple[Quarrel, ...] = ()
     skipped: int = 0
+    steering: Steering = Steering()
 
     @property
     def end(self) -> Commit:
@@ -125,6 +163,20 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     def finished(self) -> bool:
         """The chain has reached its last step: nothing is committed or cut any more (!)."""
         return 0 < self.until <= self.end.step
+
+    @property
+    def goal(self) -> Step:
+        """The last step that the job's processes were asked for, whatever stop an operator has ordered."""
+        return self.until if self.steering.goal is None else self.steering.goal
+
+    @property
+    def sent_back(self) -> bool:
+        """Whether an operator's order to go back has opened this round, and has already cut the chain."""
+        return (
+            self.status is Status.RECOVERING
+            and self.rollback is not None
+            and self.rollback.round == self.round
+        )
 
     @property
     def order(self) -> tuple[int, int]:
@@ -177,8 +229,16 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 def mark(head: Head) -> str:
-    """Digest of the whole content of ``head``."""
-    return hashlib.blake2b(msgspec.msgpack.encode(head), digest_size=8).hexdigest()
+    """Return a digest of the whole content of ``head``.
+
+    Fields added after the first release are left out while they have their defaults, because the trails in
+    stored heads hold digests that were made without them (!).
+    """
+    fields = list(msgspec.structs.astuple(head))
+    defaults = list(Head.__struct_defaults__)
+    while len(fields) > RELEASED_FIELDS and fields[-1] == defaults.pop():
+        fields.pop()
+    return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
 
 
 def successor(head: Head, **changes: object) -> Head:

@@ -429,6 +429,7 @@ class Leader(Orders):
         """Take one step towards ``head``; False if there is none to take now."""
         if self._settle(head, out) or self._walk(head, out):
             return True
+        self._save_on_request(head)
         return not self._nobody_stays(head) and self._begin(head, out)
 
     def _head(self) -> Head:

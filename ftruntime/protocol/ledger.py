@@ -12,7 +12,7 @@ import msgspec
 
 from .ids import Replica
 
-Ledger = tuple[int, ...]  # cursor of each stream: samples 0 .. cursor-1 have been trained
+Ledger = tuple[int, ...]  # cursor of each stream: samples 0 .. cursor-1 have been trained or skipped
 
 
 class SampleRange(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -86,10 +86,15 @@ def exhausted(ledger: Ledger, ends: Sequence[int]) -> bool:
     return bool(ends) and all(cursor >= end for cursor, end in zip(ledger, ends, strict=True))
 
 
-def advance(ledger: Ledger, ranges: dict[Replica, tuple[SampleRange, ...]]) -> Ledger:
-    """The ledger after every range of ``ranges`` has been trained."""
+def advance(ledger: Ledger, ranges: dict[Replica, tuple[SampleRange, ...]], gaps: bool = False) -> Ledger:
+    """Return the ledger after every range of ``ranges`` has been trained.
+
+    gaps:  a range may begin after its stream's cursor, because the samples between are skipped (``skips.py``)
+    """
     cursors = list(ledger)
     for r in sorted(r for owned in ranges.values() for r in owned):
+        if gaps:
+            cursors[r.stream] = max(cursors[r.stream], r.start)
         assert cursors[r.stream] == r.start, "a range must begin at its stream's cursor"
         cursors[r.stream] += r.count
     return tuple(cursors)

@@ -16,13 +16,15 @@ from .catch_up_path import CatchUpPath
 from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .errors import ErrorClass, ErrorReport
-from .head import Checkpoint, Fate, Head, Status
+from .head import Checkpoint, Fate, Head, SaveRequest, Status
 from .ids import Replica, Round
 from .ledger import SampleRange
+from .milestones import checkpoint_of
 from .plan import Base, Catcher, Plan, beginning
 from .record import Held, held_at
 from .run import WHOLE, Run, RunState
 from .session import Session
+from .steering import save_asked_of
 from .stragglers import Stragglers
 from .task import task_of
 
@@ -59,6 +61,7 @@ class Orders:
         "_overdue",
         "_paused",
         "_refused",
+        "_request",
         "_restoring",
         "_saved",
         "_saving",
@@ -94,6 +97,7 @@ class Orders:
         self._saving: tuple[int, Checkpoint] | None = None
         self._overdue = False  # the checkpoint being written has already caused one to be skipped
         self._saved: Checkpoint | None = None
+        self._request: SaveRequest | None = None  # the operator's last request that was tried here
         self._spoilt: tuple[SampleRange, ...] = ()  # samples whose gradient was not finite when last tried
 
     def _clone_orders(self, other: Orders) -> None:
@@ -296,12 +300,20 @@ class Orders:
 
     def _save(self) -> None:
         """Have the ranks write the state that they hold."""
-        name = f"step-{self.held.step}-{self.held.lineage[:8]}"
         self._next_order += 1
         self._overdue = False
-        checkpoint = Checkpoint(name, self.held.step, self.held.lineage, self.held.ledger)
+        checkpoint = checkpoint_of(self._config, self.session.client.head, self.held)
         self._saving = (self._next_order, checkpoint)
-        self.down.append(m.WriteCheckpoint(self._next_order, name))
+        self.down.append(m.WriteCheckpoint(self._next_order, checkpoint.name))
+
+    def _save_on_request(self, head: Head) -> None:
+        """Make one attempt at the checkpoint that an operator has asked for, between two rounds."""
+        idle = self.run is None and self._saving is None and self._saved is None
+        if idle and self.held.lineage == head.end.lineage:
+            request = save_asked_of(self._config, head, self.session.me, self.session.client.members)
+            if request is not None and request != self._request:
+                self._request = request
+                self._save()
 
     # -- begin -------------------------------------------------------------------------------------
 

@@ -104,7 +104,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
 
     def result(self) -> Base:
         """The state that committing this round leads to."""
-        ledger = advance(self.base.ledger, self.ranges_by_replica())
+        ledger = advance(self.base.ledger, self.ranges_by_replica(), gaps=True)
         return Base(self.base.step + 1, self.lineage_after, ledger)
 
     def gist(self) -> object:

@@ -18,6 +18,7 @@ from .ids import MemberId, Replica, Round
 from .plan import Base, Catcher, Durations, Kind, Plan, Target, lineage_after
 from .record import Record, Stance
 from .shrink import ShrunkLayout
+from .skips import Gaps
 from .stragglers import Stragglers
 
 MAX_DOUBLINGS = 6
@@ -102,8 +103,11 @@ def make_plan(
     stragglers = Stragglers(config, base.step, measured)
     contributors = _without_stragglers(head, contributors, stragglers)
     contributors = _without_growing(config, contributors, members)
-    kept, layouts = _kept(config, head.plan, base, contributors), members.layouts(contributors)
-    owned = deal(config, base.ledger, [m.replica for m in contributors], kept, stragglers.eased, layouts)
+    gaps = Gaps(base.ledger, head.steering.skips)
+    kept = gaps.undone(_kept(config, head.plan, base, contributors))
+    layouts = members.layouts(contributors)
+    dealt = deal(config, base.ledger, [m.replica for m in contributors], kept, stragglers.eased, layouts)
+    owned = gaps.around(dealt)
     contributors = tuple(m for m in contributors if m.replica in owned)
     ranges = tuple(owned[m.replica] for m in contributors)
     samples = sum(map(sample_count, ranges))

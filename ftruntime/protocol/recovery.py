@@ -15,6 +15,7 @@ from .config import JobConfig
 from .ending import readable
 from .head import Checkpoint, Fate, Head, Rollback, Status, successor
 from .ids import MemberId, Round
+from .milestones import listed
 from .plan import Base, beginning
 from .planner import Members, make_plan
 from .record import Record
@@ -37,7 +38,7 @@ def recover(
         return Settled(head.fate(round) if round < head.round else Fate.OPEN)
     if not head.current(by):
         return NotYet(f"{by} was succeeded by a later life")
-    waiting = _waiting_for(config, head, members, grace_over)
+    waiting = _waiting_for(config, head, members, grace_over or head.sent_back)
     if waiting:
         return NotYet(waiting)
     promises = [r for r in members.live_records(head) if r.as_of >= head.round]
@@ -133,8 +134,7 @@ def record_checkpoint(config: JobConfig, head: Head, checkpoint: Checkpoint, by:
         return Settled(Fate.COMMITTED)
     if not head.on_chain(checkpoint.lineage) or not head.current(by):
         return Settled(Fate.CLOSED)
-    kept = sorted((*head.checkpoints, checkpoint), key=lambda c: c.step)[-config.checkpoints_kept :]
-    return Next(successor(head, checkpoints=tuple(kept), by=by))
+    return Next(successor(head, checkpoints=listed(config, (*head.checkpoints, checkpoint)), by=by))
 
 
 def suspend(stands: Head) -> Head:

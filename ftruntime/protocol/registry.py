@@ -6,6 +6,8 @@ after a lost answer return the same incarnation: a member must not fence itself.
 
 from __future__ import annotations
 
+import msgspec
+
 from .config import JobConfig
 from .errors import ConfigError
 from .head import Commit, Head, Status, successor
@@ -89,5 +91,8 @@ def register(
     lives = list(head.incarnations)
     lives[replica] = (incarnation, nonce)
     out_of_data = head.finished and exhausted(head.plan.base.ledger, config.stream_ends)
-    until = head.until if out_of_data else max(head.until, until)
+    until = head.goal if out_of_data else max(head.goal, until)
+    if head.steering.goal is not None:  # a restart does not undo an operator's stop (!)
+        steering = msgspec.structs.replace(head.steering, goal=until)
+        return successor(head, incarnations=tuple(lives), steering=steering, by=None), incarnation
     return successor(head, incarnations=tuple(lives), until=until, by=None), incarnation

@@ -1,0 +1,44 @@
+"""Names checkpoints, and decides which of them are milestones and which the head goes on listing.
+
+A milestone is a checkpoint that is never deleted. Its name says so, which lets the head and the storage
+recognise it without further records. The head lists only the newest milestones, to stay small; older ones
+remain in the storage, where a new job can begin with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from .config import JobConfig
+from .head import MILESTONE, Checkpoint, Head
+from .record import Held
+
+MILESTONES_LISTED: Final = 16
+
+
+def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoint:
+    """Return the entry for a checkpoint of the state ``held`` that is written now."""
+    suffix = MILESTONE if head is not None and _milestone_is_due(config, head, held) else ""
+    return Checkpoint(f"step-{held.step}-{held.lineage[:8]}{suffix}", held.step, held.lineage, held.ledger)
+
+
+def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
+    """Return those of ``checkpoints`` that the head keeps, by step. Milestones are counted separately."""
+    ordered = sorted(checkpoints, key=lambda c: c.step)
+    rotating = [c for c in ordered if not c.milestone][-config.checkpoints_kept :]
+    milestones = [c for c in ordered if c.milestone][-MILESTONES_LISTED:]
+    return tuple(c for c in ordered if c in rotating or c in milestones)
+
+
+def _milestone_is_due(config: JobConfig, head: Head, held: Held) -> bool:
+    """Whether an operator or ``milestone_every`` has asked for a milestone that the head does not list yet.
+
+    If the checkpoint of a multiple of ``milestone_every`` fails, the next one therefore takes its place.
+    """
+    newest = max((c.step for c in head.checkpoints if c.milestone), default=-1)
+    request = head.steering.save
+    if request is not None and request.keep and newest < request.step <= held.step:
+        return True
+    every = config.milestone_every
+    return every > 0 and held.step - held.step % every > max(newest, head.chain[0].step)

@@ -1,0 +1,157 @@
+"""An operator's orders to a job, as pure functions from the head to the next head (design 3.12).
+
+``fthsdp tell`` writes the result by compare-and-set, as a leader writes a commit. An order therefore reaches
+every replica, outlives any process, and can be given to a job that is not running.
+
+    order    change to the head                                what the replicas do
+    -------  ------------------------------------------------  ----------------------------------------
+    save     ``steering.save`` names the end of the chain      one holder writes its next state
+    stop     ``until`` is lowered; the old value is kept       they end as after the job's last step
+    proceed  ``until`` gets its old value back                 they train on
+    go_back  the chain is cut, and the head is ``recovering``  they promise, then restore the checkpoint
+    forget   a checkpoint is no longer listed                  a rollback no longer waits for it
+    skip     ``steering.skips`` gains sample ranges            later plans leave those samples out
+    revive   ``steering.revive`` names replicas                their launcher starts them again
+
+Each function raises ConfigError, with the reason and the remedy, if the order cannot be carried out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from .config import JobConfig
+from .errors import ConfigError
+from .head import Checkpoint, Head, Rollback, SaveRequest, Status, successor
+from .ids import MemberId, Replica, Step
+from .ledger import SampleRange
+from .plan import Kind
+from .planner import Members
+from .skips import ahead, merged
+
+SKIPS_PER_STREAM: Final = 32  # on average; bounds the size of the head, which every commit rewrites
+
+
+def save(head: Head, keep: bool = False) -> Head:
+    """Ask for a checkpoint of the end of the chain or of a later state. ``keep`` makes it a milestone."""
+    if head.finished:
+        raise ConfigError(f"the job has ended at step {head.end.step}: it writes no further checkpoint")
+    return _steered(head, save=SaveRequest(head.version, head.end.step, keep))
+
+
+def save_asked_of(config: JobConfig, head: Head, me: MemberId, members: Members) -> SaveRequest | None:
+    """Return the open request for a checkpoint if ``me`` is to meet it: the first contributor is, or the
+    first holder of the newest state while nobody trains. A state that is being saved anyway is left out."""
+    request = head.steering.save
+    if request is None or any(map(request.met_by, head.checkpoints)):
+        return None
+    every = config.checkpoint_every
+    if head.finished or (head.plan.contributors and every and head.end.step % every == 0):
+        return None
+    holders = (r.member for r in members.live_records(head) if r.holds(head.end.lineage))
+    return request if me == next(iter(head.plan.contributors or holders), None) else None
+
+
+def stop(head: Head, step: Step | None = None) -> Head:
+    """End the job after ``step``, or after the step that it is training now."""
+    end = head.end.step
+    if head.finished:
+        raise ConfigError(f"the job has ended at step {end} already")
+    if step is None:
+        idle = head.status is Status.RUNNING and head.plan.kind is Kind.CATCH_UP and len(head.chain) > 1
+        step = end if idle else end + 1
+    elif step <= end:
+        raise ConfigError(f"the job is at step {end}, so it cannot stop after step {step}: name a later one")
+    goal = head.goal
+    if 0 < goal < step:
+        raise ConfigError(f"the job ends at step {goal} anyway, before step {step}")
+    return msgspec.structs.replace(_steered(head, goal=goal), until=step)
+
+
+def proceed(head: Head) -> Head:
+    """Take back a stop, whether or not the job has reached it."""
+    if head.steering.goal is None:
+        raise ConfigError("the job was not told to stop")
+    return msgspec.structs.replace(_steered(head, goal=None), until=head.goal)
+
+
+def go_back(head: Head, step: Step) -> Head:
+    """Give up all steps after ``step``, which needs a listed checkpoint. Step 0 is the initial state.
+
+    The chain is cut before the members promise. That is safe, because the promises of an ordinary rollback
+    only serve to find the newest state, and here the operator has chosen the state.
+    """
+    first = head.chain[0]
+    step = step or first.step
+    targets = [(c.lineage, c.name) for c in head.checkpoints if c.step == step]
+    if step == first.step:
+        targets = [(first.lineage, "initial")]
+    if step >= head.end.step:
+        raise ConfigError(f"the job is at step {head.end.step}, so step {step} does not lie behind it")
+    if not targets:
+        raise ConfigError(f"step {step} has no checkpoint: go back to {_choices(head)}")
+    lineage, source = targets[-1]
+    was_stopped = head.finished and head.steering.goal is not None
+    return msgspec.structs.replace(
+        _steered(head, save=None, goal=None if was_stopped else head.steering.goal),
+        round=head.round + 1,
+        status=Status.RECOVERING,
+        chain=tuple(commit for commit in head.chain if commit.step <= step),
+        checkpoints=tuple(c for c in head.checkpoints if c.step <= step),
+        skipped=max(0, head.skipped - (head.end.step - step)),
+        rollback=Rollback(head.round + 1, head.end.step, step, lineage, source),
+        until=head.goal if was_stopped else head.until,
+    )
+
+
+def forget(head: Head, step: Step) -> Head:
+    """Remove the checkpoints of ``step`` from the head's list, so that the job never returns to them."""
+    kept = tuple(c for c in head.checkpoints if c.step != step)
+    if kept == head.checkpoints:
+        raise ConfigError(f"the job lists no checkpoint of step {step}; it lists {_steps(kept) or 'none'}")
+    return msgspec.structs.replace(_steered(head, save=None), checkpoints=kept)
+
+
+def skip(head: Head, samples: Iterable[SampleRange]) -> Head:
+    """Never train ``samples`` from now on, also not after a rollback to a state from before them.
+
+    When the list is full, it drops the ranges that every listed checkpoint has passed.
+    """
+    streams = len(head.plan.base.ledger)
+    wanted = merged(samples)
+    if not all(0 <= r.stream < streams and r.start >= 0 and r.count > 0 for r in wanted):
+        raise ConfigError(f"these samples are not of this job, which has {streams} streams")
+    skips = merged((*head.steering.skips, *wanted))
+    limit = SKIPS_PER_STREAM * streams
+    if len(skips) > limit and head.checkpoints:
+        skips = merged((*ahead(head.checkpoints[0].ledger, head.steering.skips), *wanted))
+    if len(skips) > limit:
+        raise ConfigError(
+            f"the job would skip {len(skips)} ranges of samples, and it holds {limit}: "
+            "forget its oldest checkpoints, so that it can drop the ranges that lie before the others"
+        )
+    return _steered(head, skips=skips)
+
+
+def revive(head: Head, replicas: Iterable[Replica]) -> Head:
+    """Ask the launcher to start ``replicas`` again, which it has given up."""
+    return _steered(head, revive=(head.version, tuple(replicas)))
+
+
+def _steered(head: Head, **changes: object) -> Head:
+    """Return the successor of ``head`` with ``changes`` made to its orders."""
+    if head.status is Status.LOST:
+        raise ConfigError("the store has lost the job's head: wait for its rebuild, or tell it to rebuild")
+    return successor(head, steering=msgspec.structs.replace(head.steering, **changes), by=None)
+
+
+def _choices(head: Head) -> str:
+    earlier = _steps(c for c in head.checkpoints if c.step < head.end.step)
+    return f"{earlier}, or 0 for the initial state" if earlier else "0 for the initial state"
+
+
+def _steps(checkpoints: Iterable[Checkpoint]) -> str:
+    return ", ".join(map(str, sorted({c.step for c in checkpoints})))
