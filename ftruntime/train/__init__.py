@@ -6,6 +6,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from ftruntime.protocol.errors import ConfigError
+
+    from .arguments import Config
     from .feeds import Mixture, RandomBatches, SampleError, Sharded, TokenFile
     from .loop.step import Step
     from .membership.process_group import replica_mesh
@@ -16,6 +19,8 @@ if TYPE_CHECKING:
 # Lazy, so that reading the environment does not import torch.
 _LAZY = {
     **dict.fromkeys(("Mixture", "RandomBatches", "SampleError", "Sharded", "TokenFile"), ".feeds"),
+    "Config": ".arguments",
+    "ConfigError": "ftruntime.protocol.errors",
     "Step": ".loop.step",
     "Update": ".update",
     "Trainer": ".trainer",
@@ -23,6 +28,8 @@ _LAZY = {
     "replica_mesh": ".membership.process_group",
 }
 __all__ = [
+    "Config",
+    "ConfigError",
     "Mixture",
     "RandomBatches",
     "SampleError",

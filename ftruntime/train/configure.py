@@ -14,6 +14,7 @@ import torch.distributed as dist
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
 
+from .arguments import check_agrees
 from .membership.environment import Environment
 from .model.replica_collectives import gathered
 from .state.trainee import TorchTrainee
@@ -35,6 +36,8 @@ def job_config(
     for name in settings.keys() - set(JobConfig.__struct_fields__):
         (close,) = difflib.get_close_matches(name, JobConfig.__struct_fields__, 1, 0)
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
+    check_agrees(settings, "replicas", me.replicas, f"the launcher's {me.replicas} replicas")
+    check_agrees(settings, "ranks_per_replica", me.ranks, f"the replica's {me.ranks} ranks")
     buckets = (*(4 * group.elements for group in trainee.groups), *more_buckets)
     # The size is part of the digest: jobs with a source keep that of the first release.
     largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.on_cpu else CHUNK_BYTES

@@ -22,6 +22,7 @@ from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Ranges
 
+from .arguments import check_agrees
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state
 from .checkpoints.restore import begin_with
@@ -30,12 +31,12 @@ from .execution import Execution
 from .feeds import Feed, Share
 from .feeds.source import SourceFeed
 from .loop.body import Body
+from .loop.forms import LoopForm
 from .membership.environment import Environment
 from .model.layout import ReplicaLayout
 from .state.buffers import Buffers
 from .state.norms import SquareNorm
 from .state.optimizers import Optimizers
-from .state.totals import bucket_bytes
 from .state.trainee import TorchTrainee
 from .update import UpdateHooks
 
@@ -54,7 +55,7 @@ class Script(NamedTuple):
     samples_per_step: int | None
     accumulation: int | None
     max_norm: float
-    weighted: bool
+    form: LoopForm
     warm_up: bool
     offload: bool
     audit: bool
@@ -86,7 +87,7 @@ class RankProcess:
         me = self._me
         script = self._script
         self.trainee = trainee
-        self.body = Body(trainee, self._layout, self._feed, script.buffers, script.weighted)
+        self.body = Body(trainee, self._layout, self._feed, script.form)
         self.config = self._configured(self._samples(script.samples_per_step, script.accumulation))
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
@@ -117,6 +118,9 @@ class RankProcess:
                     f"samples_per_step is {samples}, which is not {accumulation} microbatches of "
                     f"{self._feed.batch} on {ranks} ranks: change it, or leave accumulation out"
                 )
+        if accumulation is not None:
+            origin = f"accumulation={accumulation}, which makes {samples} samples"
+            check_agrees(self._script.settings, "samples_per_step", samples, origin)
         self._layout.check_batch(samples)
         return samples
 
@@ -128,7 +132,7 @@ class RankProcess:
         if me.begin_with is not None:
             origin = begin_with(trainee, me.begin_with, me.position, me.ranks)
         settings = {"samples_per_step": samples, "origin": origin, "streams": len(origin.ledger)}
-        totals = bucket_bytes(script.buffers) if script.weighted else []
+        totals = script.form.totals.bucket_bytes if script.form.totals else []
         config = job_config(me, trainee, totals, settings | script.settings)
         config = check(self._feed.configure(config, self._layout.batch_ranks))
         trainee.content.commit()
@@ -160,7 +164,7 @@ class RankProcess:
             return TorchShelf(folder, self.trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
 
         shelf = named()
-        if shelf is None or not self._script.weighted or self._script.standalone:
+        if shelf is None or not self._script.form.adopts_state or self._script.standalone:
             return shelf
         return named() if adopt_initial_state(self.trainee, me, self.config.job, shelf) else shelf
 

@@ -25,11 +25,13 @@ from torch.profiler import record_function
 from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
 
+from .arguments import Arguments, Config
 from .execution import Execution
 from .feeds import feed_of
+from .loop.forms import DataForm, SourceForm
 from .loop.guards import Guards, refuse_ddp
 from .loop.step import Step
-from .membership.environment import Environment, environment, job_name
+from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport
 from .membership.life_numbers import counted
 from .membership.process_group import replica_mesh
@@ -87,7 +89,7 @@ class Trainer:
         max_damaged: int = 0,
         accumulation: int | None = None,
         samples_per_step: int | None = None,
-        batch: str = "elastic",
+        batch: str | None = None,
         lr: Schedule | None = None,
         scheduler: Any = None,
         max_norm: float = 0.0,
@@ -100,66 +102,72 @@ class Trainer:
         save_every: int = 0,
         mesh: DeviceMesh | None = None,
         job: str = "job",
-        config: dict[str, Any] | None = None,
+        config: Config | dict[str, Any] | None = None,
         warm_up: bool = True,
         offload: bool = False,
         audit: bool = False,
     ) -> None:
+        given = Arguments(**{name: value for name, value in locals().items() if name != "self"})
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
         self._failures = FailureReport()
-        hooks = _checked(UpdateHooks(lr, before_update, after_update), max_norm)
-        if (source is None) == (data is None):
-            raise ConfigError("the Trainer needs its data once: give data=, for example a DataLoader")
         self._feed = feed_of(source if data is None else data, epochs=epochs, max_damaged=max_damaged)
-        # A source keeps the buckets and the state of the first release, so that its jobs can go on.
-        weighted = not callable(getattr(source, "tokens", None))
         self._ends = epochs is not None
         self._started = False
-        settings = {"job": job_name(job), "batch": batch, "checkpoint_every": save_every, **(config or {})}
+        settings = given.settings()
         self.me = self._find_job(settings)
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
-        model = one_module(model)
-        optimizers = Optimizers(optimizer)
+        script = self._script(given, settings)
+        self.layout = script.layout
+        self._process = _process_of(self.me, script)
+        self.trainee = self._trainee(given, script)
+        self._process.prepare(self.trainee, self.execution)
+        self._body = self._process.body
+        self.config = self._process.config
+        self.driver = self._process.drivers[0]
+
+    def _script(self, given: Arguments, settings: dict[str, Any]) -> Script:
+        """Inspect the model and the optimizer. All ranks of the replica call it together."""
+        model = one_module(given.model)
+        optimizers = Optimizers(given.optimizer)
         refuse_ddp(model)
         model = trained(model, optimizers.single or optimizers)
-        self.layout = ReplicaLayout(model, mesh, self.me.position, self.me.ranks)
-        self.layout.check_short_batches(epochs is not None or max_damaged > 0)
-        script = Script(
-            model,
-            optimizers,
-            mesh,
-            self.layout,
-            self._feed,
-            Buffers(model, buffers or {}, device_of(model)),
-            hooks,
-            settings,
-            samples_per_step,
-            accumulation,
-            max_norm,
-            weighted,
-            warm_up,
-            offload,
-            audit,
+        layout = ReplicaLayout(model, given.mesh, self.me.position, self.me.ranks)
+        layout.check_short_batches(given.epochs is not None or given.max_damaged > 0)
+        buffers = Buffers(model, given.buffers or {}, device_of(model))
+        form = SourceForm if callable(getattr(given.source, "tokens", None)) else DataForm
+        return Script(
+            model=model,
+            optimizers=optimizers,
+            mesh=given.mesh,
+            layout=layout,
+            feed=self._feed,
+            buffers=buffers,
+            hooks=UpdateHooks(given.lr, given.before_update, given.after_update),
+            settings=settings,
+            samples_per_step=given.samples_per_step,
+            accumulation=given.accumulation,
+            max_norm=given.max_norm,
+            form=form(layout, buffers, device_of(model)),
+            warm_up=given.warm_up,
+            offload=given.offload,
+            audit=given.audit,
             standalone=self._standalone is not None,
         )
-        self._process = process = _process_of(self.me, script)
-        self.trainee = TorchTrainee(
-            process.updated,
-            optimizer,
-            scheduler,
-            [*others, *filter(None, [self._feed.state])],
-            max_norm,
-            offload,
-            state=state,
-            buffers=script.buffers if weighted else None,
-            hooks=process.hooks,
-            values_bytes=values_bytes,
+
+    def _trainee(self, given: Arguments, script: Script) -> TorchTrainee:
+        return TorchTrainee(
+            self._process.updated,
+            given.optimizer,
+            given.scheduler,
+            others=[*given.others, *filter(None, [self._feed.state])],
+            max_norm=given.max_norm,
+            offload=given.offload,
+            state=given.state,
+            totals=script.form.totals,
+            hooks=self._process.hooks,
+            values_bytes=given.values_bytes,
         )
-        process.prepare(self.trainee, self.execution)
-        self._body = process.body
-        self.config = process.config
-        self.driver = process.drivers[0]
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
         saves = bool(settings["checkpoint_every"])
@@ -198,7 +206,8 @@ class Trainer:
         self._started = True
         self._feed.until = until or 0
         self._process.pause_watchdogs(self._standalone is not None)
-        with closing(Guards(self.trainee, self._body.model, self._body.groups)) as guards:
+        alone = self.me.replicas == self.me.ranks == 1
+        with closing(Guards(self.trainee, self._body, alone)) as guards:
             for work in self._process.works(until or 0):
                 yield from self._attempt(work, guards)
         self._process.stop()
@@ -261,12 +270,3 @@ def _process_of(me: Environment, script: Script) -> RankProcess:
     if me.layouts is None:
         return RankProcess(me, script)
     return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
-
-
-def _checked(hooks: UpdateHooks, max_norm: float) -> UpdateHooks:
-    for name, hook in zip(("lr", "before_update", "after_update"), hooks, strict=True):
-        if hook is not None and not callable(hook):
-            raise ConfigError(f"{name} is {hook!r}: it must be a function")
-    if max_norm and not max_norm > 0:
-        raise ConfigError(f"max_norm is {max_norm}: it must be positive, or 0 for no clipping")
-    return hooks

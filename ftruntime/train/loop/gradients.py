@@ -1,8 +1,11 @@
-"""Collects the gradients of a step into its buckets, summed over the ranks of the replica.
+"""Collects the gradients of a step into its buckets, weighted and summed over the ranks of the replica.
 
 A parameter without a gradient counts as zeros. A bucket of FSDP goes to the other replicas while the step's
 last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer that runs
-twice): the first step of a process counts how often, and sends nothing early.
+twice), so the first step of a process counts how often, and sends nothing early.
+
+Gradients that have not reached their bucket yet are all in one *unit*, by which they are multiplied on their
+way there (``loss_scale``).
 """
 
 from __future__ import annotations
@@ -20,16 +23,21 @@ from torch.distributed.tensor import DTensor
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group, device_of, local
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
 
+from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight
+
 
 class Gradients:
-    """Call ``begin`` before the body of a step and ``complete`` after it, at all ranks of the replica.
+    """Runs backward passes and collects their gradients. All ranks of the replica use it together.
 
-    Making it checks ``model`` against ``layout`` (ConfigError), and makes the copies of a parameter equal.
+    Call ``begin`` before the body of a step and ``complete`` after it. The constructor checks ``model``
+    against ``layout`` (ConfigError), and makes the copies of each parameter equal.
+
+    in_backward:  whether ``backward`` is running, as opposed to a pass that the script has started itself
     """
 
     def __init__(
@@ -43,6 +51,11 @@ class Gradients:
         self._layout = layout
         self._params = [(WRAPPERS.sub("", name), p, p.requires_grad) for name, p in model.named_parameters()]
         self._sharded = [group.module for group in groups if isinstance(group.module, FsdpGroup)]
+        self._plain = [piece.param for group in groups if group.module is None for piece in group.pieces]
+        self._device = device_of(model)
+        self._unit: Number = 1.0
+        self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
+        self.in_backward = False
         self._work: Work | None = None
         self._last = True
         self._first_step = True
@@ -57,7 +70,7 @@ class Gradients:
                 group.module.set_all_reduce_hook(partial(self._reduced, bucket))
 
     def begin(self, work: Work) -> None:
-        """Gradients go to ``work`` from now on. Earlier ones are dropped."""
+        """Drop all earlier gradients, and collect the next ones for ``work``."""
         if self._first_step:
             check_schedules(self._model, self._layout)
         self._work = work
@@ -65,35 +78,82 @@ class Gradients:
         self._reductions = Counter()
         self._being_read = {}
         self._sent = set()
+        self._unit = 1.0
+        self._weight = 0.0
         for _, param, _ in self._params:
             param.grad = None
-        self._reshard()
+        self.reshard()
 
-    def _reshard(self) -> None:
-        """Gathered parameters would be stale after an update."""
+    def reshard(self) -> None:
+        """Free FSDP's gathered parameters, which would be stale after a change of the shards."""
         for sharded in self._sharded:
             sharded.reshard()
 
     def set_last(self, last: bool) -> None:
-        """Whether the next backward pass is the step's last: it sends each bucket as soon as it is full."""
+        """Say whether the next backward pass is the step's last, which sends each bucket when it is full."""
         self._last = last
 
-    def _reduced(self, bucket: int, flat: Tensor) -> None:
-        """FSDP's hook, on its all-reduce stream: ``flat`` is a gradient summed over the replica."""
+    def backward(self, loss: Tensor, weight: Number, accumulation: int, first: bool, last: bool) -> None:
+        """Run the backward pass of ``loss``, a mean over ``weight`` items, at the scale of a plain loop.
+
+        first:  whether this is the first loss of its microbatch. Ranks outside FSDP may have different
+                numbers of further ones, so those cannot agree on a unit of their own
+        last:   whether it belongs to the step's last microbatch. ``param.grad`` then becomes the weighted
+                mean
+        """
+        if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
+            self._change_unit(1.0)
+        elif first or self._sharded or self._layout.data_ranks == 1:
+            mean = mean_weight(weight, self._layout, self._device)
+            self._change_unit(mean * accumulation)
+            self._weight = self._weight + mean
+        self.in_backward = True
+        try:
+            torch.autograd.backward(loss.float() * (weight / self._unit))
+        finally:
+            self.in_backward = False
+        if last and self._layout.stages == 1:
+            self._change_unit(self._weight)
+
+    def before_own_backward(self) -> None:
+        """Prepare for a backward pass that the script runs itself, on a sum."""
+        if not self.in_backward:
+            self._change_unit(1.0)
+
+    @property
+    def in_unit_of_sums(self) -> bool:
+        """Whether gradients may be added that come from a sum."""
+        return is_one(self._unit)
+
+    def _change_unit(self, unit: Number) -> None:
+        factor = self._unit / unit
+        self._unit = unit
+        if is_one(factor):
+            return
+        held = [param.grad for param in self._plain if param.grad is not None]
+        held += [gradient for sharded in self._sharded for gradient in sharded.unreduced_gradients()]
+        if held:  # through ``.data``, since the guards take a new version for a change by the script
+            torch._foreach_mul_([elements_of(gradient).data for gradient in held], factor)  # type: ignore[arg-type]
+
+    def _reduced(self, bucket: int, flat: Tensor) -> int:
+        """Add ``flat``, a gradient summed over the replica, to its bucket. FSDP calls this on its all-reduce
+        stream. Returns the divisor that gives ``param.grad`` the scale of plain FSDP."""
         work = self._work
         if work is None:
-            return
+            return 1
+        divisor = self._layout.data_ranks if self.in_backward else 1
         if bucket in self._sent:
             raise ConfigError(
                 f"bucket {bucket} gets gradients while replicas sum it: call backward once in a step, or "
                 "once for each batch of step.batches(of=...)"
             )
         if bucket in self._being_read:
-            self._floats(work, bucket).add_(flat)
+            add_scaled(self._floats(work, bucket), flat, self._unit)
         elif self._needs_no_copy(work, bucket, flat):
-            work.grads[bucket] = flat.view(torch.uint8)
+            work.grads[bucket] = (flat if is_one(self._unit) else flat.mul_(self._unit)).view(torch.uint8)
+            divisor = 1
         else:
-            self._floats(work, bucket).copy_(flat)
+            copy_scaled(self._floats(work, bucket), flat, self._unit)
         # Its memory belongs to the reduce-scatter stream, which could reuse it before this stream has read
         # it (!). FSDP waits for this stream before it reduces the group again, and when backward ends.
         self._being_read[bucket] = flat
@@ -101,10 +161,14 @@ class Gradients:
             self._reductions[bucket] += 1
             if self._reductions[bucket] == self._expected[bucket]:
                 self._send(work, bucket)
+        return divisor
 
     def _needs_no_copy(self, work: Work, bucket: int, flat: Tensor) -> bool:
-        """``flat`` is the whole bucket. It is also ``param.grad``, so the round must not commit before the
-        body is checked for changing that: the buckets of totals, which are sent last, see to it (!)."""
+        """Return whether ``flat`` can be the bucket itself.
+
+        It is also ``param.grad``, so the round must not commit before the body was checked for changing it.
+        The buckets of totals ensure that, because they are sent last (!).
+        """
         whole = self._last and self._expected[bucket] == 1 and flat.nbytes == len(work.grads[bucket])
         has_totals = len(work.grads) > len(self._groups)
         return work.replaceable and whole and has_totals and flat.dtype == torch.float32
@@ -131,7 +195,7 @@ class Gradients:
                 self._floats(work, bucket).zero_()
             if bucket not in self._sent:
                 self._send(work, bucket)
-        self._reshard()
+        self.reshard()
         self._work = None
         self._first_step = False
         self._being_read = {}
@@ -150,7 +214,7 @@ class Gradients:
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _gather(self, group: Group, flat: Tensor) -> None:
-        """A bucket outside FSDP: copy its gradients, and sum them over the ranks that had other data."""
+        """Fill a bucket outside FSDP with its gradients, summed over the ranks that had other data."""
         flat[sum(piece.numel for piece in group.pieces) :].zero_()
         for param, start, numel in group.pieces:
             grad = param.grad
@@ -159,7 +223,7 @@ class Gradients:
                 continue
             if isinstance(grad, DTensor) and isinstance(param, DTensor):  # partial, with sequence parallelism
                 grad = grad.redistribute(placements=param.placements)
-            flat[start : start + numel].copy_(local(grad).to_dense().reshape(-1))
+            copy_scaled(flat[start : start + numel], local(grad).to_dense().reshape(-1), self._unit)
         for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):
             pieces = list(run)
             span = flat[pieces[0].start : pieces[-1].start + pieces[-1].numel]
@@ -168,8 +232,14 @@ class Gradients:
                     dist.all_reduce(span, group=self._layout.group(dim))
 
 
+def elements_of(gradient: Tensor) -> Tensor:
+    """Return the dense tensor that holds this rank's elements of ``gradient``, sharing its memory."""
+    shard = local(gradient)
+    return shard._values() if shard.is_sparse else shard
+
+
 def _broadcast_copies(model: nn.Module, layout: ReplicaLayout) -> None:
-    """Ranks that hold the same shard take it from the first of them, as DDP does."""
+    """Give all ranks that hold the same shard the values of the first of them, as DDP does."""
     for param in model.parameters():
         groups = [layout.group(dim) for dim in layout.outside(param)]
         if isinstance(param, DTensor):

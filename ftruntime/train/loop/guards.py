@@ -1,14 +1,14 @@
 """Refuses lines of an ordinary training loop that would make replicas differ, or change the gradient.
 
 A step's body may run twice, or not at all in a replica that catches up. So it must only compute gradients.
-The checks read version counters, not tensors. What they miss, such as a write through ``.data``, is left to
-the comparison of replicas (design 3.10).
+The checks of the state read version counters, not tensors. What they miss, such as a write through ``.data``,
+is left to the comparison of replicas (design 3.10). Gradients are also compared by their norms.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
@@ -20,11 +20,14 @@ from torch.nn.utils import clip_grad
 from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import WRAPPERS, Group
+from ftruntime.train.model.bucket_groups import WRAPPERS
 from ftruntime.train.state.trainee import TorchTrainee
 
+from .body import Body
+from .gradients import elements_of
+from .loss_graphs import is_mean
 from .pipeline_loss import pipeline_means_refused
-from .step import Step, WeightedStep, is_mean
+from .step import Step, WeightedStep
 
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "
@@ -40,17 +43,22 @@ def refuse_ddp(model: nn.Module) -> None:
 class Guards:
     """Watches the script that trains ``trainee`` until ``close``, and raises ConfigError for forbidden lines.
 
-    ``model`` and ``groups`` are the module that the body runs and its gradient buckets.
+    ``alone`` says that the job has one rank. Its gradients are then those that the update uses, so the body
+    may change them through ``.data``, as a plain loop does.
     """
 
-    def __init__(self, trainee: TorchTrainee, model: nn.Module, groups: Sequence[Group]) -> None:
+    def __init__(self, trainee: TorchTrainee, body: Body, alone: bool) -> None:
         self._trainee = trainee
-        self._model = model
+        self._model = model = body.model
+        self._gradients = body.gradients
+        groups = body.groups
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
         self._first = True
         self._grads: dict[Any, tuple[Tensor, int]] = {}  # by parameter, as the backward pass left them
         self._collected = {p.param for g in groups if g.module is not None for p in g.pieces}
+        self._compares_norms = bool(self._collected) or not alone
+        self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
         self._find_helpers()
         self._check_state()
         trained: list[Any] = [piece.param for group in groups for piece in group.pieces]
@@ -75,6 +83,12 @@ class Guards:
     def _arrived(self, param: Tensor) -> None:
         if self._step is not None and param.grad is not None:
             self._step.gradient_arrived()
+            if not (self._gradients.in_backward or self._gradients.in_unit_of_sums):
+                raise ConfigError(
+                    "the loop starts a backward pass of its own after step.backward: start it with "
+                    "loss.backward() and call step.record, or use step.backward for all losses"
+                )
+            self._norms = None
             self._check_accumulated(param)
             self._grads[param] = param.grad, param.grad._version
 
@@ -94,6 +108,7 @@ class Guards:
     def watching(self, step: Step) -> Iterator[None]:
         """Watch the block, which is the body of ``step``, and run the remaining checks when it ends."""
         self._step = step
+        step.after_last_loss = self._take_norms
         with ExitStack() as stack:
             for optimizer in self._trainee.optimizers.all:
                 if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a wrapper may skip Optimizer.__init__
@@ -101,6 +116,7 @@ class Guards:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
+            stack.enter_context(_before_backward(lambda root: self._gradients.before_own_backward()))
             if self._first and isinstance(step, WeightedStep):
                 stack.enter_context(pipeline_means_refused(step))
             elif self._first:
@@ -124,15 +140,32 @@ class Guards:
                 'Trainer state={"ema": ema} and after_update=lambda update: ema.update_parameters(model)'
             )
 
+    def _take_norms(self) -> None:
+        self._norms = self._present_norms() if self._compares_norms and self._grads else None
+
+    def _present_norms(self) -> Tensor:
+        norms = torch._foreach_norm([elements_of(grad) for grad, _ in self._grads.values()])
+        return torch.stack(norms).nan_to_num()
+
     def _check_gradients(self) -> None:
         for param, (grad, version) in self._grads.items():
             self._check_accumulated(param)
             if grad._version != version:
-                raise ConfigError(
-                    f"the gradient of {self._names[param]} was changed before replicas "
-                    "summed it: replace clipping by max_norm=, and do the rest in before_update="
-                )
+                raise self._changed_gradient(param)
+        if self._norms is not None:
+            for param, changed in zip(
+                self._grads, (self._norms != self._present_norms()).tolist(), strict=True
+            ):
+                if changed:
+                    raise self._changed_gradient(param)
+        self._norms = None
         self._grads.clear()
+
+    def _changed_gradient(self, param: Any) -> ConfigError:
+        return ConfigError(
+            f"the gradient of {self._names[param]} was changed before replicas summed it: replace clipping "
+            "by max_norm=, and do the rest in before_update="
+        )
 
     def _check_state(self) -> None:
         if found := self._trainee.content.changed():
@@ -168,19 +201,23 @@ def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
 
 
 @contextmanager
-def _means_refused(step: Step) -> Iterator[None]:
-    """Refuse a backward pass on a mean inside the block, because the loss of a ``source`` must be a sum.
-
-    No hook sees the root of a backward pass, so this wraps ``torch.autograd.backward``, for one body.
-    """
+def _before_backward(callback: Callable[[Any], object]) -> Iterator[None]:
+    """Call ``callback`` with the root of each backward pass inside the block. torch has no hook for that."""
     backward = torch.autograd.backward
-    means = list[bool]()
 
-    def counted(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        means.append(is_mean(getattr(tensors, "grad_fn", None)))
+    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        callback(tensors)
         backward(tensors, *args, **kwargs)
 
-    with _replaced(torch.autograd, "backward", counted):
+    with _replaced(torch.autograd, "backward", announced):
+        yield
+
+
+@contextmanager
+def _means_refused(step: Step) -> Iterator[None]:
+    """Refuse a backward pass on a mean inside the block, because the loss of a ``source`` must be a sum."""
+    means: list[bool] = []
+    with _before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
         yield
     if means and all(means) and len(means) < len(step.samples):  # a mean within one sample is right
         raise ConfigError(

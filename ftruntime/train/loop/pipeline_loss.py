@@ -17,7 +17,8 @@ from torch import Tensor
 
 from ftruntime.protocol.errors import ConfigError
 
-from .step import WeightedStep, is_mean
+from .loss_graphs import is_mean
+from .step import WeightedStep
 
 MAX_NODES: Final = 1000
 LINEAR: Final = ("ToCopyBackward0", "NegBackward0", "AddBackward0", "SubBackward0")

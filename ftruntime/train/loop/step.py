@@ -1,9 +1,9 @@
-"""What the body of a training loop gets: the microbatches of one step, and the backward pass on them."""
+"""Defines what the body of a training loop gets: the microbatches of one step, and their backward pass."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,16 +15,18 @@ from ftruntime.train.feeds import Batch
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.totals import Tally
 
-MEAN = 1  # at::Reduction::Mean
+from .gradients import Gradients
+from .loss_graphs import is_divided_by, is_mean
 
 
 class Step:
-    """One attempt at step ``number`` (from 0). Iterating gives this rank's microbatches, on its device.
+    """One attempt at step ``number``, counted from 0. Iterating gives this rank's microbatches, on its
+    device.
 
-    warm_up:        its gradients are thrown away
-    epoch:          of its first sample
-    batch_samples:  samples in the present microbatch; 0: a filler that keeps the replica's ranks in step
-    samples:        of a ``source``: this rank's samples, as bytes
+    warm_up:        whether the gradients of this attempt are thrown away
+    epoch:          the epoch of the step's first sample
+    batch_samples:  samples in the present microbatch; 0 for a filler that keeps the replica's ranks in step
+    samples:        this rank's samples as bytes, if the Trainer has a ``source``
     """
 
     def __init__(
@@ -36,15 +38,16 @@ class Step:
         self.warm_up = warm_up
         self.epoch = 0
         self.batch_samples = len(samples)
-        self._filler = False  # whether ``samples`` are
+        self._filler = False  # whether ``samples`` only keep this rank in step
         self.first_attempt = self.main_replica = not warm_up
+        self.after_last_loss: Callable[[], object] = lambda: None  # the guards set this
 
     @property
     def samples(self) -> list[bytes]:
         return self._samples
 
     def batches(self, of: int) -> Iterator[list[bytes]]:
-        """``samples``, ``of`` at a time. Replicas begin to sum gradients during the last backward pass."""
+        """Yield ``samples``, ``of`` at a time. Replicas begin to sum gradients in the last backward pass."""
         for start in range(0, len(self.samples), of):
             batch = self.samples[start : start + of]
             self._set_last(start + of >= len(self.samples))
@@ -55,7 +58,8 @@ class Step:
         yield self.samples
 
     def due(self, every: int, all_replicas: bool = False) -> bool:
-        """Whether to evaluate or save now: true in every ``every``-th step, at all ranks of one replica.
+        """Return whether to evaluate or save now: true in every ``every``-th step, at all ranks of one
+        replica.
 
         It is false in a warm-up, and when this process runs the body again for the same step.
         """
@@ -64,57 +68,63 @@ class Step:
         return self.number % every == 0 and self.first_attempt and (all_replicas or self.main_replica)
 
     def backward(self, loss: Tensor, weight: Tensor | float | None = None) -> None:
-        """The backward pass of ``loss``, a mean over ``weight`` items; by default, over the samples.
+        """Run the backward pass of ``loss``, a mean over ``weight`` items, or by default over the samples.
 
-        The update follows the weighted mean of all losses in all replicas. Do not divide by the number of
-        microbatches.
+        Gradients have the scale of a plain loop's ``(loss / accumulation).backward()``, so do not divide by
+        the number of microbatches. The update follows the weighted mean over all microbatches and replicas.
         """
-        raise ConfigError("step.backward needs data=: give the Trainer its source under that name")
+        raise _needs_data("step.backward()")
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
-        """For code that runs the backward pass itself, on a sum over ``weight`` items: report both."""
-        raise ConfigError("step.record needs data=: give the Trainer its source under that name")
+        """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
+        raise _needs_data("step.record()")
 
     def gradient_arrived(self) -> None:
-        """Called by the runtime in a backward pass."""
+        """Note that a backward pass has reached a parameter. Only the runtime calls this."""
 
-    def finish(self) -> Tally | None:
-        """Called by the runtime after the body. Raises ConfigError if the body has left something out."""
-        return None
+    def finish(self) -> None:
+        """Raise ConfigError if the body has left something out. Only the runtime calls this."""
+
+
+class Microbatches(NamedTuple):
+    """This rank's microbatches of one step.
+
+    seed:          seeds the random generators for the microbatch with a given index
+    accumulation:  the number of microbatches in a step without failures
+    """
+
+    batches: Sequence[Batch]
+    device: torch.device
+    seed: Callable[[int], None]
+    accumulation: int
 
 
 class WeightedStep(Step):
-    """A step of a Trainer with ``data=``. ``seed`` is called with the index of each microbatch.
+    """A step whose body reports each loss with its weight.
 
-    accumulation:  a mean that is divided by this number is refused; 1: none is
+    tally:            the sums of what the body has reported
+    checks_division:  whether a loss that is divided by the number of microbatches is refused
     """
 
+    checks_division = False
+
     def __init__(
-        self,
-        number: int,
-        batches: Sequence[Batch],
-        last: Callable[[bool], object],
-        warm_up: bool,
-        device: torch.device,
-        seed: Callable[[int], None],
-        buffers: Buffers,
-        accumulation: int = 1,
+        self, number: int, microbatches: Microbatches, gradients: Gradients, buffers: Buffers, warm_up: bool
     ) -> None:
-        super().__init__(number, [], last, warm_up)
-        self._batches = batches
-        self._device = device
-        self._seed = seed
-        self.epoch = batches[0].epoch
-        self._tally = Tally(sum(b.samples for b in batches), sum(len(b.damaged) for b in batches))
-        self._taken = self._reported = 0  # microbatches
-        self._in_backward = self._unreported = self._split = False
+        super().__init__(number, [], gradients.set_last, warm_up)
+        self._batches, self._device, self._seed, self._accumulation = microbatches
+        self._gradients = gradients
         self._buffers = buffers
-        self._accumulation = accumulation
+        self.epoch = self._batches[0].epoch
+        self.tally = Tally(sum(b.samples for b in self._batches), sum(len(b.damaged) for b in self._batches))
+        self._taken = self._reported = 0  # microbatches
+        self._unreported = self._split = False
         self._before_filler: list[Tensor] | None = None
         self._report(0)
 
     @property
     def samples(self) -> list[bytes]:
+        """This rank's samples, if the data is a source of bytes."""
         content = self._batches[0].content
         if len(self._batches) > 1 or not isinstance(content, list) or not isinstance(content[0], bytes):
             raise ConfigError("step.samples is for a source of bytes: write `for batch in step:`")
@@ -127,8 +137,8 @@ class WeightedStep(Step):
 
     @property
     def weight(self) -> Tensor | float:
-        """Of the losses that this rank has reported so far."""
-        return self._tally.weight
+        """The total weight of the losses that this rank has reported so far."""
+        return self.tally.weight
 
     def __len__(self) -> int:
         return len(self._batches)
@@ -148,22 +158,24 @@ class WeightedStep(Step):
 
     def backward(self, loss: Tensor, weight: Tensor | float | None = None) -> None:
         """See ``Step.backward``."""
+        self._check_loss(loss)
+        covered = self._pending()[:1]  # the oldest, since a script may take microbatches ahead
+        weight = self._weight(weight, covered) if all(covered or [self.batch_samples]) else 0.0
+        reported = min(self._reported + 1, self._taken)
+        self._gradients.backward(loss, weight, self._accumulation, bool(covered), last=reported == len(self))
+        self._add(_scalar(loss) * weight, weight)
+        self._report(reported)
+
+    def _check_loss(self, loss: Tensor) -> None:
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             given = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
             raise ConfigError(f"step.backward got {given}: give it the mean loss, a tensor of one element")
-        if self._accumulation > 1 and _is_mean_divided_by(loss.grad_fn, self._accumulation):
+        count = self._accumulation
+        if self.checks_division and count > 1 and is_divided_by(loss.grad_fn, count):
             raise ConfigError(
-                f"the loss is divided by {self._accumulation}, the number of microbatches: remove that, "
-                f"step.backward averages over them; or write * {1 / self._accumulation:g} if it is meant"
+                f"the loss is divided by {count}, the number of microbatches: remove that, "
+                f"step.backward averages over them; or write * {1 / count:g} if it is meant"
             )
-        covered = self._pending()[:1]  # the oldest, since a script may take microbatches ahead
-        weight = self._weight(weight, covered) if all(covered or [self.batch_samples]) else 0.0
-        total = loss.float() * weight
-        self._in_backward = True
-        torch.autograd.backward(total)
-        self._in_backward = False
-        self._add(total, weight)
-        self._report(min(self._reported + 1, self._taken))
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
         """See ``Step.record``. It covers all microbatches that were taken since the last report."""
@@ -183,16 +195,18 @@ class WeightedStep(Step):
         self._unreported = False
 
     def _pending(self) -> list[int]:
-        """The samples of each microbatch that was taken and has no loss yet."""
+        """Return the number of samples in each microbatch that was taken and has no loss yet."""
         if self._split:  # the script cuts a source's one batch itself
             return [self.batch_samples]
         return [batch.samples for batch in self._batches[self._reported : self._taken]]
 
     def _report(self, count: int) -> None:
-        """``count`` microbatches are through. A filler leaves the buffers as it found them."""
+        """Note that ``count`` microbatches are trained, and undo what a filler has done to the buffers."""
         if self._before_filler is not None:
             self._buffers.revert(self._before_filler)
         self._reported = count
+        if count == len(self):
+            self.after_last_loss()
         filler_follows = count < len(self) and not self._batches[count].samples
         self._before_filler = self._buffers.snapshot() if filler_follows else None
 
@@ -203,7 +217,10 @@ class WeightedStep(Step):
                 "give each its weight= if they are over different items"
             )
         if isinstance(weight, Tensor):
-            return _scalar(weight)
+            weight = _scalar(weight)
+            if not weight.is_cpu:
+                return weight
+            weight = float(weight)
         if weight is not None and not weight >= 0:
             raise ConfigError(f"the weight is {weight}: give the number of items that the loss is taken over")
         return float(sum(covered) if weight is None else weight)
@@ -212,15 +229,15 @@ class WeightedStep(Step):
         total = _scalar(total) if isinstance(total, Tensor) else total
         # A mean over no items is NaN.
         if isinstance(weight, Tensor):
-            self._tally.loss = self._tally.loss + torch.where(weight == 0, 0.0, total)
+            self.tally.loss = self.tally.loss + torch.where(weight == 0, 0.0, total)
         elif weight:
-            self._tally.loss = self._tally.loss + total
-        self._tally.weight = self._tally.weight + weight
+            self.tally.loss = self.tally.loss + total
+        self.tally.weight = self.tally.weight + weight
 
     def gradient_arrived(self) -> None:
-        self._unreported |= not self._in_backward
+        self._unreported |= not self._gradients.in_backward
 
-    def finish(self) -> Tally:
+    def finish(self) -> None:
         """See ``Step.finish``."""
         if self._unreported:
             raise ConfigError(
@@ -232,19 +249,13 @@ class WeightedStep(Step):
                 f"step {self.number} trained {trained} of its {len(self._batches)} microbatches: write "
                 "`for batch in step: step.backward(loss)`, with weight=0 to leave one out"
             )
-        return self._tally
 
 
-def is_mean(node: Any) -> bool:
-    """Whether a node of the autograd graph is ``mean()``, or a loss function with that reduction."""
-    return type(node).__name__ == "MeanBackward0" or getattr(node, "_saved_reduction", None) == MEAN
-
-
-def _is_mean_divided_by(node: Any, divisor: int) -> bool:
-    if type(node).__name__ != "DivBackward0" or not is_mean(node.next_functions[0][0]):
-        return False
-    other = node._saved_other
-    return (not isinstance(other, Tensor) or other.is_cpu) and bool(other == divisor)
+def _needs_data(call: str) -> ConfigError:
+    return ConfigError(
+        f"{call} does not work with Trainer(model, optimizer, source): write Trainer(model, optimizer, "
+        "data=source)"
+    )
 
 
 def _scalar(value: Tensor) -> Tensor:

@@ -63,8 +63,7 @@ def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:
 
 def local(tensor: Tensor) -> Tensor:
     """Return this rank's shard of ``tensor``, detached and sharing its memory."""
-    tensor = tensor.detach()
-    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    return (tensor._local_tensor if isinstance(tensor, DTensor) else tensor).detach()
 
 
 def device_of(model: nn.Module) -> torch.device:

@@ -55,9 +55,10 @@ class FsdpGroup:
     def set_force_sum_reduction_for_comms(self, enable: bool) -> None:
         self._group.force_sum_reduction_for_comms = enable
 
-    def set_all_reduce_hook(self, hook: Callable[[Tensor], None]) -> None:
+    def set_all_reduce_hook(self, hook: Callable[[Tensor], int | None]) -> None:
         """Call ``hook`` with each reduced flat gradient. It always has ``elements`` numbers, with zeros for
-        parameters that got no gradient."""
+        parameters that got no gradient. The hook may return a number by which to divide what ``param.grad``
+        gets."""
         self._hook = hook
         self._group._all_reduce_hook = self._reduced
         self._group.post_backward = self._post_backward
@@ -71,6 +72,13 @@ class FsdpGroup:
     def unreduced(self) -> bool:
         """Return whether FSDP still holds gradients that the hook has not seen."""
         return self._group._partial_reduce_output is not None or any(map(_has_gradient, self._start_of))
+
+    def unreduced_gradients(self) -> list[Tensor]:
+        """Return the gradients that FSDP accumulates while their reduction is turned off."""
+        found = [self._group._partial_reduce_output]
+        for param in filter(_has_gradient, self._start_of):
+            found += [param.unsharded_accumulated_grad, param.unsharded_param.grad]
+        return [gradient for gradient in found if gradient is not None]
 
     def _post_backward(self, *unused: Any) -> None:
         if self._group.reduce_grads:
@@ -93,16 +101,18 @@ class FsdpGroup:
                     param.to_accumulated_grad_if_needed()
 
     def _reduced(self, flat: Tensor) -> None:
-        if self._reducing == list(self._start_of):
-            self._hook(flat)
-            return
+        divisor = self._hook(flat if self._reducing == list(self._start_of) else self._with_zeros(flat))
+        if divisor is not None and divisor != 1:
+            flat.div_(divisor)
+
+    def _with_zeros(self, flat: Tensor) -> Tensor:
         whole = flat.new_zeros(self.elements)
         for param, part in zip(self._reducing, flat.split(list(map(_padded, self._reducing))), strict=True):
             if param not in self._start_of:
                 raise changed_requires_grad(param._param_fqn, "thawed")
             whole.narrow(0, self._start_of[param], len(part)).copy_(part)
         self._being_read = flat  # see ``Gradients._reduced``
-        self._hook(whole)
+        return whole
 
 
 def changed_requires_grad(name: str, change: str) -> ConfigError:

@@ -43,6 +43,7 @@ class ReplicaLayout:
 
     dims:                      those with more than one rank
     batch_index, batch_ranks:  the replica's samples are dealt into ``batch_ranks`` shares; this rank's share
+    data_ranks:                how many ranks of a stage compute on different samples or tokens
     seed_offset:               equal at ranks that must draw the same random numbers
     counts_samples:            true at one rank of each share
     counts_weight:             true at one rank of each share and part of its sequences
@@ -59,6 +60,7 @@ class ReplicaLayout:
             _check_mesh(self._mesh, ranks)
             self.dims = [d._replace(name=d.name or "dp") for d in dims_of(self._mesh) if len(d.ranks) > 1]
         self.batch_index, self.batch_ranks = _flatten([dim for dim in self.dims if dim.name in BATCH])
+        self.data_ranks = self.batch_ranks * len(self.dim("cp").ranks)
         self.seed_offset, _ = _flatten([dim for dim in self.dims if dim.name != "tp"])
         self.stage, self.stages = _flatten([self.dim("pp")])
         self.counts_loss = self.dim("tp").coordinate == 0

@@ -23,7 +23,6 @@ from ftruntime.train.loop.body import Body
 from ftruntime.train.loop.step import Step
 from ftruntime.train.model.bucket_groups import Group, groups_of
 from ftruntime.train.process import Script
-from ftruntime.train.state.totals import bucket_bytes
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .equivalence import check_gradients, gradient_shards, named_parameters, probed, typical_sizes
@@ -38,9 +37,9 @@ class ShrunkBody(Body):
         self._script = script
         self._link = link
         self._whole = link.masters.whole
-        super().__init__(trainee, script.layout, script.feed, script.buffers, script.weighted)
+        super().__init__(trainee, script.layout, script.feed, script.form)
         self._params = named_parameters(self.model)
-        totals = bucket_bytes(script.buffers) if script.weighted else []
+        totals = script.form.totals.bucket_bytes if script.form.totals else []
         self._sizes = [*(4 * group.elements for group in self.groups), *totals]
 
     def _computed(self) -> tuple[nn.Module, list[Group]]:
@@ -60,6 +59,9 @@ class ShrunkBody(Body):
         if short and not isinstance(self._feed, SourceFeed):
             batches.append(Batch(copy.deepcopy(batches[-1].content), 0, batches[-1].epoch))
         return batches
+
+    def _accumulation(self, config: JobConfig) -> int:
+        return config.samples_per_step // (self._feed.batch * self._whole.batch_ranks)
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
         batch = self._feed.batch

@@ -1,6 +1,7 @@
-"""The last bucket of a step: loss, weight, counts and the changes of buffers, summed like gradients.
+"""Defines the last bucket of a step, which holds the loss, its weight, counts and the changes of buffers.
 
-A replica that catches up gets it with the gradients, so it divides by the same weight and sees the same loss.
+Replicas sum it like a gradient. A replica that catches up gets it with the gradients, so it divides by the
+same weight and sees the same loss.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ HEAD: Final = 4  # float32 elements before the changes of buffers
 
 
 class Totals(NamedTuple):
-    """Sums over all replicas."""
+    """The sums of one step over all replicas."""
 
     loss: float
     weight: float
@@ -30,7 +31,8 @@ class Totals(NamedTuple):
 
 
 class Tally:
-    """One rank's sums over the microbatches of a step. Tensors stay on their device: nothing waits."""
+    """Sums one rank's losses over the microbatches of a step. Tensors stay on the device, so nothing
+    waits."""
 
     def __init__(self, samples: int = 0, damaged: int = 0) -> None:
         self.samples = samples
@@ -39,31 +41,36 @@ class Tally:
         self.weight: Tensor | float = 0.0
 
 
-def bucket_bytes(buffers: Buffers) -> list[int]:
-    """One bucket; two if the totals would otherwise be in one that may be rounded on the wire."""
-    sizes = [4 * HEAD, 4 * buffers.elements]
-    return sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
+class TotalsFormat:
+    """Writes and reads the totals of a model with ``buffers``.
 
+    ``bucket_bytes`` has one bucket, or two if a single one would be so large that the wire may round it.
+    """
 
-def write_totals(blocks: Sequence[Tensor], tally: Tally, buffers: Buffers, layout: ReplicaLayout) -> None:
-    """Fill the bytes of the buckets with the sums over the replica. All of its ranks call this together."""
-    bucket = blocks[0].new_zeros(HEAD + buffers.elements, dtype=torch.float32)
-    if layout.counts_loss:
-        bucket[0] = tally.loss
-    bucket[1] = tally.weight
-    if layout.stages > 1:  # stages without labels may record 0
-        dist.all_reduce(bucket[1:2], dist.ReduceOp.MAX, layout.group(layout.dim("pp")))
-    if not layout.counts_weight:
-        bucket[1] = 0
-    if layout.counts_samples:
-        bucket[2], bucket[3] = tally.samples, tally.damaged
-    buffers.take_changes(bucket[HEAD:])
-    if layout.ranks > 1:
-        dist.all_reduce(bucket)
-    torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
+    def __init__(self, buffers: Buffers) -> None:
+        self.buffers = buffers
+        sizes = [4 * HEAD, 4 * buffers.elements]
+        self.bucket_bytes = sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
 
+    def write(self, blocks: Sequence[Tensor], tally: Tally, layout: ReplicaLayout) -> None:
+        """Fill ``blocks`` with the sums over the replica. All of its ranks call this together."""
+        bucket = blocks[0].new_zeros(HEAD + self.buffers.elements, dtype=torch.float32)
+        if layout.counts_loss:
+            bucket[0] = tally.loss
+        bucket[1] = tally.weight
+        if layout.stages > 1:  # stages without labels may record 0
+            dist.all_reduce(bucket[1:2], dist.ReduceOp.MAX, layout.group(layout.dim("pp")))
+        if not layout.counts_weight:
+            bucket[1] = 0
+        if layout.counts_samples:
+            bucket[2] = tally.samples
+            bucket[3] = tally.damaged
+        self.buffers.take_changes(bucket[HEAD:])
+        if layout.ranks > 1:
+            dist.all_reduce(bucket)
+        torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
 
-def read_totals(blocks: Sequence[Tensor]) -> tuple[Totals, Tensor]:
-    """The totals and the changes of buffers in the bytes of the summed buckets."""
-    bucket = torch.cat(list(blocks)).view(torch.float32)
-    return Totals(*bucket[: len(Totals._fields)].tolist()), bucket[HEAD:]
+    def read(self, blocks: Sequence[Tensor]) -> tuple[Totals, Tensor]:
+        """Return the totals and the changes of buffers from the summed buckets."""
+        bucket = torch.cat(list(blocks)).view(torch.float32)
+        return Totals(*bucket[:HEAD].tolist()), bucket[HEAD:]

@@ -19,13 +19,12 @@ from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, loc
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.update import Update, UpdateHooks
 
-from .buffers import Buffers
 from .objects import Stateful
 from .offload import Offload
 from .optimizers import Optimizers, check_step, listed
 from .overlapped_step import OverlappedStep, by_parameter, views_of
 from .seeds import seed_all
-from .totals import Totals, read_totals
+from .totals import Totals, TotalsFormat
 from .training_state import State
 
 ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
@@ -54,7 +53,7 @@ class TorchTrainee:
         offload: bool = False,
         *,
         state: Mapping[str, Any] | None = None,
-        buffers: Buffers | None = None,
+        totals: TotalsFormat | None = None,
         hooks: UpdateHooks | None = None,
         values_bytes: int = 0,
     ) -> None:
@@ -62,7 +61,8 @@ class TorchTrainee:
         self.optimizer = optimizer
         self.optimizers = Optimizers(optimizer)
         self._max_norm = max_norm
-        self._buffers = buffers
+        self._totals = totals
+        self._buffers = buffers = None if totals is None else totals.buffers
         self._hooks = hooks or UpdateHooks()
         self.schedulers = _schedulers(scheduler, self._hooks)
         self.groups: list[Group] = groups_of(model)
@@ -164,8 +164,10 @@ class TorchTrainee:
         totals = Totals(math.nan, plan.divisor, plan.divisor, 0)
         changes = None
         divisor = totals.weight
-        if self._buffers is not None:
-            totals, changes = read_totals([self.place.tensor(block) for block in sums[len(self.groups) :]])
+        if self._totals is not None:
+            totals, changes = self._totals.read(
+                [self.place.tensor(block) for block in sums[len(self.groups) :]]
+            )
             divisor = totals.weight * (self.fixed_replicas / self._shares(plan) or 1)
             seed_all(self.device, "update", plan.base.step)  # for stochastic rounding, and for hooks
         if self._hooks.lr is not None:

@@ -1,0 +1,122 @@
+"""Holds and checks the arguments of a Trainer, and declares the keys of its ``config``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, TypedDict
+
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+
+from ftruntime.protocol.config import CatchUp, Ftar, Timeouts
+from ftruntime.protocol.errors import ConfigError
+
+from .membership.environment import job_name
+from .state.objects import Stateful
+from .update import Schedule, UpdateHook
+
+
+class Config(TypedDict, total=False):
+    """Settings for ``Trainer(config=...)``, which all replicas must share.
+
+    The other fields of ``JobConfig`` are accepted too, unless they contradict an argument of the Trainer.
+
+    min_replicas:      the job waits while fewer replicas than this can train (default 1)
+    lr_scaling:        how the rate follows an elastic batch that has shrunk (default ``sqrt``)
+    divisor:           ``replicas`` divides gradients as if missing replicas had contributed zeros
+    checkpoints_kept:  how many checkpoints stay on the disk (default 3)
+    compare_every:     steps between comparisons of the replicas' states (default 100); 0 turns them off
+    checksum_every:    the same, but the job reports a difference without a majority and continues
+    not_finite:        ``exclude`` repeats a step without the replica whose gradient is not finite
+    max_skipped:       the job ends after this many skipped updates in a row; 0 sets no limit
+    stragglers:        what happens to a slow replica (default ``ease``)
+    slow_factor:       a straggler takes this many times as long as the median replica (default 1.12)
+    slow_seconds:      and at least this many seconds longer (default 0.5)
+    recompute_every:   steps between checks in which all replicas compute the same microbatch
+    duplicate_every:   steps between checks in which each rank computes its step twice
+    timeouts:          fields of ``Timeouts``, in seconds
+    catch_up:          fields of ``CatchUp``, which tune how a returning replica fetches the state
+    ftar:              fields of ``Ftar``, which tune the all-reduce between replicas
+    """
+
+    min_replicas: int
+    lr_scaling: Literal["none", "linear", "sqrt"]
+    divisor: Literal["contributors", "replicas"]
+    checkpoints_kept: int
+    compare_every: int
+    checksum_every: int
+    not_finite: Literal["skip", "exclude"]
+    max_skipped: int
+    stragglers: Literal["ignore", "name", "ease", "replace"]
+    slow_factor: float
+    slow_seconds: float
+    recompute_every: int
+    duplicate_every: int
+    timeouts: Timeouts | Mapping[str, float]
+    catch_up: CatchUp | Mapping[str, Any]
+    ftar: Ftar | Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Arguments:
+    """The arguments of ``Trainer``, which documents them. Raises ConfigError for those that cannot work."""
+
+    model: nn.Module | Sequence[nn.Module]
+    optimizer: Any
+    source: Any
+    data: Any
+    epochs: int | None
+    max_damaged: int
+    accumulation: int | None
+    samples_per_step: int | None
+    batch: str | None
+    lr: Schedule | None
+    scheduler: Any
+    max_norm: float
+    state: Mapping[str, Stateful | dict[str, Any]] | None
+    others: Sequence[Stateful]
+    values_bytes: int
+    buffers: Mapping[str, str] | None
+    before_update: UpdateHook | None
+    after_update: UpdateHook | None
+    save_every: int
+    mesh: DeviceMesh | None
+    job: str
+    config: Mapping[str, Any] | None
+    warm_up: bool
+    offload: bool
+    audit: bool
+
+    def __post_init__(self) -> None:
+        for name in ("lr", "before_update", "after_update"):
+            hook = getattr(self, name)
+            if hook is not None and not callable(hook):
+                raise ConfigError(f"{name} is {hook!r}: it must be a function")
+        if self.max_norm and not self.max_norm > 0:
+            raise ConfigError(f"max_norm is {self.max_norm}: it must be positive, or 0 for no clipping")
+        if (self.source is None) == (self.data is None):
+            raise ConfigError("the Trainer needs its data once: write Trainer(model, optimizer, loader)")
+        if not isinstance(self.config, Mapping | None):
+            raise ConfigError(f"config is a {type(self.config).__name__}: give a dict of settings")
+
+    def settings(self) -> dict[str, Any]:
+        """Return the fields of ``JobConfig`` that the arguments and ``config`` set."""
+        config = self.config or {}
+        explicit = {
+            "job": ("job", None if self.job == "job" else self.job),
+            "batch": ("batch", self.batch),
+            "checkpoint_every": ("save_every", self.save_every or None),
+            "samples_per_step": ("samples_per_step", self.samples_per_step),
+        }
+        for key, (argument, value) in explicit.items():
+            if value is not None:
+                check_agrees(config, key, value, f"{argument}={value!r}")
+        batch = self.batch or "elastic"
+        return {"job": job_name(self.job), "batch": batch, "checkpoint_every": self.save_every, **config}
+
+
+def check_agrees(config: Mapping[str, Any], key: str, value: object, origin: str) -> None:
+    """Raise ConfigError if ``config`` sets ``key`` to another value than the one that ``origin`` gives."""
+    if config.get(key, value) != value:
+        raise ConfigError(f"config has {key}={config[key]!r}, which contradicts {origin}: remove it there")

@@ -1,0 +1,144 @@
+"""Defines what differs between the two forms of a training loop.
+
+    form        the script writes                      losses                      buffers
+    ----------  -------------------------------------  --------------------------  ---------------
+    DataForm    ``step.backward(loss)`` on a loader    weighted means, reported    part of the state
+    SourceForm  ``loss.backward()`` on a byte source   sums over samples           must not change
+
+``SourceForm`` keeps the buckets, the state and the random numbers of the first release, so that its stored
+jobs can continue.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from ftruntime.driver import Work
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds import Batch
+from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.seeds import seed_all, seed_torch
+from ftruntime.train.state.totals import TotalsFormat
+
+from .gradients import Gradients
+from .step import Microbatches, Step, WeightedStep
+
+
+class Attempt(NamedTuple):
+    """Describes one run of the loop's body.
+
+    warm_up:       whether its gradients are thrown away
+    first:         whether this process has not trained a step yet
+    seed_keys:     the key from which each of this rank's microbatches is seeded
+    accumulation:  how many microbatches a rank of a whole replica has in a step without failures
+    """
+
+    work: Work
+    config: JobConfig
+    batches: list[Batch]
+    gradients: Gradients
+    warm_up: bool
+    first: bool
+    seed_keys: list[tuple[int, int, int]]
+    accumulation: int
+
+
+class LoopForm(Protocol):
+    """Builds the steps that a script's loop gets, and completes them.
+
+    totals:        the format of the buckets that follow the gradients, or None if there are none
+    adopts_state:  whether replicas that were initialised differently load the first one's state
+    """
+
+    totals: TotalsFormat | None
+    adopts_state: bool
+
+    def begin(self, attempt: Attempt) -> Step:
+        """Seed the random generators and return the step for the body. Raises ConfigError."""
+
+    def check(self, step: Step) -> None:
+        """Raise ConfigError if the body has left something out or changed a buffer that it must not."""
+
+    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+        """Fill the buckets that follow the gradients. All ranks of the replica call it together."""
+
+
+class DataForm:
+    """The form in which the script reports each loss with its weight."""
+
+    adopts_state = True
+
+    def __init__(self, layout: ReplicaLayout, buffers: Buffers, device: torch.device) -> None:
+        self._layout = layout
+        self._buffers = buffers
+        self._device = device
+        self._totals = TotalsFormat(buffers)
+        self.totals: TotalsFormat | None = self._totals
+
+    def begin(self, attempt: Attempt) -> Step:
+        """Seed each microbatch from its first sample, so it gets the same numbers at any replica."""
+        keys = attempt.seed_keys
+        number = attempt.work.step
+
+        def seed(index: int) -> None:
+            key = keys[index] if index < len(keys) else (self._layout.seed_offset, -number, index)
+            seed_all(self._device, attempt.config.initial_digest, *key)
+
+        seed(0)
+        microbatches = Microbatches(attempt.batches, self._device, seed, attempt.accumulation)
+        step = WeightedStep(number, microbatches, attempt.gradients, self._buffers, attempt.warm_up)
+        step.checks_division = attempt.first
+        return step
+
+    def check(self, step: Step) -> None:
+        step.finish()
+        self._buffers.check()
+
+    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+        assert isinstance(step, WeightedStep)
+        self._totals.write(blocks, step.tally, self._layout)
+
+
+class SourceForm:
+    """The form of the first release, in which the script runs backward on a sum over samples."""
+
+    totals: TotalsFormat | None = None
+    adopts_state = False
+
+    def __init__(self, layout: ReplicaLayout, buffers: Buffers, device: torch.device) -> None:
+        self._layout = layout
+        self._buffers = buffers
+        self._device = device
+
+    def begin(self, attempt: Attempt) -> Step:
+        """Seed torch once for the step, from the lineage of the state."""
+        work = attempt.work
+        (batch,) = attempt.batches
+        if batch.damaged or not batch.samples:
+            raise ConfigError(
+                f"step {work.step} is short of samples, which needs weights: give the source as data=, and "
+                "write step.backward(loss)"
+            )
+        # Samples that are added to a step after a failure must not get the same numbers again.
+        part = zlib.crc32(repr(work.ranges).encode()) if attempt.config.batch == "constant" else 0
+        seed_torch(self._device, int(work.base[:15], 16) ^ part ^ self._layout.seed_offset)
+        return Step(work.step, batch.content, attempt.gradients.set_last, attempt.warm_up)
+
+    def check(self, step: Step) -> None:
+        """Refuse any change of a buffer, because this form has no bucket in which to share it."""
+        self._buffers.check()
+        if name := self._buffers.changed():
+            raise ConfigError(
+                f"the step changed buffer {name}, so replicas would differ: give the source as data= and "
+                f'write step.backward(loss), or give buffers={{"{name}": "local"}} if it is a cache'
+            )
+
+    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+        assert not blocks, "this form has no totals"

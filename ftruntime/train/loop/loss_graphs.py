@@ -1,0 +1,53 @@
+"""Recognises means, sums and divisions at the end of a loss's autograd graph."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from torch import Tensor
+
+MEAN: Final = 1  # at::Reduction::Mean
+SUM: Final = 2  # at::Reduction::Sum
+COMBINING: Final = ("AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0")
+MAX_NODES: Final = 1000
+
+
+def is_mean(node: Any) -> bool:
+    """Return whether a node of the autograd graph is ``mean()``, or a loss function with that reduction."""
+    return type(node).__name__ == "MeanBackward0" or getattr(node, "_saved_reduction", None) == MEAN
+
+
+def is_divided_by(node: Any, divisor: int) -> bool:
+    """Return whether each term of the loss at ``node`` ends in a division by ``divisor``.
+
+    The division of a sum does not count, because ``divisor`` may be the number of its items.
+    """
+    return all(_divides(term, divisor) for term in _terms(node, COMBINING))
+
+
+def _divides(node: Any, divisor: int) -> bool:
+    if type(node).__name__ != "DivBackward0" or node.next_functions[1][0] is not None:
+        return False
+    other = node._saved_other
+    if (isinstance(other, Tensor) and not other.is_cpu) or not bool(other == divisor):
+        return False
+    return not all(map(_is_sum, _terms(node.next_functions[0][0], (*COMBINING, "MulBackward0"))))
+
+
+def _is_sum(node: Any) -> bool:
+    return type(node).__name__.startswith("SumBackward") or getattr(node, "_saved_reduction", None) == SUM
+
+
+def _terms(root: Any, passed: tuple[str, ...]) -> list[Any]:
+    """Return the nodes that are reached from ``root`` through nodes of the ``passed`` kinds."""
+    terms = []
+    nodes = [root]
+    for _ in range(MAX_NODES):
+        if not nodes:
+            break
+        node = nodes.pop()
+        if type(node).__name__ in passed:
+            nodes += [child for child, _ in node.next_functions if child is not None]
+        else:
+            terms.append(node)
+    return terms + nodes
