@@ -1,5 +1,8 @@
-"""Emulated launchers, one per replica, modelled on torchrun. They start processes and detect deaths. After a
-death they end the rest of the replica, expire its lease, and restart it after a modelled delay."""
+"""Emulated launchers, one per replica. They start processes and detect deaths. After a death they end the
+rest of the replica, expire its lease, and restart it after a modelled delay.
+
+Whether and when a replica is restarted is decided by the real launcher's ``Supervisor``.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,12 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import faultinject
+from ftruntime.launch.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Status
-from ftruntime.protocol.ids import Address, Incarnation, MemberId, Replica
+from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Replica
 
 from ..cluster.consensus_store import EmulatedStore
 from ..config.settings import RunSettings
@@ -20,8 +24,8 @@ from .commands import COMMAND_S, Command, Died, End, HubMessage, Left, Life, Sta
 
 LOOKS_EVERY_S = 30.0  # between checks of the replica's lease, the only way to detect a hung leader
 RENEWALS_MISSED = 2  # tolerated: the store may lose leases, which live leaders soon renew
-QUICK_S = 120.0  # a life shorter than this makes the next restart wait longer
-FIRST_BACKOFF_S, MOST_DOUBLED = 10.0, 6
+# These delays come on top of the modelled time for allocating hosts and starting processes.
+BACKOFF = Backoff(rest_s=0.0, first_s=10.0, longest_s=640.0, short_s=120.0)
 
 
 class HubOfLaunchers(Protocol):
@@ -58,10 +62,8 @@ class Launcher:
         self._living: set[Life] = set()  # that were started, and of which not all processes are gone yet
         self._registered: dict[Life, Incarnation] = {}
         self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
-        self._started = [0.0] * replicas
-        self._quick = [0] * replicas
+        self.supervisor = Supervisor(range(replicas), BACKOFF)
         self._delay = [0.0] * replicas
-        self._lost: set[Replica] = set()
         self._away_until = [0.0] * replicas  # until when each launcher is down
         self._leased = [0.0] * replicas  # when the leader was last seen with a lease, or could not have one
         self._warm_up = [first_warm_up_s] * replicas
@@ -80,14 +82,22 @@ class Launcher:
 
     # -- starting ----------------------------------------------------------------------------------
 
-    def _start(self, replica: Replica, now: float) -> None:
+    def _start(self, replica: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
         life = (replica, self.lives[replica])
         self.lives[replica] += 1
         self.states[replica] = "catching up"
-        self._started[replica] = now + COMMAND_S
+        self.supervisor.started(replica, now + COMMAND_S, missing)
         self._living.add(life)
         self._hub.reached("launcher.start", (replica, 0), now)
         self._hub.command(self._order(life), now)
+
+    def _started_s(self, replica: Replica) -> float:
+        return self.supervisor[replica].started_s or 0.0
+
+    def _stays_away(self, replica: Replica) -> bool:
+        """Whether no further life of the replica is to be started."""
+        status = self.supervisor[replica]
+        return status.retired or status.state is ProcessState.AWAY
 
     def _order(self, life: Life) -> Start:
         return Start(life, self._warm_up[life[0]])
@@ -95,6 +105,8 @@ class Launcher:
     def registered(self, life: Life, incarnation: Incarnation) -> None:
         """The leader of ``life`` is registered."""
         self._registered[life] = incarnation
+        if self._present(life):
+            self.supervisor.registered(life[0])
 
     def delay(self, replica: Replica, seconds: float) -> None:
         """The next restart begins so much later."""
@@ -102,14 +114,14 @@ class Launcher:
 
     def lose(self, replica: Replica, now: float) -> None:
         """The replica is gone for good."""
-        self._lost.add(replica)
+        self.supervisor.retire(replica)
         if self.runs(replica):
             self.end(replica, "lost for ever", now)
         else:
             self.states[replica] = "down"
 
     def _restart_later(self, replica: Replica, now: float) -> None:
-        if replica in self._lost:
+        if self._stays_away(replica):
             self.states[replica] = "down"
             if set(self.states) == {"down"}:
                 self._hub.all_down(now)
@@ -123,7 +135,8 @@ class Launcher:
             life=self.lives[replica],
             seconds=self._restart_seconds(replica, now),
         )
-        backoff = self._backoff(replica, now)
+        self.supervisor.placed(replica)
+        backoff = self.supervisor.next_rest_s(replica, now, self._warm_up[replica])
         self._warm_up[replica] = restart.first_step.seconds
         wait = restart.allocation.seconds + restart.communicator_init.seconds
         wait += self._delay[replica] + backoff
@@ -134,19 +147,11 @@ class Launcher:
         """None: drawn from the published parts."""
         return self._hub.settings.restart_seconds
 
-    def _backoff(self, replica: Replica, now: float) -> float:
-        """Exponential back-off for a replica that keeps crashing."""
-        if now - self._started[replica] >= QUICK_S + self._warm_up[replica]:
-            self._quick[replica] = 0
-            return 0.0
-        doubled, self._quick[replica] = self._quick[replica], min(MOST_DOUBLED, self._quick[replica] + 1)
-        return FIRST_BACKOFF_S * 2.0**doubled
-
     def _restart(self, which: Life, now: float) -> None:
         replica, life = which
         if now < self._away_until[replica]:
             self._hub.kernel.at(self._away_until[replica], self._restart, which)
-        elif life == self.lives[replica] and replica not in self._lost:
+        elif life == self.lives[replica] and not self._stays_away(replica):
             self._start(replica, now)
 
     # -- ending --------------------------------------------------------------------------------------
@@ -162,7 +167,7 @@ class Launcher:
             self._hub.kernel.at(self._away_until[replica], self.hear, report)
         elif self._present(report.life):
             self._hub.reached("launcher.death", (replica, 0), now)
-            self.end(replica, "a process died", now)
+            self.end(replica, "a process died", now, Ended.KILLED)
         elif report.life in self._living and report.life not in self._ending:
             self._end(report.life, "a process died", False, now)  # it has a successor, and others of it live
 
@@ -178,16 +183,30 @@ class Launcher:
 
     def _for_good(self, replica: Replica) -> None:
         """A life exited without requesting a restart."""
-        self._lost.add(replica)
+        self.supervisor.retire(replica)
 
-    def end(self, replica: Replica, reason: str, now: float, restart: bool = True) -> None:
+    def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
         """End what is left of the replica, expire its lease when that is done, and start it again."""
         self._hub.reached("launcher.end", (replica, 0), now)
-        self._end((replica, self.lives[replica] - 1), reason, replica not in self._lost, now)
+        reason = self._fail(replica, LifeEnd(reason, how, lost_gpu=self._lost_gpu(replica)), now)
+        self._end((replica, self.lives[replica] - 1), reason, not self._stays_away(replica), now)
         self._hub.store.unwatch(replica)
         self._hub.down(replica, now)
-        if restart:
-            self._restart_later(replica, now)
+        self._restart_later(replica, now)
+
+    def _fail(self, replica: Replica, end: LifeEnd, now: float) -> str:
+        """Tell the supervisor that the present life is over, and return its reason for what follows.
+
+        The modelled delay of a restart includes the wait for the processes, so they count as gone at once.
+        """
+        if self.supervisor[replica].state is not ProcessState.RUNNING:
+            return end.reason
+        self.supervisor.failed(replica, end, now)
+        return self.supervisor.gone(replica).reason
+
+    def _lost_gpu(self, replica: Replica) -> bool:
+        """Whether a GPU of the present life has broken."""
+        return False
 
     def _end(self, life: Life, reason: str, restart: bool, now: float) -> None:
         self._hub.command(End(life), now)
@@ -220,6 +239,7 @@ class Launcher:
 
     def detach(self, replica: Replica, now: float) -> None:
         """Treat the processes as dead without ending them: they may return as zombies."""
+        self._fail(replica, LifeEnd("it is presumed dead", Ended.HUNG), now)
         self._hub.down(replica, now)
         self._restart_later(replica, now)
 
@@ -237,14 +257,14 @@ class Launcher:
             or hub.store.leased(MemberId(replica, incarnation))
             or not (incarnation or open_to_new)
         )
-        if well or now < self._away_until[replica] or self._started[replica] > self._leased[replica]:
+        if well or now < self._away_until[replica] or self._started_s(replica) > self._leased[replica]:
             self._leased[replica] = now
         elif (
             now - max(self._leased[replica], hub.store.leases_lost)
             > RENEWALS_MISSED * hub.config.timeouts.lease / 3
         ):
             self._hub.reached("launcher.no_lease", (replica, 0), now)
-            self.end(replica, "the leader has no lease and does not renew it", now)
+            self.end(replica, "the leader has no lease and does not renew it", now, Ended.HUNG)
 
 
 HEAR: dict[type[HubMessage], Callable[[Launcher, Any, float], None]] = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ftruntime.launch.supervisor import Ended
 from ftruntime.protocol.ids import Address, Position, Replica
 
 from .commands import AskToLeave, Detach, Life, Start
@@ -36,8 +37,8 @@ class OperatedLauncher(Launcher):
         self._hangs.add(address)
         return (address[0], self.lives[address[0]])
 
-    def end(self, replica: Replica, reason: str, now: float, restart: bool = True) -> None:
-        super().end(replica, reason, now, restart)
+    def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
+        super().end(replica, reason, now, how)
         self._hub.life_ended((replica, self.lives[replica] - 1), now)
 
     def start_beside(self, replica: Replica, now: float) -> None:
@@ -79,13 +80,13 @@ class OperatedLauncher(Launcher):
 
     def give_up(self, replica: Replica) -> None:
         """No life of ``replica`` is started any more."""
-        self._lost.add(replica)
+        self.supervisor.retire(replica)
         if not self.runs(replica):
             self.states[replica] = "down"
 
     def take_back(self, replica: Replica, now: float) -> None:
         """``replica`` is to run again."""
-        self._lost.discard(replica)
+        self.supervisor.revive(replica)
         if self.states[replica] == "down":
             self._restart_later(replica, now)
 
@@ -111,6 +112,6 @@ class OperatedLauncher(Launcher):
             self.end(replica, "the operator restarts it with the right configuration", now)
 
     def _for_good(self, replica: Replica) -> None:
-        if replica in self._misconfigured and replica not in self._lost:
+        if replica in self._misconfigured and not self._stays_away(replica):
             self._refused.add(replica)
         super()._for_good(replica)

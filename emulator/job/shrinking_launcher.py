@@ -1,4 +1,7 @@
-"""Launchers that know which GPUs are broken: a replica waits, shrinks and grows as ``GpuPool`` decides."""
+"""Launchers that know which GPUs are broken, so that a replica waits, shrinks and grows.
+
+``GpuPool`` says which layouts the working GPUs allow, and the ``Supervisor`` whether one may be used now.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ftruntime.protocol.ids import Incarnation, Replica
+from ftruntime.launch.supervisor import Ended
+from ftruntime.protocol.ids import Incarnation, Position, Replica
 from ftruntime.protocol.shrink import ShrunkLayout
 
 from .commands import COMMAND_S, SEES_DEATH_S, AskToGrow, Died, Life, Start
@@ -16,14 +20,14 @@ from .operator_actions import OperatedLauncher
 
 
 class ShrinkingLauncher(OperatedLauncher):
-    """``layouts``: of the shrunk lives that have not ended, as their ranks were given them."""
+    """``layouts`` holds the layout of each shrunk life that has not ended, as its ranks were given it."""
 
     def __init__(self, hub: HubOfLaunchers, first_warm_up_s: float) -> None:
         super().__init__(hub, first_warm_up_s)
         self._pool = GpuPool(hub.settings)
         self.layouts: dict[Life, ShrunkLayout] = {}
         self._running = [WHOLE] * hub.config.replicas  # of the newest life
-        self._growing: set[Replica] = set()
+        self._broke: set[Replica] = set()  # a GPU of the newest life is broken
         self._waiting: list[Replica] = []  # for a repair or a spare, in order of arrival
 
     def start_all(self, now: float) -> None:
@@ -36,8 +40,23 @@ class ShrinkingLauncher(OperatedLauncher):
     def gpus_broke(self, replica: Replica, gpus: Iterable[int], repaired_at: float, now: float) -> None:
         self._pool.fail(replica, gpus, repaired_at, now)
         self._hub.kernel.at(repaired_at, self._review_all, None)
-        if self.runs(replica) and now <= self._started[replica]:  # its processes will find the GPU broken
-            self._hub.kernel.at(now + SEES_DEATH_S, self.hear, Died((replica, self.lives[replica] - 1), 0))
+        self._broke.add(replica)
+        if self.runs(replica) and now <= self._started_s(replica):
+            self._find_broken(replica, now)
+
+    def _find_broken(self, replica: Replica, now: float) -> None:
+        """The life that is starting finds one of its GPUs broken, and dies."""
+        self._broke.add(replica)
+        self._hub.kernel.at(now + SEES_DEATH_S, self.hear, Died((replica, self.lives[replica] - 1), 0))
+
+    def _lost_gpu(self, replica: Replica) -> bool:
+        return replica in self._broke
+
+    def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
+        was_growing = self.supervisor[replica].growing
+        super().end(replica, reason, now, how)
+        if was_growing:  # it is the turn of the next one
+            self._review_all(None, now)
 
     def gpus_repaired(self, replica: Replica, now: float) -> None:
         self._pool.repair(replica)
@@ -59,14 +78,14 @@ class ShrinkingLauncher(OperatedLauncher):
     def _review(self, replica: Replica, now: float) -> None:
         """Start a replica that waits, or grow a shrunk one, if it has the GPUs for that now."""
         life = (replica, self.lives[replica] - 1)
-        may_grow = self.runs(replica) and life in self._registered and replica not in self._growing
+        may_grow = life in self._registered and self.supervisor.may_grow(replica)
         if now < self._away_until[replica]:
             self._hub.kernel.at(self._away_until[replica], self._review, replica)
         elif replica in self._waiting:
             self._restart_later(replica, now)
         elif may_grow and self._pool.should_grow(replica, self._running[replica], now):
             self._pool.allocate(replica, now)
-            self._growing.add(replica)
+            self.supervisor.set_growing(replica, True)
             self._hub.reached("launcher.grow", (replica, 0), now)
             self._hub.command(AskToGrow(life), now)
 
@@ -75,6 +94,7 @@ class ShrinkingLauncher(OperatedLauncher):
         layout = self._pool.allocate(replica, now)
         if layout is None:
             self.states[replica] = "restarting"
+            self.supervisor.placed(replica)
             if replica not in self._waiting:
                 self._waiting.append(replica)
         elif replica in self._waiting:
@@ -82,7 +102,7 @@ class ShrinkingLauncher(OperatedLauncher):
         return layout
 
     def _restart_later(self, replica: Replica, now: float) -> None:
-        if replica in self._lost or self._allocate(replica, now) is not None:
+        if self._stays_away(replica) or self._allocate(replica, now) is not None:
             super()._restart_later(replica, now)
 
     def _restart_seconds(self, replica: Replica, now: float) -> float | None:
@@ -91,19 +111,22 @@ class ShrinkingLauncher(OperatedLauncher):
             return reshard_s
         return super()._restart_seconds(replica, now)
 
-    def _start(self, replica: Replica, now: float) -> None:
+    def _start(self, replica: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
         layout = self._allocate(replica, now)
         if layout is None:
             return
-        self._running[replica] = layout
-        self._growing.discard(replica)
+        vetoed = bool(layout.missing and self.supervisor.shrink_refusal(replica))
+        layout = self._running[replica] = WHOLE if vetoed else layout
+        self._broke.discard(replica)
         if layout.missing:
             ranks = self._hub.config.ranks_per_replica
             if self._hub.settings.gpus_per_replica != ranks:  # the last rank stands for the missing GPUs
                 layout = msgspec.structs.replace(layout, missing=(ranks - 1,))
             self.layouts[replica, self.lives[replica]] = layout
             self._hub.reached("launcher.shrink", (replica, 0), now)
-        super()._start(replica, now)
+        super()._start(replica, now, layout.missing)
+        if vetoed:
+            self._find_broken(replica, now)
 
     def _order(self, life: Life) -> Start:
         return msgspec.structs.replace(super()._order(life), layout=self.layouts.get(life))

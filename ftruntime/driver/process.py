@@ -23,6 +23,7 @@ import traceback
 from typing import Final
 
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
+from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, say
 from ftruntime.observe.observer import NOTICES
@@ -275,6 +276,8 @@ class Driver:
     def handle(self, event: e.Event) -> None:
         if self._observer is not None:
             self._observer.event(event)
+        if isinstance(event, e.LocalError):  # it ends the rank
+            write_failure(FailureRecord(self.device.state.step, "local error", event.report.reason))
         self._carry_out(self.rank.step(event, self.loop.now()))
 
     def _carry_out(self, effects: list[f.Effect]) -> None:
@@ -334,7 +337,9 @@ class Driver:
         on the control thread, which may be the one that hangs, even while writing to standard error."""
         threading.Timer(2 * REPORT_S, os._exit, [AGAIN]).start()
         step = self.device.state.step
-        prefix = f"at step {step}: " if step else ""  # a rank that cannot join keeps trying
+        if step:  # a rank that cannot join keeps trying, so that is not counted
+            write_failure(FailureRecord(step, "hang", f"{reason} (FTHSDP_HANG_SECONDS)"))
+        prefix = f"at step {step}: " if step else ""
         effect = f.Exit(f"{prefix}{reason} (FTHSDP_HANG_SECONDS)", restart=True)
         say(stack.rstrip())
         self.loop.call(lambda: self._carry_out([effect]))
@@ -352,9 +357,7 @@ class Driver:
         self._local_error(ErrorReport(ErrorClass.LOCAL_FATAL, f"{type(error).__name__}: {error}"))
 
     def _local_error(self, report: ErrorReport) -> None:
-        reason = (
-            f"at step {self.device.state.step}: {report.reason}"  # the launcher counts failures at one step
-        )
+        reason = f"at step {self.device.state.step}: {report.reason}"
         self.handle(e.LocalError(ErrorReport(report.error_class, reason, report.accused)))
 
     # -- send ----------------------------------------------------------------------------------

@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
-from .launcher import Launcher, ProcessState
-from .launcher import ProcessState as State  # the name of the first release
+import importlib
+from typing import TYPE_CHECKING, Any
+
+from .supervisor import ProcessState
+from .supervisor import ProcessState as State  # the name of the first release
+
+if TYPE_CHECKING:
+    from .launcher import Launcher
 
 __all__ = ["Launcher", "ProcessState", "State"]
+
+# The emulator needs only the supervisor, and should not pay for importing the driver.
+_LAZY = {"Launcher": "launcher"}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _LAZY:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_LAZY[name]}"), name)

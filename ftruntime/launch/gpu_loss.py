@@ -1,11 +1,11 @@
-"""``--on-gpu-loss shrink``: which GPUs are lost, and with which ranks a replica starts (docs/shrink.md).
+"""Tracks lost GPUs for ``--on-gpu-loss shrink``, and the ranks that can run without them (docs/shrink.md).
 
     event                                      reaction
     -----------------------------------------  ------------------------------------------------------
     a rank is killed, or its GPU has an error  the GPU gets a file in ``lost-gpus``
     a life starts                              on spares if there are any; else without the lost GPUs
     the model has no layout for the rest       it starts whole; if it joins, those GPUs count as repaired
-    two shrunk lives in a row fail             the same, unless all whole replicas are still starting
+    two shrunk lives in a row fail             the same (``supervisor.py`` counts them)
     a file is deleted, or a node joins         a replica that can have more ranks is told to grow
 
 The files are the only record, so a health check may create and delete them, and they outlive the launcher.
@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
-from collections import Counter
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -25,7 +24,6 @@ from ftruntime.protocol.ids import Position, Replica
 from ftruntime.shrink_rules import read_rules
 
 LAYOUTS: Final = "layouts"  # in the job's folder
-TRIES: Final = 2
 GPU_ERROR: Final = re.compile(
     "uncorrectable (ECC|NVLink)|unspecified launch failure|busy or unavailable|GPU is lost|fallen off the bus"
     "|invalid device ordinal|CUDA unknown error"
@@ -33,17 +31,17 @@ GPU_ERROR: Final = re.compile(
 
 
 class Gpus(Protocol):
-    """Names of GPUs, which are also names of files."""
+    """Gives each GPU a name, which is also the name of its file in ``lost-gpus``."""
 
     def gpu(self, replica: Replica, position: Position) -> str:
-        """Of a rank of the present life; "" if its whole host is gone."""
+        """Return the GPU of a rank of the present life, or "" if its whole host is gone."""
 
     def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
-        """For each position of the next life; "" where there is no host."""
+        """Return the GPU that each position of the next life would get, or "" where there is no host."""
 
 
 class LocalGpus:
-    """``Gpus`` of replicas that all run on this machine, numbered as LOCAL_RANK."""
+    """Implements ``Gpus`` for replicas that all run on this machine. GPUs are numbered as LOCAL_RANK."""
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
@@ -55,18 +53,27 @@ class LocalGpus:
         return [self.gpu(replica, position) for position in range(self._ranks)]
 
 
+def is_gpu_error(error: str) -> bool:
+    """Whether ``error`` is one of the messages with which CUDA reports a broken GPU."""
+    return GPU_ERROR.search(error) is not None
+
+
 def is_gpu_loss(status: int, error: str) -> bool:
-    """The other ranks of its replica fail too, but of a broken connection."""
-    return status == -signal.SIGKILL or GPU_ERROR.search(error) is not None
+    """Whether a rank failed because its own GPU is lost. Its peers fail too, but of a broken connection."""
+    return status == -signal.SIGKILL or is_gpu_error(error)
 
 
 class GpuLoss:
-    """Of the job in ``folder``. ``lost``: the GPUs that had a file at the last look. Raises OSError."""
+    """Keeps the files of lost GPUs for the job in ``folder``. Raises OSError.
+
+    ``lost`` holds the GPUs that had a file when the folder was last read.
+    """
 
     def __init__(self, folder: Path, gpus: Gpus) -> None:
-        self._files, self._layouts, self._gpus = folder / "lost-gpus", folder / LAYOUTS, gpus
+        self._files = folder / "lost-gpus"
+        self._layouts = folder / LAYOUTS
+        self._gpus = gpus
         self._files.mkdir(parents=True, exist_ok=True)
-        self._failures: Counter[Replica] = Counter()  # of shrunk lives, in a row
         self._refused: dict[Replica, str] = {}
         self._on_trial: dict[Replica, list[str]] = {}  # lost GPUs that a whole life uses
         self.lost: frozenset[str] = frozenset()
@@ -86,25 +93,22 @@ class GpuLoss:
         else:
             say(f"the GPU of rank {replica}/{position} counts as lost: delete {path} when it works again")
 
-    def shrunk_life_ended(self, replica: Replica, by_error: bool) -> None:
-        self._failures[replica] = self._failures[replica] + 1 if by_error else 0
-
     def whole_life_joined(self, replica: Replica) -> None:
-        """It has run a warm-up step on all of its GPUs."""
-        del self._failures[replica]
+        """Count the GPUs of ``replica`` as repaired, since it has run a warm-up step on all of them."""
         for gpu in self._on_trial.pop(replica, ()):
             with contextlib.suppress(OSError):
                 (self._files / gpu).unlink()
 
-    def missing(self, replica: Replica, first: bool) -> tuple[Position, ...]:
-        """The positions that get no process in the life that is about to start.
+    def missing(self, replica: Replica, first: bool, veto: str = "") -> tuple[Position, ...]:
+        """Return the positions that get no process in the life that is about to start.
 
-        first:  under this launcher. Its nodes may still be joining, which is no loss to report
+        first:  it is the first life under this launcher, so a missing node may still join and is not reported
+        veto:   the supervisor's reason why this life must be whole, or ""
         """
         self._on_trial.pop(replica, None)
         unusable = self._unusable(replica)
         try:
-            missing = self._left_out(replica, unusable)
+            missing = self._left_out(unusable, veto)
         except ValueError as refusal:
             if all(unusable.values()) or not first:
                 self._start_whole(replica, unusable, str(refusal))
@@ -112,23 +116,23 @@ class GpuLoss:
         self._refused.pop(replica, None)
         return missing
 
-    def can_grow(self, replica: Replica, missing: int) -> bool:
+    def can_grow(self, replica: Replica, missing: int, veto: str = "") -> bool:
         """Whether the next life would lack fewer positions than ``missing``."""
         try:
-            return len(self._left_out(replica, self._unusable(replica))) < missing
+            return len(self._left_out(self._unusable(replica), veto)) < missing
         except ValueError:
             return False
 
     def _unusable(self, replica: Replica) -> dict[Position, str]:
-        with contextlib.suppress(OSError):  # a file system that is away has repaired nothing
+        with contextlib.suppress(OSError):  # if the folder cannot be read, the last list stays valid
             self._files.mkdir(exist_ok=True)
             self.lost = frozenset(path.name for path in self._files.iterdir())
         gpus = self._gpus.next_gpus(replica, self.lost)
         return {position: gpu for position, gpu in enumerate(gpus) if not gpu or gpu in self.lost}
 
-    def _left_out(self, replica: Replica, unusable: dict[Position, str]) -> tuple[Position, ...]:
-        if unusable and self._failures[replica] >= TRIES:
-            raise ValueError(f"{TRIES} shrunk lives in a row have failed")
+    def _left_out(self, unusable: dict[Position, str], veto: str) -> tuple[Position, ...]:
+        if unusable and veto:
+            raise ValueError(veto)
         return read_rules(self._layouts).left_out(unusable) if unusable else ()
 
     def _start_whole(self, replica: Replica, unusable: dict[Position, str], refusal: str) -> None:
@@ -136,5 +140,5 @@ class GpuLoss:
             say(f"replica {replica} cannot shrink, and starts with all ranks: {refusal}")
         self._refused[replica] = refusal
         if all(unusable.values()):
-            del self._refused[replica], self._failures[replica]
+            del self._refused[replica]
             self._on_trial[replica] = list(unusable.values())

@@ -125,11 +125,11 @@ class Job:
             error=(pool or self._ranks).last_error,
             hosts=pool,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
+            failure=(pool or self._ranks).take_failure,
         )
         Connect(str(store), options.job, self._token).write(folder)
-        self._store = (
-            None if external else self._supervise_store()
-        )  # last, so that no error leaves it running
+        # The store comes last, so that no error leaves it running.
+        self._store = None if external else self._supervise_store()
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the

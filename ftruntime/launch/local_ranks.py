@@ -12,6 +12,7 @@ from typing import IO
 
 import msgspec
 
+from ftruntime.failure_record import FailureRecord, take_failure
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
@@ -75,6 +76,7 @@ class LocalRanks:
         self._address = address
         self._errors = errors
         self._start_rank = start_rank
+        self._failure_files: dict[tuple[Replica, Position], Path] = {}
 
     def start(
         self,
@@ -91,6 +93,10 @@ class LocalRanks:
         that get no process.
         """
         folder = Path(job.folder)
+        failure_file = folder / "errors" / f"{replica}-{position}-{life}.json"
+        if (earlier := self._failure_files.get((replica, position))) is not None:
+            earlier.unlink(missing_ok=True)
+        self._failure_files[replica, position] = failure_file
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
             "GLOO_SOCKET_IFNAME": interface_name(self._address),
@@ -105,6 +111,7 @@ class LocalRanks:
             "FTHSDP_INTERFACE": self._address,
             "FTHSDP_JOURNALS": str(folder / "journals"),
             "FTHSDP_CHECKPOINTS": str(folder / "checkpoints"),
+            "FTHSDP_FAILURE_FILE": str(failure_file),
             "FTHSDP_BEGIN_WITH": job.begin_with,
             "FTHSDP_LAYOUTS": str(folder / LAYOUTS) if job.shrinks else "",
             "FTHSDP_MISSING": ",".join(map(str, missing)),
@@ -121,3 +128,8 @@ class LocalRanks:
 
     def last_error(self, replica: Replica, position: Position) -> str:
         return self._errors.last(f"{replica}-{position}")
+
+    def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
+        """Return the record that a rank which has exited left of its failure, if any, and delete its file."""
+        path = self._failure_files.pop((replica, position), None)
+        return None if path is None else take_failure(path)

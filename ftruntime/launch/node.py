@@ -205,7 +205,8 @@ class Node:
 
     def _exited(self, ranks: LocalRanks, work: Assignment, position: Position) -> None:
         status = self._alive.pop(position).wait(SILENT_S)
-        self._exits.append(RankExit(position, status, ranks.last_error(work.replica, position)))
+        error = ranks.last_error(work.replica, position)
+        self._exits.append(RankExit(position, status, error, ranks.take_failure(work.replica, position)))
         self._report()
         if self._sponsor is not None and not self._alive:
             self._sponsor.close()

@@ -7,6 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from ftruntime.failure_record import FailureRecord
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
 
@@ -41,11 +42,12 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class RankExit(msgspec.Struct, frozen=True):
-    """The exit status of a rank, with the last error that it printed."""
+    """The exit status of a rank, with the last error that it printed and its record of the failure."""
 
     position: Position
     status: int
     error: str
+    failure: FailureRecord | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag=True):

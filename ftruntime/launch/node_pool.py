@@ -4,6 +4,7 @@
     ------------------------------------  -------------------------------------------------------------
     a rank fails first in its replica     its node goes behind all spares; the replica keeps the others
     ... while another node of it is gone  the ranks of that node count as the first to fail
+    ranks keep failing on one node        it is excluded until it is started again (``supervisor.py``)
     a node is given notice                all ranks of its replica get the notice
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
@@ -23,6 +24,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.driver.process import AGAIN
+from ftruntime.failure_record import FailureRecord
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
@@ -75,6 +77,7 @@ class RemoteRank:
         self._order = order
         self.pid = 0
         self.error = ""
+        self.failure: FailureRecord | None = None
         self.status: int | None = None
         self.exited: Callable[[], object] = lambda: None
 
@@ -124,6 +127,7 @@ class NodePool:
         self._reserved: list[_Node] = []
         self._missing: tuple[Position, ...] = ()  # positions that get no process on the reserved nodes
         self._tick = self._joined_tick = 0
+        self._excluded: dict[str, str] = {}  # by node: why it gets no ranks
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
@@ -144,7 +148,9 @@ class NodePool:
         settled = replica in self._parts or self._tick - self._joined_tick >= JOIN_TICKS
         if len(nodes) < needed and not (missing and settled):
             self.release(replica)  # two incomplete replicas may make a whole one
-            return f"waits for nodes: {len(nodes)} of {needed} are free"
+            excluded = [name for name in self._excluded if name in self._nodes]
+            more = f"; excluded: {', '.join(excluded)}" if excluded else ""
+            return f"waits for nodes: {len(nodes)} of {needed} are free{more}"
         self._reserved = nodes
         self._missing = missing
         return ""
@@ -187,6 +193,17 @@ class NodePool:
     def last_error(self, replica: Replica, position: Position) -> str:
         return self._part(replica, position).ranks[position].error
 
+    def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
+        return self._part(replica, position).ranks[position].failure
+
+    def node_of(self, replica: Replica, position: Position) -> str:
+        return self._part(replica, position).node
+
+    def exclude(self, node: str, reason: str) -> None:
+        """Start no more ranks on ``node``. A node that is started again has a new name, and is used."""
+        self._excluded[node] = reason
+        say(f"node {node} is excluded until `fthsdp node` is started there again: {reason}")
+
     def finish(self, status: int, done: Callable[[], object]) -> None:
         """Have all nodes exit with ``status``, then call ``done``."""
         self._finished = done
@@ -204,7 +221,11 @@ class NodePool:
     # -- assignments ---------------------------------------------------------------------------
 
     def _free(self) -> list[_Node]:
-        idle = (node for name, node in self._nodes.items() if name not in self._busy)
+        idle = (
+            node
+            for name, node in self._nodes.items()
+            if name not in self._busy and name not in self._excluded
+        )
         return [node for node in idle if not (node.report.pids or node.report.leaving)]
 
     def _choose(self, replica: Replica, lost: frozenset[str]) -> list[_Node]:
@@ -307,7 +328,7 @@ class NodePool:
         for ended in report.exits:
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
                 self._blame(part.assignment.replica, node, ended)
-            self._exited(part, ended.position, ended.status, ended.error)
+            self._exited(part, ended)
 
     def _blame(self, replica: Replica, node: _Node, ended: RankExit) -> None:
         """Find the node that caused the first failure of a life, and put it behind all spares.
@@ -323,12 +344,13 @@ class NodePool:
             node.home = None
             node.failed_tick = self._tick
 
-    def _exited(self, part: _Part, position: Position, status: int, error: str) -> None:
-        rank = part.ranks[position]
+    def _exited(self, part: _Part, ended: RankExit) -> None:
+        rank = part.ranks[ended.position]
         if rank.status is None:
-            rank.status = status
-            rank.error = error
-            if status:
+            rank.status = ended.status
+            rank.error = ended.error
+            rank.failure = ended.failure
+            if ended.status:
                 self._failed.add(part.assignment.replica)
             if not _alive(part):
                 self._busy.pop(part.node, None)
@@ -364,8 +386,9 @@ class NodePool:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
             node.home = None
             node.failed_tick = self._tick
+        error = f"node {part.node or '(unknown)'} does not answer"
         for position in part.ranks:
-            self._exited(part, position, -signal.SIGKILL, f"node {part.node or '(unknown)'} does not answer")
+            self._exited(part, RankExit(position, -signal.SIGKILL, error))
 
 
 def _gpu(node: str, index: int) -> str:

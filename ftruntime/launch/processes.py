@@ -44,6 +44,12 @@ class Hosts(Protocol):
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
         """Call ``exited`` on the loop, once, when ``process`` is gone. Raises OSError."""
 
+    def node_of(self, replica: Replica, position: Position) -> str:
+        """Return the name of the node that runs this rank, or "" if no other node could replace it."""
+
+    def exclude(self, node: str, reason: str) -> None:
+        """Start no more ranks on ``node``."""
+
 
 class ThisMachine:
     """Implements ``Hosts`` for ranks that are children of this process."""
@@ -64,6 +70,12 @@ class ThisMachine:
             exited()
 
         self._loop.watch(descriptor, READ, readable)
+
+    def node_of(self, replica: Replica, position: Position) -> str:
+        return ""
+
+    def exclude(self, node: str, reason: str) -> None:
+        """Do nothing: this machine is the only one."""
 
 
 def raise_file_limit() -> None:

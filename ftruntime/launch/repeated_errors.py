@@ -1,72 +1,67 @@
-"""Tells a mistake in the script or the data from a failure of hardware: it comes back at the same place.
+"""Tells a mistake in the script or the data from a hardware failure: a mistake repeats at the same place.
 
-A rank that dies of an exception names its step and its first sample (``failure_report.py``).
-After the loop, after a hang, or when its device or all-reduce fails, it names only the step. One that calls
-``sys.exit`` names nothing, so the launcher adds the step that the job has reached.
+A rank that dies of an exception records its step and its first sample (``failure_record.py``). After the
+loop, after a hang, or when its device or all-reduce fails, it records only the step. A rank that calls
+``sys.exit`` records nothing, so the launcher makes a record with the step that the job has reached.
 
-    what repeats                                               who is given up
+    what repeats                                               what is given up
     ---------------------------------------------------------  ------------------------------------------
-    an error in one replica at one step or on the same         that replica
-    samples, ``tries`` times
+    one kind of error in one replica, at one step or on the    that replica
+    same samples, ``tries`` times
     an unreadable sample, in a second replica                  the job: each replica would take it in turn
 """
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
+from ftruntime.failure_record import FailureRecord
 from ftruntime.protocol.ids import Replica
 
-PLACE: Final = re.compile(r"ends: (at step \d+)(?:, (from sample \d+ of stream \d+))?: ((\w*).*)")
-ADDED: Final = re.compile(r"(rank \d+ (exited with \d+).*) \((at step \d+)\)$")
-AT_START: Final = "at step 0"  # where every life begins, so only failures in a row count
-KEPT: Final = 4096  # places
-
-
-def with_step(reason: str, step: int) -> str:
-    """``reason`` with the job's step, unless the rank has named its own."""
-    return reason if PLACE.search(reason) else f"{reason} (at step {step})"
-
-
-def _parse(reason: str) -> tuple[str, ...] | None:
-    """Step, samples, error and kind of error."""
-    if found := PLACE.search(reason):
-        return found.groups("")
-    found = ADDED.match(reason)
-    return (found[3], "", found[1], found[2]) if found else None
+UNREADABLE: Final = "SampleError"  # the kind of error for a sample that cannot be read
+FIRST_STEP: Final = 0  # every life begins there, so only failures in a row count
+MAX_PLACES: Final = 4096  # older places of failure are forgotten
+Place = int | tuple[int, int]  # a step, or a stream and a sample
 
 
 class RepeatedErrors:
-    """``tries``: 0 never gives up. ``fatal``: why the whole job cannot go on, once that is known."""
+    """Counts the failures of each replica by place and kind of error. With ``tries`` 0 it never gives up.
+
+    ``fatal`` says why the whole job cannot go on, once that is known.
+    """
 
     def __init__(self, tries: int) -> None:
-        self._tries, self.fatal = tries, ""
-        self._failed: dict[tuple[str, str], list[Replica]] = {}
+        self._tries = tries
+        self._failed: dict[tuple[Place, str], list[Replica]] = {}
+        self.fatal = ""
 
-    def failed(self, replica: Replica, reason: str) -> str:
-        """Why ``replica`` is not to be started again; "" if it is."""
-        found = _parse(reason)
-        if found is None or found[0] != AT_START:
-            self._forget_start(replica)
-        if found is None or not self._tries:
+    def failed(self, replica: Replica, record: FailureRecord | None) -> str:
+        """Count a failure. Returns why ``replica`` is given up, or "" if it is to be restarted."""
+        if record is None or record.step != FIRST_STEP:
+            self.forget(replica, only=FIRST_STEP)
+        if record is None or not self._tries:
             return ""
-        step, samples, error, kind = found
-        if samples and kind == "SampleError" and len(set(self._add(replica, samples, error))) > 1:
-            self.fatal = f"two replicas have failed on the same data: {error}"
-            return self.fatal
-        for place in filter(None, (step, samples)):
-            if self._add(replica, place, kind).count(replica) >= self._tries:
-                return f"given up after {self._tries} lives that failed {place}: {error}"
+        samples = record.samples
+        if samples is not None and record.kind == UNREADABLE:
+            if len(set(self._add(replica, samples, record.message))) > 1:
+                self.fatal = f"two replicas have failed on the same data: {record.message}"
+                return self.fatal
+        places: dict[Place, str] = {record.step: f"at step {record.step}"}
+        if samples is not None:
+            places[samples] = f"from sample {samples[1]} of stream {samples[0]}"
+        for place, name in places.items():
+            if self._add(replica, place, record.kind).count(replica) >= self._tries:
+                return f"given up after {self._tries} lives that failed {name}: {record.message}"
         return ""
 
-    def _forget_start(self, replica: Replica) -> None:
+    def forget(self, replica: Replica, only: Place | None = None) -> None:
+        """Forget the failures of ``replica``, everywhere or ``only`` at one place."""
         for (place, _), replicas in self._failed.items():
-            if place == AT_START:
+            if only in (None, place):
                 replicas[:] = [other for other in replicas if other != replica]
 
-    def _add(self, replica: Replica, place: str, error: str) -> list[Replica]:
-        if len(self._failed) >= KEPT:
+    def _add(self, replica: Replica, place: Place, error: str) -> list[Replica]:
+        if len(self._failed) >= MAX_PLACES:
             del self._failed[next(iter(self._failed))]
         replicas = self._failed.setdefault((place, error), [])
         replicas.append(replica)

@@ -1,33 +1,35 @@
-"""When a process that keeps failing is restarted, and when it is given up."""
+"""Counts the failures of one process, to decide how soon it is restarted and when it is given up."""
 
 from __future__ import annotations
 
 from typing import Final
 
-QUICK_S: Final = 30.0  # a shorter life doubles the delay before the next
-MOST_DOUBLINGS: Final = 30  # days of failures would overflow a float
+QUICK_S: Final = 30.0  # a life that ends sooner counts as short
+MOST_DOUBLINGS: Final = 30  # without a limit, days of failures would overflow a float
 
 
 class RestartPolicy:
-    """Counts short lives and immediate failures in a row.
+    """Counts short lives in a row, and immediate failures in a row.
 
-    tries:   immediate failures before it gives up; 0: never
-    proved:  one life has worked, so later failures may be temporary and are not counted
+    tries:      immediate failures after which the process is given up; 0 means never
+    proved:     whether one life has worked. Later failures may then be temporary, and are not counted
+    immediate:  the number of immediate failures in a row so far
     """
 
     def __init__(self, tries: int) -> None:
         self._tries = tries
-        self._short = self._immediate = 0
+        self._short = 0
+        self.immediate = 0
         self.proved = False
 
     def failed(self, reason: str, at_once: bool) -> str:
-        """Count a failure. Returns why to give up, or "" for another life."""
-        self._immediate = self._immediate + 1 if at_once and not self.proved else 0
-        if not 0 < self._tries <= self._immediate:
+        """Count a failure. Returns why the process is given up, or "" if it is to be restarted."""
+        self.immediate = self.immediate + 1 if at_once and not self.proved else 0
+        if not 0 < self._tries <= self.immediate:
             return ""
-        return f"given up after {self._immediate} lives in a row that failed at once; the last: {reason}"
+        return f"given up after {self.immediate} lives in a row that failed at once; the last: {reason}"
 
-    def doubled(self, short: bool) -> int:
-        """How often the delay before the next life is doubled, after one that was ``short`` or not."""
-        self._short = min(MOST_DOUBLINGS, self._short + 1) if short else 0
+    def next_backoff_exponent(self, ended_early: bool) -> int:
+        """Record how the last life ended, and return n: the restart waits 2^n times the base delay."""
+        self._short = min(MOST_DOUBLINGS, self._short + 1) if ended_early else 0
         return max(0, self._short - 1)

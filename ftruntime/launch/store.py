@@ -68,7 +68,7 @@ class SupervisedStore:
             return
         say(f"the store ended; it is started again{f': {reason}' if reason else ''}")
         self._life += 1
-        rest = POLL_S * (2 ** self._policy.doubled(short) - 1)  # none after the first
+        rest = POLL_S * (2 ** self._policy.next_backoff_exponent(short) - 1)  # none after the first
         self._loop.after(min(LONGEST_S, rest), self._start)
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ import sys
 import psutil
 import pytest
 
-from ftruntime.launch import Launcher, ProcessState, launcher
+from ftruntime.launch import Launcher, ProcessState, launcher, supervisor
 from ftruntime.launch.__main__ import main
 from ftruntime.stores import Where, claim
 from ftruntime.wire import Endpoint, Loop
@@ -51,7 +51,7 @@ def test_a_script_that_fails_at_once_in_every_life_is_given_up_with_its_last_err
 def _launch(folder, code):
     options = ["--folder", str(folder), "--replicas=1", "--tries=2", "--rest=0.01"]
     # Every life counts as a long one, as those of real jobs do.
-    start = "from ftruntime.launch import launcher, __main__ as m; launcher.QUICK_S = 0; exit(m.main())"
+    start = "from ftruntime.launch import supervisor as s, __main__ as m; s.QUICK_S = 0; exit(m.main())"
     return [sys.executable, "-c", start, *options, "--", "-c", f"import sys; {code}", *UNTIL]
 
 
@@ -81,7 +81,7 @@ def test_nobody_need_read_what_the_launcher_says(tmp_path):
 def test_a_replica_that_has_trained_for_a_while_is_not_given_up_for_trouble_that_may_pass(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(launcher, "QUICK_S", 3600)
+    monkeypatch.setattr(supervisor, "QUICK_S", 3600)
     monkeypatch.setattr(Launcher, "incarnation", lambda self, replica: 1)
     loop, where = Loop(), Where((Endpoint("127.0.0.1", 1),))
 
@@ -95,7 +95,7 @@ def test_a_replica_that_has_trained_for_a_while_is_not_given_up_for_trouble_that
     try:
         turn_until(loop, lambda: made.state(1) is ProcessState.AWAY, 30)
         with monkeypatch.context() as long_life:
-            long_life.setattr(launcher, "QUICK_S", 0)
+            long_life.setattr(supervisor, "QUICK_S", 0)
             first.stdin.close()
             turn_until(loop, lambda: made.life(0) == 1, 30)
         turn_until(loop, lambda: made.life(0) == 5, 30)

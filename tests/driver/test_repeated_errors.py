@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from ftruntime.failure_record import VARIABLE, FailureRecord, take_failure, write_failure
 from ftruntime.launch.repeated_errors import RepeatedErrors
 
 
-def reason(step, sample, error="OSError: no such folder"):
-    place = f"at step {step}, from sample {sample} of stream 1"
-    return f"rank 0 exited with 1: rank 1/0 of job ends: {place}: {error}"
+def record(step, sample, error="OSError: no such folder"):
+    return FailureRecord(step, error.partition(":")[0], error, (1, sample))
 
 
 @pytest.mark.parametrize(
@@ -17,10 +17,10 @@ def reason(step, sample, error="OSError: no such folder"):
 )
 def test_a_replica_is_given_up_for_one_step_or_the_same_samples(again, place):
     errors = RepeatedErrors(tries=2)
-    assert not errors.failed(1, reason(40, 8)) and not errors.failed(0, reason(40, 8))
-    assert not errors.failed(1, "rank 0 was ended by SIGKILL")
+    assert not errors.failed(1, record(40, 8)) and not errors.failed(0, record(40, 8))
+    assert not errors.failed(1, None)
     assert (
-        errors.failed(1, reason(*again))
+        errors.failed(1, record(*again))
         == f"given up after 2 lives that failed {place}: OSError: no such folder"
     )
     assert not errors.fatal
@@ -28,21 +28,33 @@ def test_a_replica_is_given_up_for_one_step_or_the_same_samples(again, place):
 
 def test_the_same_error_at_other_places_is_not_the_scripts():
     errors = RepeatedErrors(tries=2)
-    assert not any(errors.failed(1, reason(n, n, "RuntimeError: ECC error")) for n in range(5000))
+    assert not any(errors.failed(1, record(n, n, "RuntimeError: ECC error")) for n in range(5000))
 
 
 @pytest.mark.parametrize("tries", [0, 5])
 def test_a_sample_that_two_replicas_cannot_read_ends_the_job(tries):
     errors = RepeatedErrors(tries)
     for replica, sample in ((1, 24), (1, 24), (2, 25)):
-        assert not errors.failed(replica, reason(3, sample, f"SampleError: sample {sample} is truncated"))
-    errors.failed(0, reason(9, 24, "SampleError: sample 24 is truncated"))
+        assert not errors.failed(replica, record(3, sample, f"SampleError: sample {sample} is truncated"))
+    errors.failed(0, record(9, 24, "SampleError: sample 24 is truncated"))
     assert ("sample 24 is truncated" in errors.fatal) == bool(tries)
 
 
 def test_failures_at_the_start_count_only_in_a_row():
-    errors, broken = RepeatedErrors(tries=2), "rank 1/0 of job ends: at step 0: OSError: no network card"
-    assert not any(errors.failed(1, each) for each in (broken, "rank 0 was ended by SIGKILL", broken))
+    errors = RepeatedErrors(tries=2)
+    broken = FailureRecord(0, "OSError", "OSError: no network card")
+    assert not any(errors.failed(1, each) for each in (broken, None, broken))
     assert (
         errors.failed(1, broken) == "given up after 2 lives that failed at step 0: OSError: no network card"
     )
+
+
+def test_a_record_is_read_once_and_a_damaged_one_counts_as_none(tmp_path, monkeypatch):
+    path = tmp_path / "failure.json"
+    monkeypatch.setenv(VARIABLE, str(path))
+    write_failure(record(3, 7))
+    assert take_failure(path) == record(3, 7)
+    assert take_failure(path) is None
+    for content in (b'{"step": 3', b"[]", b'{"step": 3, "kind": "", "message": "", "format": 2}', b"\xff"):
+        path.write_bytes(content)
+        assert take_failure(path) is None

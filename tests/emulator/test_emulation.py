@@ -203,9 +203,7 @@ def test_what_is_left_of_a_life_that_never_registered_is_ended():
     assert set(run(early, steps=20).emulation.hosts.teams) == {(0, 0), (1, 2), (2, 0)}
 
 
-def test_a_replica_that_always_dies_at_once_is_started_again_all_the_same():
-    """The pause between two lives stops growing, and so does the number that it is worked out from."""
-    launcher = run(steps=1).emulation.hub.launcher
-    launcher._quick[0], launcher._started[0] = 6, 100.0
-    pauses = {launcher._backoff(0, 100.0) for _ in range(2_000)}
-    assert pauses == {640.0}
+def test_the_pause_before_a_restart_stops_growing():
+    supervisor = run(steps=1).emulation.hub.launcher.supervisor
+    pauses = [supervisor.next_rest_s(0, 100.0) for _ in range(2_000)]
+    assert pauses[:2] == [10.0, 20.0] and set(pauses[6:]) == {640.0}

@@ -1,4 +1,4 @@
-"""The last line of a script that dies of an exception. The launcher decides from it whether to try again."""
+"""Reports the exception of which a script dies: one line for people, and a record for the launcher."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Final
 
 from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
+from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
@@ -37,7 +38,9 @@ class FailureReport:
     def __init__(self) -> None:
         hook = sys.excepthook
         self._next: Callable[..., object] = hook._next if isinstance(hook, FailureReport) else hook
-        self._rank, self._place = "", ""
+        self._rank = ""
+        self._step: int | None = None
+        self._samples: tuple[int, int] | None = None  # a stream, and the first sample of the step in it
         sys.excepthook = self
 
     def working(self, rank: str, work: Work) -> None:
@@ -45,11 +48,14 @@ class FailureReport:
         self._rank = rank
         if work.plan is not None and work.ranges:
             first = work.ranges[0]
-            self._place = f"at step {work.step}, from sample {first.start} of stream {first.stream}"
+            self._step = work.step
+            self._samples = (first.stream, first.start)
 
     def finished(self, rank: str, step: int) -> None:
         """The loop is over. A restarted rank gets here without any work."""
-        self._rank, self._place = rank, f"at step {step}"
+        self._rank = rank
+        self._step = step
+        self._samples = None
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         text = f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
@@ -66,8 +72,12 @@ class FailureReport:
                 raise SystemExit(FOR_GOOD if self._rank and launched() else BAD_INPUT)
             return
         self._next(kind, error, trace)
-        if self._place and isinstance(error, Exception) and launched():
-            say(f"{self._rank} ends: {self._place}: {text}")
+        if self._step is not None and isinstance(error, Exception) and launched():
+            write_failure(FailureRecord(self._step, kind.__name__, text, self._samples))
+            samples = (
+                f", from sample {self._samples[1]} of stream {self._samples[0]}" if self._samples else ""
+            )
+            say(f"{self._rank} ends: at step {self._step}{samples}: {text}")
 
 
 def _line_of_script(trace: TracebackType | None) -> str:

@@ -1,0 +1,55 @@
+"""Lets a failing rank tell its launcher where it failed and with which kind of error (docs/launch.md).
+
+The launcher names a file in ``FTHSDP_FAILURE_FILE``. The rank writes a record there before it exits, and the
+launcher, or the node that started the rank, reads it after the exit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from .formats import refusal_of_json
+
+VARIABLE: Final = "FTHSDP_FAILURE_FILE"
+FORMAT: Final = 1
+MESSAGE_CHARACTERS: Final = 1000
+
+
+class FailureRecord(msgspec.Struct, frozen=True):
+    """Describes the failure that ends a rank.
+
+    step:     the step at which the rank failed
+    kind:     the class name of the exception, or a word such as "hang"
+    message:  one line for people
+    samples:  the stream and the first sample on which the rank was working, if it was
+    """
+
+    step: int
+    kind: str
+    message: str
+    samples: tuple[int, int] | None = None
+    format: int = FORMAT
+
+
+def write_failure(record: FailureRecord) -> None:
+    """Hand ``record`` to the launcher, if there is one. A full disk must not hide the failure itself, so
+    errors are ignored."""
+    if path := os.environ.get(VARIABLE):
+        short = msgspec.structs.replace(record, message=record.message[:MESSAGE_CHARACTERS])
+        with contextlib.suppress(OSError, UnicodeError):
+            Path(path).write_bytes(msgspec.json.encode(short))
+
+
+def take_failure(path: Path) -> FailureRecord | None:
+    """Read and delete the record in ``path``. Returns None if the rank left none that can be read."""
+    try:
+        content = path.read_bytes()
+        path.unlink()
+        return None if refusal_of_json(content, FORMAT) else msgspec.json.decode(content, type=FailureRecord)
+    except (OSError, UnicodeError, msgspec.DecodeError):
+        return None

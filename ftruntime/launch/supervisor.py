@@ -1,0 +1,311 @@
+"""Decides when a replica is restarted, given up, shrunk and grown. It is a state machine without I/O.
+
+The real launcher (``launcher.py``) and the emulated one both tell it what happened and carry out its answers,
+so the fuzzer runs the rules that real jobs run.
+
+    state    leaves to  when
+    -------  ---------  --------------------------------------------------------------------------
+    RESTING  RUNNING    its delay is over and it has hosts: all ranks start as the next life
+             AWAY       an operator retires it, or the job ends while it waits in place of a suspect node
+             DONE       it has no hosts, and the others have finished the job
+    RUNNING  ENDING     a rank died, left or could not start, or the lease ended long ago
+             RUNNING    a scheduler starts another life beside the present one
+             DONE       every rank ended well
+             AWAY       the launcher closes
+    ENDING   RESTING    all of its processes are gone
+             AWAY       the same, after a rank left for good or the replica was given up
+    AWAY     RESTING    an operator revives it
+
+A replica is given up after ``tries`` failures in a row at its start (``restart_policy.py``), or at one place
+in the job (``repeated_errors.py``). If those failures point at one node, the node is given up in its place.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from ftruntime.failure_record import FailureRecord
+from ftruntime.protocol.ids import Position, Replica
+
+from .repeated_errors import FIRST_STEP, RepeatedErrors
+from .restart_policy import QUICK_S, RestartPolicy
+
+TRIES: Final = 5  # the default of ``fthsdp launch --tries``
+SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
+
+
+class ProcessState(enum.Enum):
+    RESTING = "resting"
+    RUNNING = "running"
+    ENDING = "ending"
+    AWAY = "away"
+    DONE = "done"
+
+
+_S = ProcessState
+TRANSITIONS: Final = {
+    _S.RESTING: (_S.RUNNING, _S.AWAY, _S.DONE),
+    _S.RUNNING: (_S.ENDING, _S.RUNNING, _S.DONE, _S.AWAY),
+    _S.ENDING: (_S.RESTING, _S.AWAY),
+    _S.AWAY: (_S.RESTING,),
+    _S.DONE: (),
+}
+ALIVE: Final = (_S.RUNNING, _S.ENDING)  # the replica has processes
+FINAL: Final = (_S.AWAY, _S.DONE)
+
+
+class Ended(enum.Enum):
+    """How the rank that failed first has ended."""
+
+    ERROR = "error"  # it exited with a status of its own
+    KILLED = "killed"  # by a signal
+    LEFT = "left"  # it asked to be restarted
+    HUNG = "hung"  # the launcher ends the life, because it has no lease
+    UNSTARTED = "unstarted"  # its process could not be started
+
+
+class LifeEnd(NamedTuple):
+    """What a launcher knows about a failed life.
+
+    for_good:   some rank said that a restart is useless
+    lost_gpu:   the failure has cost the replica a GPU, so its next life may be shrunk
+    node:       the node of the rank that failed first; "" if the job has no nodes
+    gpu_error:  that rank reported a broken GPU
+    """
+
+    reason: str
+    how: Ended
+    for_good: bool = False
+    record: FailureRecord | None = None
+    lost_gpu: bool = False
+    node: str = ""
+    gpu_error: bool = False
+
+
+class Verdict(NamedTuple):
+    """The ``state`` that a replica enters when its last process is gone, and a node that is to be avoided."""
+
+    reason: str
+    state: ProcessState
+    bad_node: str = ""
+
+
+class Backoff(NamedTuple):
+    """The delays before restarts: ``rest_s`` after a life that lasted ``short_s``, and otherwise ``first_s``,
+    doubled for each further short life in a row up to ``longest_s``."""
+
+    rest_s: float
+    first_s: float
+    longest_s: float
+    short_s: float = QUICK_S
+
+
+FINISHED: Final = Verdict("it has trained to the end", ProcessState.DONE)
+
+
+class ReplicaStatus:
+    """What the supervisor knows about one replica. Launchers read it, and only the supervisor changes it."""
+
+    def __init__(self, tries: int) -> None:
+        self.state = ProcessState.RESTING
+        self.verdict = FINISHED
+        self.started_s: float | None = None  # when the newest life began
+        self.missing: tuple[Position, ...] = ()  # positions without a process in that life
+        self.registered = False  # that life has joined the job
+        self.growing = False  # that life was told to restart with more ranks
+        self.placed = False  # the next life has its hosts, or has found that there are none
+        self.retired = False
+        self.policy = RestartPolicy(tries)
+        self.shrunk_failures = 0  # in a row
+        self.failed_nodes: set[str] = set()  # of the immediate failures in a row
+        self.suspicion = ""  # why it would have been given up, had a node not been blamed without proof
+
+    def move(self, state: ProcessState) -> None:
+        assert state in TRANSITIONS[self.state], f"a replica cannot go from {self.state} to {state}"
+        self.state = state
+
+    def age_s(self, now: float) -> float:
+        return 0.0 if self.started_s is None else now - self.started_s
+
+
+class Supervisor:
+    """Holds the state of all ``replicas`` of a job. With ``tries`` 0 no replica is ever given up."""
+
+    def __init__(self, replicas: Iterable[Replica], backoff: Backoff, tries: int = TRIES) -> None:
+        self._backoff = backoff
+        self._replicas = {number: ReplicaStatus(tries) for number in replicas}
+        self.repeated = RepeatedErrors(tries)
+
+    def __getitem__(self, number: Replica) -> ReplicaStatus:
+        return self._replicas[number]
+
+    # -- starting ------------------------------------------------------------------------------
+
+    def started(self, number: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
+        """A life begins, without processes at the positions ``missing``."""
+        replica = self[number]
+        replica.move(ProcessState.RUNNING)
+        replica.verdict = FINISHED
+        replica.started_s = now
+        replica.missing = missing
+        replica.registered = replica.growing = replica.placed = False
+        if not missing:
+            replica.shrunk_failures = 0
+
+    def registered(self, number: Replica) -> None:
+        """The present life has joined the job."""
+        self[number].registered = True
+
+    def placed(self, number: Replica) -> None:
+        """The next life has been given hosts, or has found too few. Either way it takes no further spare."""
+        self[number].placed = True
+
+    def stop_waiting(self, number: Replica) -> Verdict | None:
+        """End the wait of a replica that has no hosts, if the others have finished the job."""
+        states = {replica.state for replica in self._replicas.values()}
+        if ProcessState.DONE not in states or not states.isdisjoint(ALIVE):
+            return None
+        replica = self[number]
+        verdict = Verdict(replica.suspicion, ProcessState.AWAY) if replica.suspicion else FINISHED
+        replica.move(verdict.state)
+        return verdict
+
+    # -- ending --------------------------------------------------------------------------------
+
+    def failed(self, number: Replica, end: LifeEnd, now: float) -> Verdict:
+        """The present life has failed. The launcher kills what is left of it, and then calls ``gone``."""
+        replica = self[number]
+        replica.move(ProcessState.ENDING)
+        short = replica.age_s(now) < QUICK_S
+        if replica.registered and not short:
+            replica.policy.proved = True
+            replica.suspicion = ""
+        at_once = _failed_at_once(end.how, replica.registered, short)
+        if replica.missing and end.how not in (Ended.HUNG, Ended.UNSTARTED):
+            self._count_shrunk_life(replica, not end.lost_gpu and (at_once or not replica.registered))
+            if not replica.registered:  # a whole life may do better, so this does not count against it
+                end = LifeEnd(end.reason, end.how)
+                at_once = False
+        replica.failed_nodes = replica.failed_nodes | {end.node} if at_once else set()
+        given_up = self.repeated.failed(number, end.record) or replica.policy.failed(end.reason, at_once)
+        if end.for_good or replica.retired:
+            replica.verdict = Verdict(given_up or end.reason, ProcessState.AWAY)
+        elif not given_up:
+            replica.verdict = Verdict(end.reason, ProcessState.RESTING)
+        elif self._node_is_to_blame(replica, end, now):
+            self._forgive(number)
+            replica.suspicion = "" if end.gpu_error else given_up
+            replica.verdict = Verdict(end.reason, ProcessState.RESTING, end.node)
+        else:
+            replica.verdict = Verdict(given_up, ProcessState.AWAY)
+        return replica.verdict
+
+    def _node_is_to_blame(self, replica: ReplicaStatus, end: LifeEnd, now: float) -> bool:
+        """Whether a GPU of the node is broken, or the script starts elsewhere and always fails there.
+
+        The second rule applies once. If the replica fails on the next node too, the cause is the replica's.
+        """
+        if not end.node or self.repeated.fatal:
+            return False
+        if end.gpu_error:
+            return True
+        at_start = end.record is None or end.record.step == FIRST_STEP
+        if not at_start or replica.failed_nodes != {end.node} or replica.suspicion:
+            return False
+        others = (other for other in self._replicas.values() if other is not replica)
+        return any(
+            other.state is ProcessState.RUNNING
+            and (not other.policy.immediate or other.age_s(now) >= QUICK_S)
+            for other in others
+        )
+
+    def gone(self, number: Replica) -> Verdict:
+        """All processes of the present life have ended."""
+        replica = self[number]
+        replica.move(replica.verdict.state)
+        replica.growing = False
+        return replica.verdict
+
+    def next_rest_s(self, number: Replica, now: float, warm_up_s: float = 0.0) -> float:
+        """Return the delay before a resting replica starts again, and count its last life for later delays.
+
+        ``warm_up_s`` of that life do not count as time in which it worked.
+        """
+        replica = self[number]
+        backoff = self._backoff
+        short = replica.age_s(now) < backoff.short_s + warm_up_s
+        exponent = replica.policy.next_backoff_exponent(short)
+        return min(backoff.longest_s, backoff.first_s * 2.0**exponent if short else backoff.rest_s)
+
+    def closed(self) -> None:
+        """The launcher kills all processes and ends."""
+        for replica in self._replicas.values():
+            if replica.state in ALIVE:
+                replica.move(ProcessState.AWAY)
+
+    # -- operators -----------------------------------------------------------------------------
+
+    def retire(self, number: Replica) -> None:
+        """Start no further life of the replica until it is revived. The present one runs on."""
+        replica = self[number]
+        replica.retired = True
+        if replica.state is ProcessState.RESTING:
+            replica.move(ProcessState.AWAY)
+        elif replica.state is ProcessState.ENDING:
+            replica.verdict = replica.verdict._replace(state=ProcessState.AWAY)
+
+    def revive(self, number: Replica) -> bool:
+        """Forget why the replica was given up or retired. Returns whether it was away and now rests."""
+        replica = self[number]
+        replica.retired = False
+        if replica.state is not ProcessState.AWAY:
+            return False
+        self._forgive(number)
+        replica.suspicion = ""
+        replica.move(ProcessState.RESTING)
+        return True
+
+    def _forgive(self, number: Replica) -> None:
+        self[number].policy.immediate = 0
+        self[number].failed_nodes = set()
+        self.repeated.forget(number)
+
+    # -- shrinking and growing -----------------------------------------------------------------
+
+    def shrink_refusal(self, number: Replica) -> str:
+        """Return why the next life must be whole even if GPUs are lost, or "" if it may be shrunk."""
+        failed = self[number].shrunk_failures >= SHRUNK_TRIES
+        return f"{SHRUNK_TRIES} shrunk lives in a row have failed" if failed else ""
+
+    def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
+        """An error does not count while all whole replicas are still starting. Until one has joined, shrunk
+        lives read the layout of an earlier launch, whose settings may differ."""
+        whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
+        if not by_error:
+            replica.shrunk_failures = 0
+        elif not whole or any(other.registered for other in whole):
+            replica.shrunk_failures += 1
+
+    def may_grow(self, number: Replica) -> bool:
+        """Whether the replica may be told to restart with more ranks now.
+
+        Replicas grow one at a time, and after those that are restarting, so that no two count on one spare.
+        """
+        replica = self[number]
+        if replica.state is not ProcessState.RUNNING or not replica.missing:
+            return False
+        unsettled = (r for r in self._replicas.values() if r.state not in FINAL and not r.placed)
+        return not any(r.growing or r.state is not ProcessState.RUNNING for r in unsettled)
+
+    def set_growing(self, number: Replica, growing: bool) -> None:
+        """Record that the replica was told to grow, or that the order did not reach it."""
+        self[number].growing = growing
+
+
+def _failed_at_once(how: Ended, registered: bool, short: bool) -> bool:
+    """Whether a life failed before it was of any use. A life that was killed after it had joined has not."""
+    if how in (Ended.LEFT, Ended.HUNG):
+        return False
+    return not registered or (how is Ended.ERROR and short)

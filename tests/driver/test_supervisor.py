@@ -1,0 +1,108 @@
+"""The rules for restarting, giving up, shrinking and growing, without processes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from ftruntime.failure_record import FailureRecord
+from ftruntime.launch.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
+
+BROKEN_GPU = LifeEnd("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
+BAD_SCRIPT = LifeEnd("ImportError", Ended.ERROR, node="a")
+
+
+def supervisor(tries=2):
+    return Supervisor([0, 1], Backoff(1.0, 1.0, 300.0), tries)
+
+
+def live(made, replica, end, registered=False, seconds=1.0, missing=()):
+    """Run one life that fails, and return the verdict."""
+    made.started(replica, 0.0, missing)
+    if registered:
+        made.registered(replica)
+    made.failed(replica, end, seconds)
+    return made.gone(replica)
+
+
+def test_a_broken_gpu_at_the_start_costs_its_node_and_never_the_replica():
+    made = supervisor()
+    verdicts = [live(made, 0, BROKEN_GPU._replace(node=node)) for node in "aabbcc"]
+    assert [verdict.bad_node for verdict in verdicts] == ["", "a", "", "b", "", "c"]
+    assert made[0].state is ProcessState.RESTING
+
+
+def test_a_script_that_fails_in_every_replica_is_given_up_and_no_node_is_blamed():
+    made = supervisor()
+    live(made, 1, BAD_SCRIPT._replace(node="b"))
+    made.started(1, 0.0)
+    last = [live(made, 0, BAD_SCRIPT) for _ in range(2)][-1]
+    assert (last.state, last.bad_node) == (ProcessState.AWAY, "")
+
+
+def test_a_script_that_starts_elsewhere_costs_one_node_and_then_the_replica():
+    made = supervisor()
+    made.started(1, 0.0)
+    verdicts = [live(made, 0, BAD_SCRIPT._replace(node=node)) for node in "aabb"]
+    assert [verdict.bad_node for verdict in verdicts] == ["", "a", "", ""]
+    assert made[0].state is ProcessState.AWAY
+
+
+@pytest.mark.parametrize(("end", "state"), [(BROKEN_GPU, ProcessState.DONE), (BAD_SCRIPT, ProcessState.AWAY)])
+def test_a_replica_that_waits_until_the_end_has_failed_unless_its_gpu_was_broken(end, state):
+    made = supervisor()
+    made.started(1, 0.0)
+    live(made, 0, end), live(made, 0, end)
+    assert made.stop_waiting(0) is None
+    made.gone(1)
+    assert made.stop_waiting(0).state is state
+
+
+def test_an_error_at_a_later_step_is_never_blamed_on_the_node():
+    made = supervisor()
+    made.started(1, 0.0)
+    end = BAD_SCRIPT._replace(record=FailureRecord(40, "OSError", "no such folder"))
+    assert [live(made, 0, end, registered=True).state for _ in range(2)][-1] is ProcessState.AWAY
+
+
+def test_a_revived_replica_gets_all_its_tries_again():
+    made = supervisor()
+    end = LifeEnd("OSError", Ended.ERROR, record=FailureRecord(40, "OSError", "no such folder"))
+    for _ in range(2):
+        assert not made.revive(0)
+        assert [live(made, 0, end).state for _ in range(2)] == [ProcessState.RESTING, ProcessState.AWAY]
+        assert made.revive(0)
+
+
+def test_after_two_failed_shrunk_lives_one_whole_life_is_tried():
+    made = supervisor()
+    for _ in range(2):
+        assert not made.shrink_refusal(0)
+        assert live(made, 0, BAD_SCRIPT, missing=(1,)).state is ProcessState.RESTING
+    assert made.shrink_refusal(0)
+    live(made, 0, BROKEN_GPU)
+    assert not made.shrink_refusal(0)
+
+
+def test_replicas_grow_one_at_a_time_and_after_those_that_restart():
+    made = supervisor()
+    made.started(0, 0.0, (1,))
+    assert not made.may_grow(0)
+    made.started(1, 0.0, (1,))
+    made.set_growing(1, True)
+    assert not made.may_grow(0)
+    made.failed(1, LifeEnd("it grows", Ended.LEFT), 1.0)
+    made.gone(1)
+    made.placed(1)
+    assert made.may_grow(0)
+
+
+def test_a_replica_that_has_worked_once_is_never_given_up_for_failures_without_a_place():
+    chance = random.Random(0)
+    made = supervisor()
+    live(made, 0, LifeEnd("killed", Ended.KILLED), registered=True, seconds=100.0)
+    for _ in range(2000):
+        end = LifeEnd("failed", chance.choice(list(Ended)), lost_gpu=chance.random() < 0.3)
+        verdict = live(made, 0, end, chance.random() < 0.5, chance.random() * 60, chance.choice([(), (1,)]))
+        assert verdict.state is ProcessState.RESTING and 1.0 <= made.next_rest_s(0, 1.0) <= 300.0
