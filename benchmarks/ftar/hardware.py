@@ -8,7 +8,7 @@
     python benchmarks/ftar/hardware.py --quick           small, to see that all of it runs; saves nothing
 
 With GPUs the kernels run on them, members taking them in turn; without, a thread of the processor does what
-the kernel does, and the first line says so. The wire is nixl: RDMA with a card, else shared memory or TCP.
+the kernel does, and the first line says so. The wire is nixl: RDMA with a NIC, else shared memory or TCP.
 Every part runs in processes of its own, for a bounded time: what fails is said in its place, and the others
 go on. So it can be left alone.
 """
@@ -38,7 +38,7 @@ from benchmarks.ftar import hardware_parts as parts  # noqa: E402
 from benchmarks.ftar.hardware_parts import Options, Row  # noqa: E402
 from benchmarks.ftar.hardware_training import training  # noqa: E402
 from benchmarks.ftar.ranks import MIB  # noqa: E402
-from benchmarks.ftar.ring_sizes import HOST, card, choose  # noqa: E402
+from benchmarks.ftar.ring_sizes import HOST, choose, nic  # noqa: E402
 from ftruntime.ftar.device.cuda_driver import require_supported  # noqa: E402
 from ftruntime.ftar.native.loop import library  # noqa: E402
 from ftruntime.native import BuildError  # noqa: E402
@@ -88,7 +88,7 @@ def _version(name: str) -> str:
 
 
 def link_rate(here: Row) -> float:
-    """Bytes a second of the fastest card; 0: there is none."""
+    """Bytes a second of the fastest NIC; 0: there is none."""
     found = (re.match(r"([\d.]+) Gb/sec", rate) for rate in here["rdma"].values())
     return max((float(rate[1]) * 1e9 / 8 for rate in found if rate), default=0.0)
 
@@ -104,7 +104,7 @@ def options_of(given: argparse.Namespace, here: Row) -> Options:
     nccl = len(here["gpus"]) >= given.members or (gpu and torch.cuda.nccl.version() >= (2, 30))
     copying = parts.copy_rate("cpu")
     sizes = [max(16, int(mib * MIB) // 16 * 16) for mib in given.mib]
-    link = card(Tier.RACK, 8 * rate / 1e9) if rate else card(Tier.RACK) if gpu else HOST
+    link = nic(Tier.RACK, 8 * rate / 1e9) if rate else nic(Tier.RACK) if gpu else HOST
     chunk = int(given.chunk_mib * MIB) // 16 * 16
     best = {size: choose((size,), given.members, link) for size in sizes}
     return {
@@ -181,10 +181,10 @@ def main(words: list[str] | None = None) -> None:
 
 
 def _head(here: Row, copying: float) -> str:
-    cards = ", ".join(f"{name} ({rate})" for name, rate in here["rdma"].items())
+    nics = ", ".join(f"{name} ({rate})" for name, rate in here["rdma"].items())
     return (
         f"{', '.join(here['gpus']) or 'no GPU: a thread of the processor stands in for the kernel'}; "
-        f"{cards or 'no RDMA card: shared memory or TCP'}; {here['cores']} cores, whose memory copies at "
+        f"{nics or 'no RDMA NIC: shared memory or TCP'}; {here['cores']} cores, whose memory copies at "
         f"{copying / 1e9:.1f} GB/s, read and written\n"
         f"torch {here['torch']}, triton {here['triton']}, nixl {here['nixl']}"
     )

@@ -24,7 +24,7 @@ from benchmarks.ftar.hardware_parts import Options, Row, ended, expected_sum, gr
 from benchmarks.ftar.ranks import MIB, engine_on, on_nixl
 from ftruntime.ftar import Communicator, NativeLoop
 from ftruntime.ftar.device.flags import padded
-from ftruntime.ftar.device.stream import catch_up, thread_setup
+from ftruntime.ftar.device.stream import synchronize_stream, thread_setup
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
@@ -207,7 +207,7 @@ def _seconds(act: Callable[[], object], device: torch.device) -> float:
     """Waits for this thread's stream only."""
     began = time.perf_counter()
     act()
-    catch_up(device)
+    synchronize_stream(device)
     return time.perf_counter() - began
 
 

@@ -49,10 +49,10 @@ def heard(pipe: Connection, bound_s: float = BOUND_S) -> Any:
 def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, **options: Any) -> Any:
     """Slots and kernels on a GPU, or on a thread of the processor that stands in for them."""
     from ftruntime.ftar import Engine
-    from ftruntime.ftar.device.processor import Processor
-    from ftruntime.ftar.device.stream import Cuda
+    from ftruntime.ftar.device.processor import CpuStream
+    from ftruntime.ftar.device.stream import CudaStream
 
-    stream, blocks = (Processor(), 1) if device == "cpu" else (Cuda(device), blocks)
+    stream, blocks = (CpuStream(), 1) if device == "cpu" else (CudaStream(device), blocks)
     return Engine(stream, slots, chunk, dtype, device=device, blocks=blocks, **options)
 
 

@@ -33,8 +33,8 @@ class Link(NamedTuple):
     chunk_s: float
 
 
-def card(tier: Tier, gbps: float = 400.0) -> Link:
-    """A network card of ``gbps`` whose neighbour is ``tier`` away. Published: latencies 1x / 7x / 15x / 30x,
+def nic(tier: Tier, gbps: float = 400.0) -> Link:
+    """A NIC of ``gbps`` whose neighbour is ``tier`` away. Published: latencies 1x / 7x / 15x / 30x,
     and 1:2.8 of the bandwidth across zones and again across buildings; the control plane takes 20 us a chunk
     (docs/results.md)."""
     if not gbps > 0:

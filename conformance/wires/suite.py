@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from conformance.examples import example_settings
 from conformance.suite import Conformance
-from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Sight, Wire, WireError
+from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Wire, WireError, WireEvent
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk
 
@@ -39,7 +39,7 @@ class End:
         self.me = MemberId(replica, 1)
         self.sent, self.received = (torch.zeros(slots, SIZE, dtype=torch.uint8) for _ in range(2))
         self.wire = make(self.me, self.sent, self.received)
-        self.seen: list[Sight] = []
+        self.seen: list[WireEvent] = []
 
     def of(self, kind: type) -> list[Any]:
         return [sight for sight in self.seen if isinstance(sight, kind)]

@@ -1,4 +1,5 @@
-"""The all-reduce that ``ftar.sums`` names: one of ``BACKENDS``, or a plug-in (docs/backends.md)."""
+"""Creates the all-reduce that the setting ``ftar.sums`` names: one of ``BACKENDS``, or a plug-in
+(docs/backends.md)."""
 
 from __future__ import annotations
 
@@ -29,9 +30,11 @@ MISSING: Final = "sums by ftar need {}, which is not here: pip install 'fthsdp[c
 
 
 def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[MemberId], AllReduce]:
-    """The back-end factory for a rank with ``dtype`` gradients on ``device``, reachable at ``host``. Raises a
-    one-line ConfigError if the back end is unknown, missing or unsupported."""
-    factory, options = _factory(config.ftar.sums), AllReduceOptions(dtype, host, device, config)
+    """Return a function that creates the configured all-reduce, for a rank that has ``dtype`` gradients on
+    ``device`` and is reachable at ``host``. Raises ConfigError if the back end is unknown, not installed or
+    unsupported."""
+    factory = _factory(config.ftar.sums)
+    options = AllReduceOptions(dtype, host, device, config)
     if config.ftar.sums == "ftar":
         _check_system(device)
     return lambda me: factory(me, options)
@@ -50,7 +53,8 @@ def _factory(name: str) -> AllReduceFactory:
 
 
 def _check_system(device: str) -> None:
-    """Before the rank registers, so that neither a refusal nor the compiler costs the others a round."""
+    """Check the GPU and compile the native loop. This runs before the rank registers, so that neither a
+    refusal nor the compile time costs the other replicas a round."""
     from .native.loop import library
 
     choice = os.environ.get(LOOP_VARIABLE, "")
@@ -90,8 +94,11 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     from .exchange import Patience
     from .transport.nixl_wire import NixlWire
 
-    dtype, device, config = options.dtype, options.device, options.config
-    ftar, chunk = config.ftar, config.timeouts.chunk
+    dtype = options.dtype
+    device = options.device
+    config = options.config
+    ftar = config.ftar
+    chunk = config.timeouts.chunk
     stream, blocks = _stream(device)
     sent_as = dtype if ftar.wire_dtype == "same" else ftar.wire_dtype
     engine = Engine(
@@ -105,18 +112,18 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
 
 
 def _stream(device: str) -> tuple[Any, int]:
-    """Where kernels run, and in how many blocks."""
+    """Return the stream on which kernels run for ``device``, and their number of thread blocks."""
     from .device.kernels import INTERPRETED
-    from .device.processor import Processor
-    from .device.stream import Cuda, Threads
+    from .device.processor import CpuStream
+    from .device.stream import CudaStream, InterpreterStream
 
     if device != "cpu":
-        return Cuda(device), 2
-    return (Threads(1) if INTERPRETED else Processor()), 1
+        return CudaStream(device), 2
+    return (InterpreterStream(1) if INTERPRETED else CpuStream()), 1
 
 
 def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
-    """gloo takes the place of NCCL where there is no GPU, as in torch's own process groups."""
+    """Create an all-reduce on NCCL, or on gloo if the gradients are on a CPU."""
     from .library.collective import Collective, Gloo, Nccl
 
     library = Gloo() if options.device == "cpu" else Nccl()

@@ -1,7 +1,8 @@
-"""Compile the kernels for a GPU that need not be there, and say what they need.
+"""Compiles FTAR's kernels for a GPU architecture, and prints their use of registers and memory. It needs no
+GPU.
 
-python -m ftruntime.ftar.build                 for sm_90
-python -m ftruntime.ftar.build --arch 100 --json
+    python -m ftruntime.ftar.build                    # for sm_90
+    python -m ftruntime.ftar.build --arch 100 --json
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ TENSORS: Final = ("received", "sent", "own", "kept")
 
 
 class Built(NamedTuple):
-    """registers: of a thread. shared: bytes of a block. spilled: bytes of local memory a thread."""
+    """A compiled kernel and its resources: ``registers`` for each thread, ``shared`` bytes for each block,
+    and ``spilled`` bytes of local memory for each thread."""
 
     dtype: str
     arch: int
@@ -43,8 +45,10 @@ class Built(NamedTuple):
 
 
 def build(dtype: str, arch: int, blocks: int = 2, queue: int = 64) -> Built:
-    """The kernel as an ``Engine`` launches it. ``dtype`` is one of ``VARIANTS``."""
-    gradients, wire = dtype.split("/")[0], dtype.split("/")[-1]
+    """Compile the kernel with the arguments that an ``Engine`` would use. ``dtype`` is one of
+    ``VARIANTS``."""
+    gradients = dtype.split("/")[0]
+    wire = dtype.split("/")[-1]
     constants = kernel_constants(gradients, wire, queue, blocks, 32 * WARPS, TILE_BYTES)
     signature = {name: "*i64" for name in WORDS}
     signature |= zip(TENSORS, (POINTER[name] for name in (wire, wire, gradients, gradients)), strict=True)
@@ -61,7 +65,7 @@ def build(dtype: str, arch: int, blocks: int = 2, queue: int = 64) -> Built:
 
 
 def resources(cubin: bytes) -> tuple[int, int]:
-    """(registers, bytes of local memory) of a thread, as NVIDIA's own tool reads them."""
+    """Return the registers and the bytes of local memory that one thread uses, as cuobjdump reports them."""
     tool = Path(triton.__file__).parent / "backends/nvidia/bin/cuobjdump"
     with tempfile.NamedTemporaryFile(suffix=".cubin") as file:
         file.write(cubin)
@@ -74,7 +78,7 @@ def resources(cubin: bytes) -> tuple[int, int]:
 
 
 def main(words: list[str] | None = None) -> None:
-    """The command line. Exit status 1 with one line when the kernels are interpreted."""
+    """Compile all variants and print a table or JSON. Exits with status 1 if TRITON_INTERPRET is set."""
     parser = argparse.ArgumentParser(
         prog="python -m ftruntime.ftar.build",
         description=__doc__,

@@ -1,4 +1,4 @@
-"""One rank's FTAR: successive rounds, each with its own members (docs/ftar.md).
+"""Runs one rank's FTAR all-reduces: successive rounds, each with its own members (docs/ftar.md).
 
 Slots stay registered and connections stay up between rounds. Slots are reused only when the local kernel has
 ended and their writer has sent Quiet or lost its grant (``grants.py``). A broken connection is renewed only
@@ -23,7 +23,7 @@ from ftruntime.protocol.messages import Probe
 from ftruntime.seams import Failure, Summing
 
 from .device.engine import Engine
-from .device.kernel_launcher import Launcher
+from .device.kernel_launcher import KernelLauncher
 from .device.sum_buffers import SumBuffers
 from .exchange import Exchange, Patience, RoundSpec, is_cut
 from .grants import CUT_DRAIN_S, Grants, Writer
@@ -31,15 +31,15 @@ from .native.loop import SIGNALS_VERSION, NativeLoop, Outcome
 from .native_exchange import NativeExchange
 from .python_exchange import PythonExchange
 from .transport.member_cards import MemberCard, Process, read_card
-from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError, encode
+from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Wire, WireError, WireEvent, encode
 from .transport.wire_errors import error_class, is_dead, is_disconnect
 from .waiting import check_given_up, failure, rest
 
-EARLY_WORDS: Final = 256  # messages kept for future rounds; dropped ones are requested again
+MAX_EARLY_MESSAGES: Final = 256  # messages kept for future rounds; dropped ones are requested again
 
 
 class LateWrite(NamedTuple):
-    """A write of the Python loop that has outlived its round."""
+    """A write, posted by the Python loop, that was still in flight when its round ended."""
 
     peer: MemberId
     round: Round
@@ -51,9 +51,10 @@ class Communicator:
 
     me:       this rank's replica and its incarnation
     loop:     moves the chunks of rounds in which every member has one; otherwise Python does, over ``wire``
-    tier_of:  how far a peer is, for the first congestion window of the link to it
+    tier_of:  gives the network distance of a peer, which sets the first congestion window
     quiet:    seconds to wait for the writes of an earlier round to end, before its slots are replaced
-    Calls are made by one thread. Raises WireError if ``loop`` cannot register the slots.
+
+    Only one thread may call it. Raises WireError if ``loop`` cannot register the slots.
     """
 
     notices = True
@@ -71,20 +72,25 @@ class Communicator:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         assert loop is None or not engine.checked, "only the Python loop checks and repeats chunks"
-        self.engine, self.wire, self.loop, self.me = engine, wire, loop, me
-        self._patience, self._tier_of = patience or Patience(), tier_of
-        self._quiet, self._clock = quiet, clock
+        self.engine = engine
+        self.wire = wire
+        self.loop = loop
+        self.me = me
+        self._patience = patience or Patience()
+        self._tier_of = tier_of
+        self._quiet = quiet
+        self._clock = clock
         self.grants = Grants(engine, clock)
         if loop is not None and not all(
             map(loop.register, (engine.sent, engine.received, *self.grants.spare))
         ):
             raise WireError(f"nixl cannot register slots of {engine.sent.nbytes} bytes on {engine.device}")
         engine.flags.set_deadline(self._patience.kernel)
-        self._launcher = Launcher(engine, self._patience.kernel)
+        self._kernel_launcher = KernelLauncher(engine, self._patience.kernel)
         self._buffers = SumBuffers(engine.device)
         self._cards: dict[MemberId, MemberCard] = {}
         self._windows: dict[MemberId, Window] = {}
-        self._early: deque[Heard] = deque(maxlen=EARLY_WORDS)
+        self._early: deque[Heard] = deque(maxlen=MAX_EARLY_MESSAGES)
         self._gone: set[MemberId] = set()
         self._dead: set[MemberId] = set()
         self._disconnected_at: dict[MemberId, float] = {}  # peers that are probably dead
@@ -95,21 +101,22 @@ class Communicator:
         # Outgoing writes that may still land. For cut writes, the time of the receiver's first probe.
         self._unsettled: dict[tuple[MemberId, Round], float | None] = {}
         self._failed = False  # whether the previous round failed
-        self.ignored: Counter[str] = Counter()  # of all rounds, as ``Exchange.ignored``
+        self.ignored: Counter[str] = Counter()  # the sum of ``Exchange.ignored`` over all rounds
 
     @property
     def card(self) -> bytes:
-        """The data that another member passes to ``meet``."""
+        """The connection details that another member passes to its ``meet``."""
         version, loop = (0, b"") if self.loop is None else (SIGNALS_VERSION, self.loop.card)
         return encode(MemberCard(self.wire.card, Process.this(), self.engine.dtypes, version, loop))
 
     @property
     def sets_of_slots(self) -> int:
-        """Receive slots in memory: those in use, spare ones, and reserved ones."""
+        """The number of allocated sets of receive slots: the one in use, spare ones and reserved ones."""
         return 1 + len(self.grants.spare) + len(self.grants.reserved)
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Connect to ``peer``. Its earlier incarnations are forgotten. Raises Failure."""
+        """Connect to ``peer``, whose earlier incarnations are dropped later. Raises Failure if it cannot be
+        reached or uses other dtypes."""
         try:
             self._cards[peer] = known = read_card(card)
             if known.dtypes != self.engine.dtypes:
@@ -120,7 +127,7 @@ class Communicator:
             raise failure(error_class(str(error)), f"{peer}: {error}", (peer.replica,)) from None
 
     def _reach(self, peer: MemberId) -> None:
-        """Connect, also if ``peer`` was reported gone. Raises WireError."""
+        """Connect to ``peer``, even if it was reported gone. Raises WireError if that fails."""
         self._gone.add(peer)  # if this fails it is tried again, or the peer's death would never be seen (!)
         self.wire.meet(peer, self._cards[peer].wire)
         self._gone.discard(peer)
@@ -128,12 +135,14 @@ class Communicator:
         self._disconnected_at.pop(peer, None)
 
     def sum_buffers(self, sizes: Sequence[int]) -> list[torch.Tensor] | None:
-        """As ``OffersSumBuffers``. Any thread may call."""
+        """Return registered buffers into which the left neighbour can write sums directly, or None if there
+        are none (see ``OffersSumBuffers``). Any thread may call it."""
         compressed = self.engine.dtypes[0] != self.engine.dtypes[1]
         return None if self.loop is None or compressed else self._buffers.take(sizes)
 
     def all_reduce(self, wanted: Summing) -> None:
-        """As ``AllReduce``; the other member is the right neighbour."""
+        """Sum the gradients of one round (see ``AllReduce``). It returns when this rank and its right
+        neighbour have all sums, and raises Failure otherwise."""
         members = wanted.members
         assert wanted.round > self._round, f"round {wanted.round} after round {self._round}"
         buffer = self._buffers.buffer_of(wanted.sums, wanted.sizes)
@@ -143,10 +152,11 @@ class Communicator:
         shape = geometry(wanted.sizes, len(members), self.engine.chunk_bytes, self.engine.slots)
         self.engine.begin(shape, members.index(self.me), wanted.grads, wanted.sums)
         if len(members) == 1:
-            self._alone(wanted)
+            self._reduce_alone(wanted)
             return
         exchange = self._exchange(shape, wanted, buffer)
-        failed, self._failed = self._failed, True
+        failed = self._failed
+        self._failed = True
         try:
             self._clear_slots(members if failed else (), wanted.given_up)
             self._run(exchange, wanted)
@@ -158,26 +168,28 @@ class Communicator:
             exchange.stop()
             self.engine.abort()
             self.ignored += exchange.ignored
-            self._clear_up(exchange)
+            self._clean_up(exchange)
         self._windows[exchange.right] = exchange.window
 
-    def _alone(self, wanted: Summing) -> None:
-        """A round of one member: the kernel copies the gradients to the sums."""
-        self._launcher.begin(wanted, self.engine.ready)
+    def _reduce_alone(self, wanted: Summing) -> None:
+        """Run a round whose only member is this rank: the kernel copies the gradients to the sums."""
+        self._kernel_launcher.begin(wanted, self.engine.ready)
         try:
             for bucket in range(len(wanted.sums)):
                 self._copy_bucket(bucket, wanted.given_up)
         finally:
             self.engine.abort()
-            self._launcher.end()
+            self._kernel_launcher.end()
 
     def _copy_bucket(self, bucket: int, given_up: Callable[[], bool]) -> None:
-        until, idle = None, 0
+        until = None
+        idle = 0
         while until is None or not self.engine.complete_up_to(bucket):
-            self._launcher.poll()
+            self._kernel_launcher.poll()
             check_given_up(given_up)
-            if until is None and self._launcher.launched > bucket:
-                until, idle = self._clock() + self._patience.kernel, 0
+            if until is None and self._kernel_launcher.launched > bucket:
+                until = self._clock() + self._patience.kernel
+                idle = 0
                 self.engine.keep(bucket)
             elif until is not None and self._clock() > until:
                 reason = f"the kernel has not copied a bucket in {self._patience.kernel:g} s"
@@ -185,9 +197,11 @@ class Communicator:
             idle = rest(idle)
 
     def _exchange(self, shape: Geometry, wanted: Summing, buffer: torch.Tensor | None) -> Exchange:
-        members, loop = wanted.members, self.loop
+        members = wanted.members
+        loop = self.loop
         index = members.index(self.me)
-        left, right = members[index - 1], members[(index + 1) % len(members)]
+        left = members[index - 1]
+        right = members[(index + 1) % len(members)]
         window = self._windows.get(right) or fresh_window(self._tier_of(right), self.engine.slots)
         patience = dataclasses.replace(self._patience, chunk=self._patience.chunk + wanted.patience_s)
         spec = RoundSpec(wanted.round, shape, members, self.me, window, patience, wanted.grads is not None)
@@ -200,12 +214,14 @@ class Communicator:
     # -- a round -------------------------------------------------------------------------------
 
     def _clear_slots(self, retrying: tuple[MemberId, ...], given_up: Callable[[], bool]) -> None:
-        """Wait until no late write can reach the receive slots (!), or replace them. A writer that is not
-        among the members ``retrying`` a failed round is not waited for."""
-        until, idle = self._clock() + self._quiet, 0
+        """Wait until no late write can reach the receive slots (!), or else replace them. After a failed
+        round, ``retrying`` has the members of the retry, and a writer that is not among them is not waited
+        for."""
+        until = self._clock() + self._quiet
+        idle = 0
         while (writer := self.grants.current) is not None:
-            for sight in self._poll():
-                self._keep(sight)
+            for event in self._poll():
+                self._handle_outside_round(event)
             check_given_up(given_up)
             absent = writer.peer in self._gone or (retrying and writer.peer not in retrying)
             if self.grants.current == writer and (absent or self._clock() > until):
@@ -220,17 +236,18 @@ class Communicator:
         self._hand_over_late_writes(exchange)
         broken = self._connect(exchange)
         exchange.start(self._clock())
-        self._launcher.begin(wanted, exchange.launch)
-        sights: list[Sight] = [*broken, *self._early]
+        self._kernel_launcher.begin(wanted, exchange.launch)
+        events: list[WireEvent] = [*broken, *self._early]
         self._early.clear()
         idle = 0
         while not exchange.finished:
-            self._launcher.poll()
-            sights += self._poll()
-            for sight in sights:
-                if not self._keep(sight):
-                    exchange.see(sight, self._clock())
-            moved, sights = exchange.turn(self._clock()) or bool(sights), []
+            self._kernel_launcher.poll()
+            events += self._poll()
+            for event in events:
+                if not self._handle_outside_round(event):
+                    exchange.see(event, self._clock())
+            moved = exchange.turn(self._clock()) or bool(events)
+            events = []
             if exchange.failure is not None:
                 raise Failure(exchange.failure)
             check_given_up(wanted.given_up)
@@ -239,7 +256,8 @@ class Communicator:
             idle = 0 if moved else idle + 1
 
     def _hand_over_late_writes(self, exchange: Exchange) -> None:
-        """Writes to the right neighbour keep their send slots. Other receivers are probably lost."""
+        """Tell the new round which send slots are still read by late writes to its right neighbour.
+        Disconnect from the targets of other late writes, which are probably lost."""
         kept = {exchange.right} if isinstance(exchange, PythonExchange) else set()
         for peer in {write.peer for write in self._late_writes.values()} - kept:
             self._part(peer)
@@ -247,7 +265,8 @@ class Communicator:
             exchange.held = {number: write.slot for number, write in self._late_writes.items()}
 
     def _connect(self, exchange: Exchange) -> list[Gone]:
-        """Renew broken connections, and ask for reserved slots back. Returns unreachable peers."""
+        """Renew broken connections, and ask earlier writers to release reserved slots. Return the peers that
+        cannot be reached."""
         for peer in {writer.peer for writer in self.grants.awaited} & self._cards.keys():
             if self._has_ended(peer):
                 self._release_dead(peer)
@@ -292,7 +311,7 @@ class Communicator:
         self._unsettled = {key: at for key, at in self._unsettled.items() if key[0] in self._cards}
 
     def _part(self, peer: MemberId) -> None:
-        """Disconnect. Writes of ``peer`` to this rank may still land."""
+        """Disconnect from ``peer``. Its writes to this rank may still land afterwards."""
         self._gone.add(peer)
         self.wire.part(peer)
 
@@ -304,36 +323,37 @@ class Communicator:
 
     # -- events outside the running round --------------------------------------------------------
 
-    def _poll(self) -> list[Sight]:
+    def _poll(self) -> list[WireEvent]:
         self._settle_late_rounds()
         return self.wire.poll()
 
-    def _keep(self, sight: Sight) -> bool:
-        """Handle an event of a later round or of none. False: the current round must handle it."""
-        if isinstance(sight, Heard):
-            return self._keep_message(sight)
-        if not isinstance(sight, Gone):
-            self._settle_late_write(sight)
+    def _handle_outside_round(self, event: WireEvent) -> bool:
+        """Handle an event that does not belong to the running round. Return False if the running round must
+        see the event."""
+        if isinstance(event, Heard):
+            return self._handle_message_outside_round(event)
+        if not isinstance(event, Gone):
+            self._settle_late_write(event)
             return False
-        if sight.status.startswith("closed"):  # by this rank (``_part``), maybe a round ago
+        if event.status.startswith("closed"):  # by this rank (``_part``), maybe a round ago
             return True
-        self._gone.add(sight.peer)
-        if is_dead(sight.status, self._is_replaced(sight.peer)):
-            self._release_dead(sight.peer)
-        elif is_disconnect(sight.status) and sight.peer in self._cards:
-            self._disconnected_at.setdefault(sight.peer, self._clock())
+        self._gone.add(event.peer)
+        if is_dead(event.status, self._is_replaced(event.peer)):
+            self._release_dead(event.peer)
+        elif is_disconnect(event.status) and event.peer in self._cards:
+            self._disconnected_at.setdefault(event.peer, self._clock())
             if self.loop is not None:
-                self.loop.disconnect(sight.peer)
+                self.loop.disconnect(event.peer)
         return False
 
-    def _keep_message(self, heard: Heard) -> bool:
+    def _handle_message_outside_round(self, heard: Heard) -> bool:
         peer, word = heard
         round = word.join.round if isinstance(word, Grant) else word.round
         if isinstance(word, Quiet):
             self.grants.release(Writer(peer, round))
-        elif isinstance(word, Probe) and round < self._round:  # it asks for its slots of that round
+        elif isinstance(word, Probe) and round < self._round:  # the peer asks to have its slots back
             if (peer, round) not in self._unsettled or self._has_drained(peer, round):
-                self._say_quiet(peer, round)
+                self._send_quiet(peer, round)
         elif round > self._begun:
             self._early.append(heard)
         else:
@@ -341,26 +361,31 @@ class Communicator:
         return True
 
     def _has_drained(self, peer: MemberId, round: Round) -> bool:
-        """A cut write never reports completion. The drain time counts from the receiver's first probe, which
-        shows that both processes run and that the network delivers again."""
+        """Return whether no write of ``round`` to ``peer`` can land any more.
+
+        A write on a broken connection never reports completion, so it is given a fixed time to drain. That
+        time counts from the receiver's first probe, which shows that both processes run and that the network
+        delivers again.
+        """
         if round in self._late_rounds or any(write.round == round for write in self._late_writes.values()):
             return False
         if (asked_at := self._unsettled[peer, round]) is None:
             asked_at = self._unsettled[peer, round] = self._clock()
         return self._clock() - asked_at >= CUT_DRAIN_S
 
-    def _say_quiet(self, peer: MemberId, round: Round) -> None:
+    def _send_quiet(self, peer: MemberId, round: Round) -> None:
         self._unsettled.pop((peer, round), None)
         self.wire.tell(peer, Quiet(round, self.me.incarnation))
 
     def _settle_late_write(self, end: Done | Failed) -> None:
-        """Send Quiet after the last late write of a round, unless one was cut."""
+        """Record that a late write has ended. After the last one of its round, send Quiet, unless the
+        connection broke under one of them."""
         if (write := self._late_writes.pop(end.write, None)) is None:
             return
         if is_cut(end):
             self._late_writes = {n: w for n, w in self._late_writes.items() if w.round != write.round}
         elif all(other.round != write.round for other in self._late_writes.values()):
-            self._say_quiet(write.peer, write.round)
+            self._send_quiet(write.peer, write.round)
 
     def _settle_late_rounds(self) -> None:
         for round, peer in list(self._late_rounds.items()):
@@ -369,30 +394,33 @@ class Communicator:
             if outcome is not Outcome.PENDING:
                 del self._late_rounds[round]
             if outcome is Outcome.DONE:
-                self._say_quiet(peer, round)
+                self._send_quiet(peer, round)
 
     # -- the end of a round --------------------------------------------------------------------
 
-    def _clear_up(self, exchange: Exchange) -> None:
-        """End the kernels. The right neighbour gets Quiet when the writes end, maybe rounds later."""
+    def _clean_up(self, exchange: Exchange) -> None:
+        """Wait for the round's kernels to end, and arrange that the right neighbour gets Quiet once all
+        writes to it have ended, which may be rounds later."""
         if isinstance(exchange, PythonExchange):
             self._end_writes(exchange)
         elif exchange.finished:  # each chunk was written once and has arrived, here and at the neighbour
             self.grants.release(Writer(exchange.left, exchange.round))
-            self._say_quiet(exchange.right, exchange.round)
+            self._send_quiet(exchange.right, exchange.round)
         else:
             self._unsettled[exchange.right, exchange.round] = None
             self._late_rounds[exchange.round] = exchange.right
             self._settle_late_rounds()
-        self._launcher.end()
+        self._kernel_launcher.end()
 
     def _end_writes(self, exchange: PythonExchange) -> None:
-        right, round = exchange.right, exchange.round
-        until, idle = self._clock() + self._quiet, 0
+        right = exchange.right
+        round = exchange.round
+        until = self._clock() + self._quiet
+        idle = 0
         while exchange.writes and not exchange.right_is_lost and self._clock() < until:
-            for sight in self._poll():
-                if not self._keep(sight) and isinstance(sight, Done | Failed):
-                    exchange.forget(sight)
+            for event in self._poll():
+                if not self._handle_outside_round(event) and isinstance(event, Done | Failed):
+                    exchange.forget(event)
             idle = rest(idle)
         if exchange.writes or exchange.cut:
             self._unsettled[right, round] = None
@@ -401,12 +429,12 @@ class Communicator:
         elif exchange.writes:
             self._late_writes |= {n: LateWrite(right, round, slot) for n, slot in exchange.writes.items()}
         else:
-            self._say_quiet(right, round)
+            self._send_quiet(right, round)
 
     def close(self) -> None:
         """Release all resources."""
         if self.loop is not None:
             self.loop.close()
-        self._launcher.close()
+        self._kernel_launcher.close()
         self.engine.close()
         self.wire.close()

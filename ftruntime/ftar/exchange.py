@@ -1,6 +1,7 @@
-"""One rank's all-reduce of one round: what the Python and the native polling loop share (docs/ftar.md).
+"""The base class for one rank's part in one round, shared by the Python and the native polling loop
+(docs/ftar.md).
 
-Time-outs, probes and blame are decided by the protocol's ``Ring`` in both. A subclass moves the chunks.
+In both, the protocol's ``Ring`` decides on timeouts, probes and blame. A subclass moves the chunks.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from ftruntime.protocol.ids import MemberId, Position, Round
 from ftruntime.protocol.ring import Ring
 
 from .device.engine import Engine
-from .transport.wire import Done, Failed, Sight, Wire
+from .transport.wire import Done, Failed, Wire, WireEvent
 from .transport.wire_errors import error_class
 
 PING_S: Final = 5e-3  # between pings of the neighbours: how long a dead one may go unnoticed
@@ -29,11 +30,11 @@ POSITION: Final[Position] = 0  # addresses are (replica, position), and a wire c
 
 @dataclass(frozen=True)
 class Patience:
-    """How long to wait, in seconds, and how often to try.
+    """The timeouts, in seconds, and the number of retries of an all-reduce.
 
-    chunk:    without progress, before a neighbour is probed, and then accused
-    kernel:   the host for its kernel, and the kernel for its host
-    retries:  fresh attempts with each neighbour in a round
+    chunk:    time without progress after which a neighbour is probed; after another, it is accused
+    kernel:   how long the host waits for its kernel, and the kernel for its host
+    retries:  new attempts with each neighbour within a round
     """
 
     chunk: float = 30.0
@@ -42,7 +43,7 @@ class Patience:
 
 
 class RoundSpec(NamedTuple):
-    """Round ``round`` over ``members``, in ring order, as member ``me`` begins it."""
+    """The parameters with which member ``me`` begins a round. ``members`` are in ring order."""
 
     round: Round
     geometry: Geometry
@@ -54,7 +55,8 @@ class RoundSpec(NamedTuple):
 
 
 class Exchange(abc.ABC):
-    """``engine`` has begun the round. Call ``turn`` until there is a ``failure`` or it is ``finished``.
+    """Runs one round with the two ring neighbours, after ``engine`` has begun that round. Call ``turn`` until
+    ``failure`` is set or ``finished`` is true.
 
     ready:    buckets 0 .. n-1 are launched
     cut:      the connection to the right neighbour broke: bytes that it carried may still arrive
@@ -63,17 +65,31 @@ class Exchange(abc.ABC):
 
     def __init__(self, engine: Engine, wire: Wire, spec: RoundSpec, now: float) -> None:
         self._index = index = spec.members.index(spec.me)
-        self._engine, self._wire, self._geometry, self._spec = engine, wire, spec.geometry, spec
-        self.round, self.me, self.members = spec.round, spec.me, spec.members
-        self.left, self.right = spec.members[index - 1], spec.members[(index + 1) % len(spec.members)]
+        self._engine = engine
+        self._wire = wire
+        self._geometry = spec.geometry
+        self._spec = spec
+        self.round = spec.round
+        self.me = spec.me
+        self.members = spec.members
+        self.left = spec.members[index - 1]
+        self.right = spec.members[(index + 1) % len(spec.members)]
         self.ring = Ring(
-            spec.geometry, self.me, self.left, self.right, position=POSITION, round=spec.round,
-            window=spec.window, contributing=spec.contributing, chunk_timeout=spec.patience.chunk,
+            spec.geometry,
+            self.me,
+            self.left,
+            self.right,
+            position=POSITION,
+            round=spec.round,
+            window=spec.window,
+            contributing=spec.contributing,
+            chunk_timeout=spec.patience.chunk,
             max_retries=spec.patience.retries,
-        )  # fmt: skip
+        )
         self._timers: list[float] = []
         self._ping_at = now + PING_S
-        self._kernel_at, self._kernel_done = now, engine.flags.done
+        self._kernel_at = now
+        self._kernel_done = engine.flags.done
         self.failure: ErrorReport | None = None
         self.ready = 0
         self.cut = False
@@ -81,44 +97,47 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def start(self, now: float) -> None:
-        """Grant the receive slots to the left neighbour: the caller knows that they are free."""
+        """Grant the receive slots to the left neighbour. The caller must have made sure that they are
+        free."""
 
     @abc.abstractmethod
     def launch(self, bucket: int) -> None:
-        """Launch ``bucket``, whose gradient is ready. The only method that the launcher's thread calls."""
+        """Launch the kernel for ``bucket``, whose gradient is ready. This is the only method that the kernel
+        launcher's thread calls."""
 
     @abc.abstractmethod
-    def see(self, sight: Sight, now: float) -> None:
+    def see(self, event: WireEvent, now: float) -> None:
         """Handle an event of the wire."""
 
     @abc.abstractmethod
     def turn(self, now: float) -> bool:
-        """Make progress without waiting; returns whether anything moved."""
+        """Make what progress is possible without waiting, and return whether there was any."""
 
     @abc.abstractmethod
     def rest(self, idle: int) -> None:
-        """Wait after ``idle`` turns in a row in which nothing moved."""
+        """Wait briefly, after ``idle`` consecutive turns without progress."""
 
     @abc.abstractmethod
     def stop(self) -> bool:
-        """Acknowledge nothing further; returns whether all sums are here."""
+        """Stop acknowledging chunks, and return whether this rank has all sums."""
 
     @property
     @abc.abstractmethod
     def finished(self) -> bool:
-        """This rank and its right neighbour have all sums, and the last acknowledgement was sent."""
+        """Whether this rank and its right neighbour have all sums, and the last acknowledgement was sent."""
 
     @property
     @abc.abstractmethod
     def window(self) -> Window:
-        """Of a finished round: the congestion window for the next one."""
+        """The congestion window with which the next round starts. It is valid once this round has
+        finished."""
 
     @abc.abstractmethod
     def _move(self, effect: f.Effect, now: float) -> None:
         """Carry out an effect of the ring that concerns chunks or credits."""
 
     def _step(self, method: Callable[..., object], now: float, *arguments: Any) -> object:
-        """Give the ring an input, and carry out its effects."""
+        """Call ``method`` of the protocol's ring, and carry out the effects that it produces."""
         out: list[f.Effect] = []
         result = method(*arguments, now, out)
         for effect in out:
@@ -136,7 +155,7 @@ class Exchange(abc.ABC):
         return any(at <= now for at in self._timers)
 
     def _watch(self, now: float) -> None:
-        """Notice a hung kernel, a dead neighbour and time-outs."""
+        """Check for a hung kernel, ping the neighbours, and fire the timers that are due."""
         self._watch_kernel(now)
         if now >= self._ping_at:
             self._ping_at = now + PING_S
@@ -148,10 +167,12 @@ class Exchange(abc.ABC):
         self.failure = self.failure or self.ring.failure
 
     def _watch_kernel(self, now: float) -> None:
-        flags, limit_s = self._engine.flags, self._spec.patience.kernel
+        flags = self._engine.flags
+        limit_s = self._spec.patience.kernel
         done = flags.done
         if done != self._kernel_done or done >= flags.published:
-            self._kernel_done, self._kernel_at = done, now
+            self._kernel_done = done
+            self._kernel_at = now
         elif now - self._kernel_at > limit_s and self.failure is None:
             reason = f"the kernel has not done operation {done} in {limit_s:g} s"
             self.failure = ErrorReport(ErrorClass.LOCAL_FATAL, reason)
@@ -162,5 +183,6 @@ class Exchange(abc.ABC):
 
 
 def is_cut(end: Done | Failed) -> bool:
-    """The connection broke under the write, whose bytes may arrive all the same."""
+    """Return whether a write failed because its connection broke. The bytes of such a write may still
+    arrive."""
     return isinstance(end, Failed) and error_class(end.status) is ErrorClass.PEER_LOST

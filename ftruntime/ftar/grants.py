@@ -1,4 +1,4 @@
-"""Which memory of this rank other members may still write to (``wire.py`` has the rules).
+"""Tracks which memory of this rank other members may still write to (``transport/wire.py`` has the rules).
 
 receive slots  become    when
 -------------  --------  --------------------------------------------------------
@@ -26,11 +26,10 @@ from .device.engine import Engine
 from .waiting import failure
 
 DRAIN_S: Final = 60.0  # a network may still deliver bytes of a peer that was reported dead
-CUT_DRAIN_S: Final = (
-    1200.0  # for writes on a connection that a live peer gave up: longer than TCP retransmits
-)
+# Writes on a connection that a live peer gave up may land for as long as TCP retransmits them.
+CUT_DRAIN_S: Final = 1200.0
 RESERVED_BYTES: Final = 2 << 30
-RESERVED_SETS: Final = 4  # may be reserved whatever their size
+RESERVED_SETS: Final = 4  # this many sets of slots may be reserved, whatever their size
 
 
 class Writer(NamedTuple):
@@ -46,33 +45,37 @@ class Grants:
     """
 
     def __init__(self, engine: Engine, clock: Callable[[], float]) -> None:
-        self._engine, self._clock = engine, clock
+        self._engine = engine
+        self._clock = clock
         self.current: Writer | None = None
         self.reserved: dict[Writer, torch.Tensor] = {}
-        self.spare = [engine.more_slots()]  # so that a failure allocates nothing
+        self.spare = [engine.allocate_slots()]  # so that a failure allocates nothing
         self.revoked = 0
         self._sums: dict[Writer, Sequence[torch.Tensor]] = {}  # these views keep their buffer out of use
         self.draining: dict[Writer, float] = {}  # dead writers, and when their memory is free
 
     def grant(self, writer: Writer, sums: Sequence[torch.Tensor]) -> None:
         assert self.current is None, "the slots are granted already"
-        self.current, self._sums[writer] = writer, sums
+        self.current = writer
+        self._sums[writer] = sums
         for dead in [dead for dead, at in self.draining.items() if at <= self._clock()]:
             self.release(dead)
 
     def revoke(self) -> None:
-        """Leave the slots in use to their writer, and receive with others. Raises Failure."""
+        """Reserve the current receive slots for their writer's late writes, and switch to other slots. Raises
+        Failure if too many are reserved already."""
         assert self.current is not None, "the slots are free"
         if len(self.reserved) >= max(RESERVED_SETS, RESERVED_BYTES // self._engine.received.nbytes):
             peers = ", ".join(map(str, sorted({writer.peer for writer in self.reserved})))
             reason = f"{len(self.reserved)} sets of slots are reserved for late writes of {peers}"
             raise failure(ErrorClass.LOCAL_FATAL, f"{reason}: end those processes, or check their links")
-        fresh = self.spare.pop(0) if self.spare else self._engine.more_slots()
-        self.reserved[self.current], self.current = self._engine.other_slots(fresh), None
+        fresh = self.spare.pop(0) if self.spare else self._engine.allocate_slots()
+        self.reserved[self.current] = self._engine.swap_receive_slots(fresh)
+        self.current = None
         self.revoked += 1
 
     def release(self, writer: Writer) -> None:
-        """No write of ``writer`` can land here any more."""
+        """Free the memory that was granted to ``writer``, none of whose writes can land here any more."""
         self._sums.pop(writer, None)
         self.draining.pop(writer, None)
         if writer == self.current:
@@ -89,7 +92,7 @@ class Grants:
 
     @property
     def awaited(self) -> set[Writer]:
-        """Writers with reserved slots that are not known to be dead."""
+        """The writers that have reserved slots and are not known to be dead."""
         return self.reserved.keys() - self.draining.keys()
 
     def is_exposed(self, buffer: torch.Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""A round whose chunks the native loop moves (docs/ftar.md).
+"""Runs a round in which the native loop moves the chunks (docs/ftar.md).
 
 No Python runs for a chunk. When a decision is needed (a timer, a probe, a lost neighbour), the loop's
 counters are first replayed into the protocol's ring, which then decides as if it had moved the chunks.
@@ -18,14 +18,15 @@ from .device.engine import Engine
 from .device.sum_buffers import offsets
 from .exchange import Exchange, RoundSpec
 from .native.loop import NativeLoop, Progress, Setup, chunk_table
-from .transport.wire import Gone, Heard, Sight, Wire
+from .transport.wire import Gone, Heard, Wire, WireEvent
 from .waiting import failure
 
 SUPERVISE_S: Final = 2e-3  # between turns: how long it takes to notice that a round was given up
 
 
 class NativeExchange(Exchange):
-    """``left_card``: of the left neighbour's loop. ``registered_sums``: their address, or 0."""
+    """Supervises the native ``loop`` for one round. ``left_card`` has the connection details of the left
+    neighbour's loop, and ``registered_sums`` is the address of the registered sum buffer, or 0."""
 
     def __init__(
         self,
@@ -38,13 +39,17 @@ class NativeExchange(Exchange):
         registered_sums: int,
     ) -> None:
         super().__init__(engine, wire, spec, now)
-        self._loop, self._left_card, self.registered_sums = loop, left_card, registered_sums
+        self._loop = loop
+        self._left_card = left_card
+        self.registered_sums = registered_sums
         self._on_host = engine.on_host and engine.dtypes[0] != "float16"  # C++17 has no such type
         self._progress = Progress()
 
     def start(self, now: float) -> None:
-        """Raises Failure if the slots cannot be registered."""
-        engine, sizes = self._engine, self._geometry.buckets
+        """Register the receive slots and start the round in the loop. Raises Failure if nixl refuses the
+        slots."""
+        engine = self._engine
+        sizes = self._geometry.buckets
         if not self._loop.register(engine.received):
             raise failure(ErrorClass.LOCAL_FATAL, f"nixl cannot register {engine.received.nbytes} bytes")
         buckets = [(at, engine.wire_item(bucket)) for bucket, at in enumerate(offsets(sizes)[:-1])]
@@ -52,33 +57,56 @@ class NativeExchange(Exchange):
         self._step(self.ring.start, now)
 
     def _setup(self) -> Setup:
-        engine, spec, shape = self._engine, self._spec, self._geometry
+        engine = self._engine
+        spec = self._spec
+        shape = self._geometry
         shared = (shape.buckets, shape.members, shape.chunk_bytes, shape.slots, engine.device.type)
         return Setup(
-            spec.round, zlib.crc32(repr(shared).encode()), shape.members, shape.total, len(shape.buckets),
-            spec.contributing, self.me.replica, self.me.incarnation, self.left.replica, self.left.incarnation,
-            self.right.replica, self.right.incarnation, shape.slots, shape.chunk_bytes, engine.item,
-            spec.window.size, spec.window.credit, GAIN[spec.window.tier], engine.device.index or 0,
-            engine.sent.data_ptr(), engine.received.data_ptr(), self.registered_sums, self._on_host,
-            *engine.flags.addresses, engine.flags.capacity, engine.blocks,
-        )  # fmt: skip
+            spec.round,
+            zlib.crc32(repr(shared).encode()),
+            shape.members,
+            shape.total,
+            len(shape.buckets),
+            spec.contributing,
+            self.me.replica,
+            self.me.incarnation,
+            self.left.replica,
+            self.left.incarnation,
+            self.right.replica,
+            self.right.incarnation,
+            shape.slots,
+            shape.chunk_bytes,
+            engine.item,
+            spec.window.size,
+            spec.window.credit,
+            GAIN[spec.window.tier],
+            engine.device.index or 0,
+            engine.sent.data_ptr(),
+            engine.received.data_ptr(),
+            self.registered_sums,
+            self._on_host,
+            *engine.flags.addresses,
+            engine.flags.capacity,
+            engine.blocks,
+        )
 
     def launch(self, bucket: int) -> None:
         own, kept = self._engine.buffers(bucket) if self._on_host else self._engine.ready(bucket)
         self._loop.add_bucket(self.round, own, kept)
         self.ready = bucket + 1
 
-    def see(self, sight: Sight, now: float) -> None:
-        if isinstance(sight, Gone) and sight.peer in (self.left, self.right):
+    def see(self, event: WireEvent, now: float) -> None:
+        if isinstance(event, Gone) and event.peer in (self.left, self.right):
             self.replay(now)
-            self._lost(sight.peer, sight.status, now)
-        elif isinstance(sight, Heard) and isinstance(sight.word, m.Probe | m.Waiting):
+            self._lost(event.peer, event.status, now)
+        elif isinstance(event, Heard) and isinstance(event.word, m.Probe | m.Waiting):
             self.replay(now)
-            self._step(self.ring.handle, now, sight.peer.replica, sight.word)
+            self._step(self.ring.handle, now, event.peer.replica, event.word)
 
     def turn(self, now: float) -> bool:
-        """Act on what the loop has reported."""
-        progress, ring = self._progress, self.ring
+        """React to the broken connections and mismatches that the loop has reported, and to timers."""
+        progress = self._progress
+        ring = self.ring
         if progress.left_down and ring.left_up:
             self.see(Gone(self.left, "the connection for chunks broke"), now)
         if progress.right_down and ring.right_up:
@@ -98,9 +126,11 @@ class NativeExchange(Exchange):
         self._progress = self._loop.wait(SUPERVISE_S / 4 if expects_gradient else SUPERVISE_S)
 
     def replay(self, now: float) -> None:
-        """Give the ring all that has happened, dated at the loop's last move."""
+        """Bring the protocol's ring up to date with the loop's counters. The events get the time of the
+        loop's last progress."""
         self._progress = progress = self._loop.progress()
-        ring, then = self.ring, now - progress.idle_ns / 1e9
+        ring = self.ring
+        then = now - progress.idle_ns / 1e9
         if progress.joined and not ring.joined:
             self._step(ring.join, then, m.Join(self.round, self.right.replica, self.right.incarnation))
         for bucket in range(ring.ready, progress.ready):
@@ -126,4 +156,4 @@ class NativeExchange(Exchange):
         return self._spec.window.acked(self._geometry.total)
 
     def _move(self, effect: f.Effect, now: float) -> None:
-        """The loop has done it, or does it as soon as the kernel allows."""
+        """Ignore the effect: the loop has carried it out already, or will as soon as the kernel allows."""

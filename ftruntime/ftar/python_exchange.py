@@ -1,4 +1,4 @@
-"""A round whose chunks Python moves: the reference for the native loop (docs/ftar.md).
+"""Runs a round in which Python moves the chunks. It is the reference for the native loop (docs/ftar.md).
 
 The protocol's effects are carried out in their order, but no sooner than the kernel allows:
 
@@ -27,17 +27,19 @@ from ftruntime.protocol.ring import RingMessage
 
 from .device.engine import Engine
 from .exchange import Exchange, RoundSpec, is_cut
-from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Sight, Wire, WireError
+from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Wire, WireError, WireEvent
 from .transport.wire_errors import error_class
 from .waiting import rest
 
 
 class PythonExchange(Exchange):
-    """``held``: writes of earlier rounds that still read from a send slot, and from which."""
+    """Carries out the ring's effects on the engine and the wire. ``held`` maps each write of an earlier round
+    that is still in flight to the send slot from which it reads."""
 
     def __init__(self, engine: Engine, wire: Wire, spec: RoundSpec, now: float) -> None:
         super().__init__(engine, wire, spec, now)
-        geometry, table = spec.geometry, layout(spec.geometry, self._index)
+        geometry = spec.geometry
+        table = layout(spec.geometry, self._index)
         self._sizes = [(s.end - s.start) // engine.item * engine.wire_item(s.bucket) for s in table.sent]
         self._incoming = [spot.end - spot.start for spot in table.received]
         self._given = [0] * geometry.slots  # the operation that filled each send slot
@@ -76,25 +78,26 @@ class PythonExchange(Exchange):
 
     @property
     def writes(self) -> dict[int, int]:
-        """This round's writes in flight, and their send slots."""
+        """The send slot of each of this round's writes that is still in flight, by write number."""
         return {write: slot for write, (slot, _) in self._slot_of.items()}
 
     @property
     def right_is_lost(self) -> bool:
-        """Writes that are under way will not end soon: the right neighbour is lost, or stalled."""
+        """Whether the right neighbour is lost or stalled, so that writes in flight will not end soon."""
         return self.cut or (self.failure is not None and self.right.replica in self.failure.accused)
 
     def forget(self, end: Done | Failed) -> None:
-        """A write has ended; the round is over anyway."""
+        """Record that a write has ended after the round was over, without telling the ring."""
         slot, _ = self._slot_of.pop(end.write, (-1, -1))
         self._busy.pop(slot, None)
         self.cut |= slot >= 0 and is_cut(end)
 
     def turn(self, now: float) -> bool:
-        """Pass on what the launcher and the kernel have done."""
+        """Pass newly launched buckets to the ring, and send the acknowledgements and chunks whose kernel
+        operations are done."""
         for bucket in range(self.ring.ready, self.ready):
             self._step(self.ring.bucket_ready, now, bucket)
-        moved = self._look_at_checks(now)
+        moved = self._poll_checksums(now)
         self._engine.publish(self._is_free)
         moved |= self._release_acks()
         moved |= self._release_writes()
@@ -103,21 +106,22 @@ class PythonExchange(Exchange):
 
     # -- the wire ----------------------------------------------------------------------------
 
-    def see(self, sight: Sight, now: float) -> None:
+    def see(self, event: WireEvent, now: float) -> None:
         """Handle an event of the wire."""
-        if isinstance(sight, Done | Failed):
-            self.held.pop(sight.write, None)
-        if isinstance(sight, Heard):
-            self._hear(sight, now)
-        elif isinstance(sight, Done):
-            self._ended(sight.write, now)
-        elif isinstance(sight, Failed):
-            self._write_failed(sight, now)
-        elif isinstance(sight, Gone):
-            self._gone(sight, now)
+        if isinstance(event, Done | Failed):
+            self.held.pop(event.write, None)
+        if isinstance(event, Heard):
+            self._hear(event, now)
+        elif isinstance(event, Done):
+            self._ended(event.write, now)
+        elif isinstance(event, Failed):
+            self._write_failed(event, now)
+        elif isinstance(event, Gone):
+            self._gone(event, now)
 
     def _hear(self, heard: Heard, now: float) -> None:
-        peer, word = heard.peer, heard.word
+        peer = heard.peer
+        word = heard.word
         if isinstance(word, Grant):
             if word.join.round == self.round and peer == self.right:
                 self._reach(peer, word.card, now)
@@ -147,12 +151,12 @@ class PythonExchange(Exchange):
         if self._geometry.needs_completions:
             self._step(self.ring.sent, now, chunk + 1)
 
-    def _write_failed(self, sight: Failed, now: float) -> None:
-        slot, _ = self._slot_of.pop(sight.write, (-1, -1))
+    def _write_failed(self, event: Failed, now: float) -> None:
+        slot, _ = self._slot_of.pop(event.write, (-1, -1))
         if slot < 0:
             return
         del self._busy[slot]
-        self._failed(self.right, sight.status, now)
+        self._failed(self.right, event.status, now)
 
     def _failed(self, peer: MemberId, status: str, now: float) -> None:
         kind = error_class(status)
@@ -163,9 +167,9 @@ class PythonExchange(Exchange):
         else:
             self.failure = ErrorReport(kind, status)
 
-    def _gone(self, sight: Gone, now: float) -> None:
-        if sight.peer in (self.left, self.right):
-            self._lost(sight.peer, sight.status, now)
+    def _gone(self, event: Gone, now: float) -> None:
+        if event.peer in (self.left, self.right):
+            self._lost(event.peer, event.status, now)
 
     def _transient(self, peer: MemberId, status: str, now: float) -> None:
         self._step(self.ring.transient, now, peer.replica, status)
@@ -185,7 +189,7 @@ class PythonExchange(Exchange):
         elif not self._unchecked and not self._resuming:
             self._handle(peer, chunk, now)
 
-    def _look_at_checks(self, now: float) -> bool:
+    def _poll_checksums(self, now: float) -> bool:
         moved = False
         while self._unchecked and self._engine.is_checked(self._unchecked[0][1]):
             chunk, number = self._unchecked.popleft()
@@ -224,7 +228,8 @@ class PythonExchange(Exchange):
             self._writes.append((made_by, post.give, post.push))
 
     def _is_free(self, slot: int) -> bool:
-        """The kernel may fill send slot ``slot``: no write from it is under way, acknowledged or not (!)."""
+        """Return whether the kernel may fill send slot ``slot``. It may not while a write from the slot is in
+        flight, even if that chunk is acknowledged (!)."""
         return slot not in self._busy and slot not in self.held.values()
 
     def _send(self, send: f.Send) -> None:
@@ -245,9 +250,11 @@ class PythonExchange(Exchange):
         return last is not None
 
     def _acknowledge(self, ack: m.Ack) -> None:
-        """A credit may stay in flight until this rank polls again. So an acknowledgement without a successor
-        is sent as a message: the last of the round (!), and one that the neighbour has missed."""
-        again, self._credited = ack.count == self._credited, ack.count
+        """Send an acknowledgement, normally as a one-sided credit. A credit may stay in flight until this
+        rank polls again, so a message is used where no later acknowledgement follows: for the last of the
+        round (!), and for one that the neighbour has missed."""
+        again = ack.count == self._credited
+        self._credited = ack.count
         say = self._wire.tell if again or ack.count == self.ring.total else self._wire.credit
         say(self.left, ack)
 

@@ -1,4 +1,4 @@
-"""Polling with back-off, and failure reports, for FTAR's back ends."""
+"""Helpers for all-reduce back ends: polling with back-off, waiting for gradients, and reporting failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ftruntime.seams import Failure, Summing
 
 __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line", "is_there", "rest"]
 
-NAPS_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30 + (1e-3,)  # between idle polls
+BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30 + (1e-3,)  # between idle polls
 
 
 def failure(kind: ErrorClass, reason: str, accused: tuple[Replica, ...] = ()) -> Failure:
@@ -20,15 +20,17 @@ def failure(kind: ErrorClass, reason: str, accused: tuple[Replica, ...] = ()) ->
 
 
 def check_given_up(given_up: Callable[[], bool]) -> None:
-    """Raises Failure if the caller has given the round up."""
+    """Raise Failure if the caller of the all-reduce has given up the round."""
     if given_up():
         raise failure(ErrorClass.TRANSIENT, "the round was given up")
 
 
 def is_there(wanted: Summing, bucket: int) -> bool:
-    """Whether the gradient of ``bucket`` is ready and its sum may be written. The device must have passed the
-    events: until then this rank must answer probes as still computing, and its own timeouts must not start
-    (!). Raises Failure if the device has failed."""
+    """Return whether the gradient of ``bucket`` is ready and its sum may be written.
+
+    The device must have passed the bucket's events. Until then this rank must answer probes as still
+    computing, and its own timeouts must not start (!). Raises Failure if the device has failed.
+    """
     return bucket < wanted.ready and _has_passed(wanted.begins) and _has_passed(wanted.event(bucket))
 
 
@@ -40,7 +42,8 @@ def _has_passed(event: Any) -> bool:
 
 
 def as_they_come(wanted: Summing) -> Iterator[int]:
-    """Yield each bucket when its gradient is ready. Raises Failure if the round is given up."""
+    """Yield the number of each bucket, in order, as soon as its gradient is ready. Raises Failure if the
+    round is given up."""
     for bucket in range(len(wanted.sums)):
         idle = 0
         while not is_there(wanted, bucket):
@@ -50,11 +53,12 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
 
 
 def first_line(error: BaseException) -> str:
-    """The first line of an exception's message."""
+    """Return the first line of an exception's message, or the name of its type if it has none."""
     return (str(error).splitlines() or [type(error).__name__])[0]
 
 
 def rest(idle: int) -> int:
-    """Sleep after the ``idle``-th idle poll in a row: briefly at first, then longer to free the core."""
-    time.sleep(NAPS_S[min(idle, len(NAPS_S) - 1)])
+    """Sleep after ``idle`` consecutive polls that found nothing, and return ``idle + 1``. The first sleeps
+    are short; later ones are longer, to free the core."""
+    time.sleep(BACKOFF_S[min(idle, len(BACKOFF_S) - 1)])
     return idle + 1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.ftar.ring_sizes import HOST, LARGEST, Link, card, choose, seconds
+from benchmarks.ftar.ring_sizes import HOST, LARGEST, Link, choose, nic, seconds
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry
@@ -27,11 +27,11 @@ def test_one_slot_waits_for_the_way_there_and_back():
 
 
 def test_who_has_nobody_to_sum_with_needs_no_time():
-    assert seconds(geometry((MIB,), 1, 64 << 10, 4), card(Tier.RACK)) == 0.0
+    assert seconds(geometry((MIB,), 1, 64 << 10, 4), nic(Tier.RACK)) == 0.0
 
 
 def test_large_buckets_get_large_chunks_and_small_ones_are_cut_for_all_members():
-    near = card(Tier.RACK)
+    near = nic(Tier.RACK)
     assert choose((500 * MIB,), 12, near).chunk_bytes == LARGEST
     small = choose((MIB,), 4, near)
     assert small.chunk_bytes <= MIB // 4
@@ -39,7 +39,7 @@ def test_large_buckets_get_large_chunks_and_small_ones_are_cut_for_all_members()
 
 def test_a_far_neighbour_needs_more_in_flight():
     def in_flight(tier):
-        sizes = choose((4 * MIB,), 2, Link(card(tier).latency_s, card(Tier.RACK).byte_s, 1e-6))
+        sizes = choose((4 * MIB,), 2, Link(nic(tier).latency_s, nic(Tier.RACK).byte_s, 1e-6))
         return sizes.chunk_bytes * sizes.slots
 
     assert in_flight(Tier.REGION) >= in_flight(Tier.RACK)
@@ -58,4 +58,4 @@ def test_what_cannot_be_is_one_line_that_names_the_value_and_the_mend():
     with pytest.raises(ConfigError, match=r"^1000 bytes of memory hold no slots .* at least 262144$"):
         choose((MIB,), 2, HOST, memory=1000)
     with pytest.raises(ConfigError, match=r"^a link of 0 Gb/s"):
-        card(Tier.RACK, gbps=0)
+        nic(Tier.RACK, gbps=0)

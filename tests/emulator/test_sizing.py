@@ -4,7 +4,7 @@ from functools import cache
 
 import pytest
 
-from benchmarks.ftar.ring_sizes import Link, card, seconds
+from benchmarks.ftar.ring_sizes import Link, nic, seconds
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.geometry import geometry
 
@@ -12,7 +12,7 @@ from .whole_job import run
 
 MEMBERS, MIB = 4, 1 << 20
 FAR = Link(
-    card(Tier.REGION).latency_s, card(Tier.REGION).byte_s, 0.0
+    nic(Tier.REGION).latency_s, nic(Tier.REGION).byte_s, 0.0
 )  # emulated members handle chunks in no time
 
 
@@ -34,7 +34,7 @@ def modelled(bucket, chunk, slots):
 @pytest.mark.parametrize(("bucket", "chunk", "slots"), [(96, 8, 8), (96, 8, 2), (96, 2, 4), (500, 8, 8)])
 def test_a_ring_takes_as_long_as_the_model_says(bucket, chunk, slots):
     """What is not FTAR (compute, vote, commit) is taken from a job with one small bucket. An emulated ack
-    waits behind the chunks of its card, which the model leaves out: hence the tenth."""
+    waits behind the chunks of its nic, which the model leaves out: hence the tenth."""
     rest = emulated(1, 1, 8) - modelled(1, 1, 8)
     expected = modelled(bucket, chunk, slots)
     assert emulated(bucket, chunk, slots) - rest == pytest.approx(expected, rel=0.1)

@@ -10,7 +10,7 @@ import torch
 
 from ftruntime.driver.ring_bytes import ITEM, adder
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
-from ftruntime.ftar.device.stream import Threads
+from ftruntime.ftar.device.stream import InterpreterStream
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
@@ -86,7 +86,7 @@ class Members:
         checked=False,
         patience=QUICK,
         quiet=0.05,
-        stream=Threads,
+        stream=InterpreterStream,
         loop="python",
         wire_dtype="",
         tile_bytes=256,

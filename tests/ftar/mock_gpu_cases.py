@@ -23,8 +23,8 @@ from emulator.gpu.streams import Streams
 from fthsdp import Trainer, replica_mesh
 from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
 from ftruntime.ftar.device import kernel_launcher as launcher
-from ftruntime.ftar.device.processor import Processor
-from ftruntime.ftar.device.stream import Cuda
+from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.device.stream import CudaStream
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
@@ -36,10 +36,10 @@ from tests.train import scripts
 GPU = torch.device("cuda:0")
 
 
-class MockCuda(Cuda):
+class MockCuda(CudaStream):
     def __init__(self):
         super().__init__(GPU)
-        self.kernels, self.gradients = Processor(), set()
+        self.kernels, self.gradients = CpuStream(), set()
 
     def launch(self, kernel, blocks, arguments, constants):
         super().launch({(blocks,): self.kernel}, blocks, arguments, constants)

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from ftruntime.ftar import Communicator, Engine, Failure, Patience
-from ftruntime.ftar.device.stream import Threads
+from ftruntime.ftar.device.stream import InterpreterStream
 from ftruntime.ftar.library.collective import Collective, Gloo
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
@@ -59,8 +59,8 @@ def on_nixl(job, me):
     from ftruntime.ftar.transport.nixl_wire import NixlWire
 
     engine = Engine(
-        Threads(1), job["slots"], job["chunk_bytes"], job["dtype"], blocks=1, threads=32,
-        tile_bytes=job["chunk_bytes"], checker=Threads(1) if job["checked"] else None,
+        InterpreterStream(1), job["slots"], job["chunk_bytes"], job["dtype"], blocks=1, threads=32,
+        tile_bytes=job["chunk_bytes"], checker=InterpreterStream(1) if job["checked"] else None,
     )  # fmt: skip
     wire = NixlWire(me, engine.sent, engine.received)
     patience = Patience(chunk=job["patience"], kernel=20.0, retries=3)

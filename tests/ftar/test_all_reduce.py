@@ -9,8 +9,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ftruntime.ftar import Failure
-from ftruntime.ftar.device.processor import Processor
-from ftruntime.ftar.device.stream import Threads
+from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.device.stream import InterpreterStream
 from ftruntime.seams import Summing
 
 from .members import BOUND_S, Members, zeros
@@ -21,7 +21,7 @@ UNEVEN = (1001, 0, 1, 700)  # elements of the buckets: odd ones, an empty one, a
 
 
 def processor(blocks):
-    return Processor()
+    return CpuStream()
 
 
 @pytest.fixture(params=["python", "native"])
@@ -49,7 +49,7 @@ def test_sums_are_the_reference_to_the_bit(ring, dtype, item, count, slots):
 
 @pytest.mark.parametrize(
     "stream, count",
-    [pytest.param(Threads, 2, marks=pytest.mark.slow), (processor, 5)],
+    [pytest.param(InterpreterStream, 2, marks=pytest.mark.slow), (processor, 5)],
     ids=["kernel", "processor"],
 )
 def test_bfloat16_on_the_wire_rounds_once_a_member_and_spares_small_buckets(ring, stream, count):
@@ -68,7 +68,7 @@ def test_bfloat16_on_the_wire_rounds_once_a_member_and_spares_small_buckets(ring
     assert (error <= count * 2**-8 * grads.abs().sum(0)).all(), "the bound of docs/ftar.md"
 
 
-@pytest.mark.parametrize("stream", [Threads, processor], ids=["kernel", "processor"])
+@pytest.mark.parametrize("stream", [InterpreterStream, processor], ids=["kernel", "processor"])
 def test_who_contributes_nothing_has_the_sums_too(ring, stream):
     members = ring(3, chunk_bytes=1024, tile_bytes=1024, stream=stream)
     for round, silent in enumerate([members.ids[1:2], members.ids[1:]], start=1):

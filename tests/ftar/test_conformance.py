@@ -8,7 +8,7 @@ import torch
 from conformance.allreduce import AllReduceConformance
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
 from ftruntime.ftar.device.kernels import INTERPRETED
-from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.library.collective import Collective, Nccl
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 
@@ -22,7 +22,7 @@ def patience(timeout_s):
 
 
 def communicator(me, dtype, timeout_s, wire, native=False):
-    engine = Engine(Processor(), 4, 256, dtype, blocks=1)
+    engine = Engine(CpuStream(), 4, 256, dtype, blocks=1)
     loop = NativeLoop.on_nixl(me, engine.device) if native else None
     return Communicator(
         engine, wire(me, engine.sent, engine.received), me, loop=loop, patience=patience(timeout_s)
@@ -84,11 +84,11 @@ class TestFtarOnGpu(AllReduceConformance):
 
     @pytest.fixture
     def join(self):
-        from ftruntime.ftar.device.stream import Cuda
+        from ftruntime.ftar.device.stream import CudaStream
         from ftruntime.ftar.transport.nixl_wire import NixlWire
 
         def made(me, dtype, timeout_s):
-            engine = Engine(Cuda(torch.device("cuda")), 4, 256, dtype, device="cuda")
+            engine = Engine(CudaStream(torch.device("cuda")), 4, 256, dtype, device="cuda")
             wire = NixlWire(me, engine.sent, engine.received)
             return Communicator(
                 engine, wire, me, loop=NativeLoop.on_nixl(me, engine.device), patience=patience(timeout_s)

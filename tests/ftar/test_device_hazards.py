@@ -15,8 +15,8 @@ import torch
 from ftruntime.ftar import Engine, Patience
 from ftruntime.ftar.device import cuda_driver
 from ftruntime.ftar.device.flags import ABSENT
-from ftruntime.ftar.device.processor import Processor
-from ftruntime.ftar.device.stream import Threads, thread_setup
+from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.device.stream import InterpreterStream, thread_setup
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.geometry import geometry
 
@@ -33,7 +33,7 @@ class Synchronising:
     pinned = False
 
     def __init__(self, blocks):
-        self.kernels, self.responding = Processor(), threading.Event()
+        self.kernels, self.responding = CpuStream(), threading.Event()
         self.responding.set()
 
     def __getattr__(self, name):
@@ -62,7 +62,7 @@ def test_a_call_that_never_returns_is_fatal_for_its_rank(loop):
     assert report.error_class is ErrorClass.LOCAL_FATAL and "has not ended 0.1 s" in report.reason
 
 
-@pytest.mark.parametrize("stream", [lambda: Threads(1), Processor], ids=["kernel", "processor"])
+@pytest.mark.parametrize("stream", [lambda: InterpreterStream(1), CpuStream], ids=["kernel", "processor"])
 def test_a_kernel_waits_for_a_living_host_only(stream):
     sizes = (64, 64)
     with contextlib.closing(Engine(stream(), 2, 64, blocks=1, threads=32, tile_bytes=64)) as engine:

@@ -13,7 +13,7 @@ import pytest
 
 from ftruntime.ftar import Failure, Patience
 from ftruntime.ftar import communicator as communicators
-from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.grants import CUT_DRAIN_S, DRAIN_S, Writer
 from ftruntime.ftar.transport.member_cards import Process
 from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Quiet, WireError
@@ -36,7 +36,7 @@ def ring():
     made = []
 
     def make(*arguments, **options):
-        made.append(Members(*arguments, stream=lambda blocks: Processor(), **options))
+        made.append(Members(*arguments, stream=lambda blocks: CpuStream(), **options))
         return made[-1]
 
     yield make
@@ -202,7 +202,7 @@ def test_slots_that_were_taken_away_are_used_again_when_they_are_given_back(ring
     survivors = (MemberId(0, 1), MemberId(2, 1))
     members.check(members.reduce(2, SIZES, members=survivors, seed=2))
     if right.grants.revoked:
-        right._keep(Gone(victim, "NIXL_ERR_BACKEND"))
+        right._handle_outside_round(Gone(victim, "NIXL_ERR_BACKEND"))
         assert len(right.grants.reserved) == 1 and not right.grants.spare, (
             "who is cut off may still write there"
         )
@@ -216,10 +216,10 @@ def test_who_cannot_be_reached_may_write_until_it_has_a_successor(ring, status):
     one, cut_off = ring(2).all[MemberId(0, 1)], MemberId(1, 1)
     one.grants.grant(Writer(cut_off, 1), ())
     one.grants.revoke()
-    one._keep(Gone(cut_off, status))
+    one._handle_outside_round(Gone(cut_off, status))
     assert len(one.grants.reserved) == 1 and not one.grants.spare
     one._cards[MemberId(1, 2)] = b""
-    one._keep(Gone(cut_off, status))
+    one._handle_outside_round(Gone(cut_off, status))
     assert not one.grants.reserved and len(one.grants.spare) == 1
 
 
@@ -374,7 +374,7 @@ def test_slots_come_back_from_a_process_that_died_unnoticed(ring, loop, same_hos
     members.check(members.reduce(3, SIZES, members=(MemberId(0, 1), right.me)))
     assert bool(right.grants.reserved) != same_host, "a PID says nothing about another host"
     if not same_host:
-        right._keep(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
+        right._handle_outside_round(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
         for round, later_s in ((4, 2 * DRAIN_S), (5, CUT_DRAIN_S), (6, CUT_DRAIN_S + DRAIN_S)):
             right._clock = right.grants._clock = lambda later_s=later_s: time.monotonic() + later_s
             members.check(members.reduce(round, SIZES, members=(MemberId(0, 1), right.me)))
@@ -387,7 +387,7 @@ def test_a_reset_connection_does_not_free_the_slots_of_a_live_writer(ring, loop,
     members, absent = ring(3, loop=loop, quiet=5.0), MemberId(1, 1)
     right = leave_slots_to(members, absent)
     others = (MemberId(0, 1), right.me)
-    right._keep(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
+    right._handle_outside_round(Gone(absent, "NIXL_ERR_REMOTE_DISCONNECT"))
     members.check(members.reduce(3, SIZES, members=others))
     assert Writer(absent, 1) in right.grants.reserved
     if replaced:
@@ -409,7 +409,7 @@ def test_slots_come_back_from_a_writer_that_could_not_be_met_again(ring):
         meet(peer, card)
 
     right.wire.meet = refuse
-    right._keep(Gone(absent, "NIXL_ERR_BACKEND"))
+    right._handle_outside_round(Gone(absent, "NIXL_ERR_BACKEND"))
     with pytest.raises(Failure):
         right.meet(absent, members.all[absent].card)
     members.add(MemberId(1, 2))

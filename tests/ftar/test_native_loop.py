@@ -15,7 +15,7 @@ import torch
 
 from ftruntime.ftar import Failure, NativeLoop, Patience, backends
 from ftruntime.ftar.device.flags import FIELDS
-from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.sum_buffers import MAX_BUFFERS, SumBuffers
 from ftruntime.ftar.grants import CUT_DRAIN_S
 from ftruntime.ftar.native import loop as native_loop
@@ -35,7 +35,7 @@ A, B, C = (MemberId(replica, 1) for replica in range(3))
 
 
 def ring(count, **options):
-    return contextlib.closing(Members(count, loop="native", stream=lambda blocks: Processor(), **options))
+    return contextlib.closing(Members(count, loop="native", stream=lambda blocks: CpuStream(), **options))
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -194,7 +194,7 @@ def test_without_a_compiler_a_cpu_falls_back_unless_the_loop_is_asked_for(monkey
     gc.collect()  # loops of earlier tests need the library to be freed
     monkeypatch.setattr(native_loop, "library", missing)
     backends._check_system("cpu")
-    with contextlib.closing(Members(1, stream=lambda blocks: Processor())) as members:
+    with contextlib.closing(Members(1, stream=lambda blocks: CpuStream())) as members:
         assert backends._native_loop(A, members.all[A].engine) is None
     assert "polls in Python" in capfd.readouterr().err
     for value, message in (("native", "no compiler"), ("c++", "write native or python")):

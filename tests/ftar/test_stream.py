@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ftruntime.ftar.device import stream
 from ftruntime.ftar.device.engine import Engine
-from ftruntime.ftar.device.processor import Processor
+from ftruntime.ftar.device.processor import CpuStream
 
 
 class Broken:
@@ -33,10 +33,10 @@ def test_a_kernel_that_fails_is_noticed_while_its_round_goes_on(monkeypatch):
     monkeypatch.setattr(torch.cuda, "Stream", Broken)
     monkeypatch.setattr(torch.cuda, "Event", Broken)
     monkeypatch.setattr(stream, "LOOKS_EVERY_S", 0.0)
-    cuda = stream.Cuda("cuda:0")
+    cuda = stream.CudaStream("cuda:0")
     assert [cuda.failure is None for _ in range(4)] == [True, True, False, False]
     monkeypatch.setattr(stream, "LOOKS_EVERY_S", 1e6)
-    cuda = stream.Cuda("cuda:0")
+    cuda = stream.CudaStream("cuda:0")
     assert [cuda.failure for _ in range(9)] == [None] * 9, "the device is asked now and then"
 
 
@@ -54,8 +54,8 @@ class Asked(TorchDispatchMode):
 
 def test_nothing_is_under_way_in_slots_that_a_neighbour_may_write_to():
     """Zeros that a device writes when it comes to it would take the place of chunks that have come."""
-    with contextlib.closing(Engine(Processor(), 2, 64, blocks=1)) as engine, Asked() as asked:
-        assert engine.more_slots().shape == (2, 64)
+    with contextlib.closing(Engine(CpuStream(), 2, 64, blocks=1)) as engine, Asked() as asked:
+        assert engine.allocate_slots().shape == (2, 64)
     assert set(asked.names) <= {"empty", "view"}
 
 
@@ -67,5 +67,5 @@ def test_who_catches_up_waits_for_the_device(monkeypatch, kind, waits):
         synchronize = staticmethod(lambda: waited.append(1))
 
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda device: Present)
-    stream.catch_up(torch.device(kind))
+    stream.synchronize_stream(torch.device(kind))
     assert len(waited) == waits

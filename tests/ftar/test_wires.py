@@ -14,7 +14,7 @@ import torch
 from conformance.wires import WireConformance
 from conformance.wires.suite import End, until
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
-from ftruntime.ftar.transport.nixl_wire import EARLY, NUMBER, Card, _Stream
+from ftruntime.ftar.transport.nixl_wire import EARLY, NUMBER, NixlCard, _Stream
 from ftruntime.ftar.transport.wire import Gone, WireError, encode
 from ftruntime.ftar.transport.wire_errors import error_class, is_dead
 from ftruntime.protocol.errors import ErrorClass
@@ -42,7 +42,7 @@ class TestNixlWire(WireConformance):
 
     def test_a_neighbour_that_cannot_be_reached_is_no_fault_of_this_rank(self, pair):
         one, other = pair
-        card = msgspec.msgpack.decode(other.wire.card, type=Card)
+        card = msgspec.msgpack.decode(other.wire.card, type=NixlCard)
         for metadata in (b"", b"nonsense", card.metadata[:-9]):
             spoilt = msgspec.structs.replace(card, agent="another", metadata=metadata)
             with pytest.raises(WireError) as refused:

@@ -18,7 +18,7 @@ WIDE: Final = {2: np.uint16, 4: np.uint32}
 
 
 def checksum(data: npt.NDArray[Any] | memoryview, item: int) -> int:
-    """The checksum of a chunk of elements of ``item`` bytes (2 or 4)."""
+    """Return the checksum of a chunk whose elements have ``item`` bytes (2 or 4)."""
     words = np.frombuffer(data, WIDE[item]).astype(np.uint32)
     places = np.arange(len(words), dtype=np.uint32) * np.uint32(MIX_INDEX)
     mixed = (words ^ places) * np.uint32(MIX_WORD)

@@ -1,4 +1,4 @@
-"""What FTAR needs of the CUDA driver that torch does not offer, and the systems on which it cannot run."""
+"""Calls the CUDA driver for what torch does not offer, and refuses systems on which FTAR cannot run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ REMEDY: Final = "set FTHSDP_SUMS=nccl"
 
 @functools.cache
 def driver() -> Any:
-    """libcuda, or None where there is none."""
+    """Return the loaded libcuda, or None if it is not installed."""
     try:
         return ctypes.CDLL("libcuda.so.1")
     except OSError:
@@ -39,7 +39,7 @@ def ignore_graph_captures() -> None:
 
 
 def active_context() -> int:
-    """The primary context of a GPU that this process uses; 0 if it uses none."""
+    """Return the primary CUDA context of a GPU that this process uses, or 0 if it uses none."""
     count, device, flags, active = (ctypes.c_int() for _ in range(4))
     context = ctypes.c_void_p()
     if driver() is None or driver().cuDeviceGetCount(ctypes.byref(count)):
@@ -54,8 +54,10 @@ def active_context() -> int:
 
 
 def pin(array: Any, context: int) -> Any:
-    """Pin ``array``, a view of mapped pages, until it is collected; returns it. Raises MemoryError."""
-    address, size = ctypes.c_void_p(array.ctypes.data), ctypes.c_size_t(array.nbytes)
+    """Pin ``array``, a view of mapped pages, until it is garbage-collected, and return it. Raises MemoryError
+    if CUDA refuses."""
+    address = ctypes.c_void_p(array.ctypes.data)
+    size = ctypes.c_size_t(array.nbytes)
     if status := _in_context(context, "cuMemHostRegister_v2", address, size, REGISTER_PORTABLE):
         raise MemoryError(f"{array.nbytes} bytes of pinned memory: CUDA error {status}")
     weakref.finalize(array, _unpin, context, address, array.base, os.getpid()).atexit = False
@@ -63,7 +65,7 @@ def pin(array: Any, context: int) -> Any:
 
 
 def _unpin(context: int, address: ctypes.c_void_p, pages: object, pid: int) -> None:
-    """``pages`` stay mapped until this has run."""
+    """Unregister pinned memory. The argument ``pages`` only keeps the memory mapped until this has run."""
     if pid == os.getpid():
         _in_context(context, "cuMemHostUnregister", address)
 
@@ -77,7 +79,7 @@ def _in_context(context: int, function: str, *arguments: object) -> int:
 
 
 def require_supported(index: int) -> None:
-    """Raises ConfigError if FTAR's kernel would hang on GPU ``index``, or could read stale data."""
+    """Raise ConfigError if FTAR's kernel would hang on GPU ``index``, or could read stale data there."""
     if (blocking := os.environ.get("CUDA_LAUNCH_BLOCKING", "")) not in ("", "0"):
         reason = "FTAR's kernel waits for the host, so its launch would not return"
         raise ConfigError(f"CUDA_LAUNCH_BLOCKING={blocking}: {reason}; unset it, or {REMEDY}")
@@ -90,7 +92,8 @@ def require_supported(index: int) -> None:
 
 
 def _needs_flush(index: int) -> str:
-    """Why a running kernel may miss an RDMA write that the host saw complete; empty if it cannot."""
+    """Return why a running kernel on GPU ``index`` may miss an RDMA write that the host saw complete, or ""
+    if it cannot."""
     if (major := _attribute(index, CAPABILITY_MAJOR)) < 9:
         return f"has compute capability {major}.x"
     if _attribute(index, USES_HOST_PAGE_TABLES):  # flags and data then reach the GPU by different links
@@ -101,7 +104,8 @@ def _needs_flush(index: int) -> str:
 
 
 def _attribute(index: int, attribute: int) -> int:
-    device, value = ctypes.c_int(), ctypes.c_int()
+    device = ctypes.c_int()
+    value = ctypes.c_int()
     status = (
         driver().cuInit(0)
         or driver().cuDeviceGet(ctypes.byref(device), index)

@@ -1,4 +1,5 @@
-"""One rank's data plane: slots, the queue of operations, and the kernels that carry them out (docs/ftar.md).
+"""One rank's data plane: its slots, the queue of operations, and the kernels that execute them
+(docs/ftar.md).
 
 The protocol decides which chunk to take and which to give (``Post``), and treats that as done. The kernel
 does it later, so the dependent transfer and acknowledgement wait here for the kernel. To other members this
@@ -24,8 +25,8 @@ from ftruntime.protocol.layout import Layout, layout
 
 from . import kernels
 from .flags import ABSENT, EXACT_BYTES, OWN, RECEIVED, SENT, UNIT, ZEROS, padded, shared
-from .processor import Processor
-from .stream import Stream, catch_up
+from .processor import CpuStream
+from .stream import Stream, synchronize_stream
 from .sum_buffers import allocate
 
 DTYPES: Final = {
@@ -37,12 +38,12 @@ TILE_BYTES: Final = 32 << 10  # a block's tile, as float32: more would not fit i
 
 
 class Engine:
-    """Buffers and kernels of one rank, made once and used for every round.
+    """Owns the slots and launches the kernels of one rank. It is made once and serves every round.
 
-    slots, chunk_bytes:  C and S of the ring; a chunk is a multiple of 16 bytes
-    first:               of the round: the number of each bucket's first operation, and of the end
+    slots, chunk_bytes:  the number C and the size S of slots; S is a multiple of 16 bytes
+    first:               the number of each bucket's first operation in this round, then the end
     sent, received:      the slots, bytes [C, S] on the device, which the wire reads and writes
-    checker:             a stream for checking what arrives; chunks have checksums if there is one
+    checker:             a stream that verifies received chunks; without one, chunks have no checksums
     wire_dtype:          "bfloat16" halves what float32 gradients send; empty: the type of the gradients
     on_host:             a CPU does the kernel's work, and no call can block on a device
     Raises ConfigError for sizes and types that the kernels cannot do.
@@ -64,14 +65,16 @@ class Engine:
     ) -> None:
         self.dtypes = (dtype, wire_dtype or dtype)
         _check(slots, chunk_bytes, *self.dtypes, checker is not None)
-        self.slots, self.chunk_bytes, self.blocks = slots, chunk_bytes, blocks
+        self.slots = slots
+        self.chunk_bytes = chunk_bytes
+        self.blocks = blocks
         self.dtype, self.item, _ = DTYPES[dtype]
         self._stream = stream
         capacity = 1 << (4 * slots).bit_length()  # each slot is one give and one take, at both neighbours
         self.flags, self._memory = shared(capacity, blocks, stream.pinned)
-        self.device = torch.empty(0, device=device).device  # with its index
-        self.on_host = isinstance(stream, Processor) and self.device.type == "cpu"
-        self.sent, self.received = self.more_slots(), self.more_slots()
+        self.device = torch.empty(0, device=device).device  # resolves the device's index
+        self.on_host = isinstance(stream, CpuStream) and self.device.type == "cpu"
+        self.sent, self.received = self.allocate_slots(), self.allocate_slots()
         self._constants = {
             wire: kernel_constants(dtype, wire, capacity, blocks, threads, tile_bytes) for wire in self.dtypes
         }
@@ -102,17 +105,17 @@ class Engine:
 
     @property
     def expired(self) -> bool:
-        """A kernel of this round has given up waiting for the host."""
+        """Whether a kernel of this round has given up waiting for the host."""
         return self.flags.expired_epoch >= self._epoch
 
     @property
     def checked(self) -> bool:
-        """Chunks carry checksums."""
+        """Whether chunks carry checksums."""
         return self._checker is not None
 
     @property
     def broken(self) -> BaseException | None:
-        """Why kernels cannot go on, if one failed."""
+        """The error of a kernel that has failed, or None."""
         return self._stream.failure or (self._checker.failure if self._checker is not None else None)
 
     # -- a round ------------------------------------------------------------------------------
@@ -124,9 +127,12 @@ class Engine:
         grads: Sequence[torch.Tensor] | None,
         sums: Sequence[torch.Tensor],
     ) -> None:
-        """A round as ring member ``index``. ``grads`` and ``sums`` are bytes, a tensor a bucket, padded to
-        16. Without ``grads`` the own shares are zeros, which are read from nowhere. An entry of
-        ``grads`` is looked up when its bucket is ready."""
+        """Begin a round as ring member ``index``.
+
+        ``grads`` and ``sums`` have one byte tensor for each bucket, padded to 16 bytes. An entry of ``grads``
+        is looked up only when its bucket is ready. If ``grads`` is None, this rank contributes zeros without
+        reading any memory.
+        """
         assert not self._open, "the round before has not ended"
         assert (geometry.slots, geometry.chunk_bytes) == (self.slots, self.chunk_bytes), "another geometry"
         self._contributing = grads is not None
@@ -135,7 +141,8 @@ class Engine:
         for tensor, size in zip(sums, geometry.buckets, strict=True):
             if len(tensor) < padded(size) or tensor.data_ptr() % UNIT:
                 raise ValueError(f"the sums of a bucket of {size} bytes must be aligned and padded to {UNIT}")
-        self._geometry, self._layout = geometry, layout(geometry, index)
+        self._geometry = geometry
+        self._layout = layout(geometry, index)
         self._epoch += 1
         self._open = True
         self._launched = self._current = 0
@@ -146,7 +153,7 @@ class Engine:
         self._kept = [deque() for _ in geometry.buckets]
 
     def wire_item(self, bucket: int) -> int:
-        """Bytes of an element of ``bucket`` in the slots."""
+        """Return the bytes that an element of ``bucket`` takes in the slots and on the wire."""
         return DTYPES[self._wire_dtype(bucket)][1]
 
     def _wire_dtype(self, bucket: int) -> str:
@@ -154,9 +161,12 @@ class Engine:
         return self.dtypes[0 if exact else 1]
 
     def buffers(self, bucket: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """(gradient, sums) of ``bucket``, which is ready. A gradient that is not aligned or not padded is
-        copied to the sums and summed in place: another variant of the kernel must not be loaded now (!)."""
-        own, kept, size = self._grads[bucket], self._sums[bucket], self._geometry.buckets[bucket]
+        """Return the gradient and the sums of ``bucket``, which must be ready. A gradient that is not aligned
+        or not padded is copied to the sums and summed in place, because another variant of the kernel must
+        not be loaded now (!)."""
+        own = self._grads[bucket]
+        kept = self._sums[bucket]
+        size = self._geometry.buckets[bucket]
         assert len(own) >= size, f"the gradient of bucket {bucket} has {len(own)} of {size} bytes"
         readable = own.untyped_storage().nbytes() - own.storage_offset()
         if readable >= padded(size) and own.data_ptr() % UNIT == 0:
@@ -202,12 +212,14 @@ class Engine:
             self._current += 1
 
     def _in_wire_units(self, words: tuple[int, ...]) -> tuple[int, ...]:
-        """A unit is a fixed number of elements, so a slot has more units when elements are narrower."""
+        """Convert an operation's slot offsets to units of the wire's dtype. A unit is a fixed number of
+        elements, so a slot has more units when elements are narrower."""
         factor = self.item // self.wire_item(self._current)
         return tuple(w * factor if w > 0 and at in (RECEIVED, SENT) else w for at, w in enumerate(words))
 
     def keep(self, bucket: int) -> None:
-        """In a round of one member the own gradient is the sum. ``bucket`` is ready."""
+        """Queue a copy of the ready ``bucket``'s gradient to its sums, for a round that has only one
+        member."""
         size = self._geometry.buckets[bucket]
         if size:
             own = 0 if self._contributing else ZEROS
@@ -218,29 +230,30 @@ class Engine:
         return number < self.flags.published and number < self.flags.done
 
     def checksum(self, number: int) -> int:
-        """The checksum of the chunk that operation ``number`` produced."""
+        """Return the checksum of the chunk that operation ``number`` produced."""
         return self.flags.checksum(number)
 
     def complete_up_to(self, bucket: int) -> bool:
-        """Every operation of buckets 0 .. ``bucket`` is done."""
+        """Return whether every operation of buckets 0 to ``bucket`` is done."""
         return self.first[0] == self.first[bucket + 1] or self.is_done(self.first[bucket + 1] - 1)
 
     @property
     def complete(self) -> bool:
-        """Every operation of the round is done."""
+        """Whether every operation of the round is done."""
         return self.complete_up_to(len(self.first) - 2)
 
-    def more_slots(self) -> torch.Tensor:
-        """Allocate C slots and wait for queued device work (!). A neighbour's writes are not ordered with
-        that work, so a late device write could overwrite a received chunk."""
+    def allocate_slots(self) -> torch.Tensor:
+        """Allocate a set of slots, and wait for queued device work (!). A neighbour's writes are not ordered
+        with that work, so a late device write could overwrite a received chunk."""
         made = allocate(self.slots * self.chunk_bytes, self.device).view(self.slots, -1)
-        catch_up(self.device)
+        synchronize_stream(self.device)
         return made
 
-    def other_slots(self, spare: torch.Tensor) -> torch.Tensor:
-        """Receive with ``spare`` from the next round on; returns the previous slots."""
+    def swap_receive_slots(self, spare: torch.Tensor) -> torch.Tensor:
+        """Use ``spare`` as the receive slots from the next round on, and return the previous slots."""
         assert not self._open or self._launched == 0, "kernels read the slots that they were launched with"
-        old, self.received = self.received, spare
+        old = self.received
+        self.received = spare
         return old
 
     # -- received chunks  -----------------------------------------------------------------------
@@ -249,7 +262,8 @@ class Engine:
         """Start checksumming ``size`` bytes of receive slot ``slot``; returns the check's number."""
         source = slot * self._slot_units
         number = self._checks.publish((source, ABSENT, ABSENT, ABSENT, size // self.item, 1))
-        received, sent = self.received.view(self.dtype), self.sent.view(self.dtype)
+        received = self.received.view(self.dtype)
+        sent = self.sent.view(self.dtype)
         arguments = (*self._check_memory, received, sent, sent, sent, number, number + 1, 1)
         assert self._checker is not None, "chunks have no checksums here"
         self._checker.launch(kernels.reduce_bucket, 1, arguments, self._check_constants)
@@ -273,16 +287,18 @@ class Engine:
 
     @property
     def ended(self) -> bool:
-        """No kernel touches slots, gradients or sums any more: they may be used again."""
+        """Whether all kernels have ended, so that slots, gradients and sums may be used again."""
         return self._stream.idle and (self._checker is None or self._checker.idle)
 
     def finish(self) -> None:
-        """After ``ended``: ready for the next round."""
+        """Prepare for the next round. Call it once ``ended`` is true."""
         self.flags.skip()
-        self._open, self._grads, self._sums = False, [], []
+        self._open = False
+        self._grads = []
+        self._sums = []
 
     def close(self) -> None:
-        """End; a round that is open is aborted."""
+        """Abort the open round, if there is one, and close the streams."""
         self.abort()
         self._stream.close()
         if self._checker is not None:
@@ -290,8 +306,8 @@ class Engine:
 
 
 def operations(geometry: Geometry) -> list[int]:
-    """How many operations each bucket takes at a member: its own shares, and every chunk that comes; or one
-    copy, where there is no other member."""
+    """Return the number of operations that a member executes for each bucket: one for each chunk that it
+    originates, and one for each that it receives. A sole member makes a single copy."""
     if geometry.members == 1:
         return [int(size > 0) for size in geometry.buckets]
     counts = [0] * len(geometry.buckets)
@@ -303,11 +319,13 @@ def operations(geometry: Geometry) -> list[int]:
 def operation(
     table: Layout, geometry: Geometry, item: int, take: int, give: int, checked: bool
 ) -> tuple[int, ...]:
-    """The words of an operation in the queue (``flags.py``)."""
+    """Return the queue entry (see ``flags.py``) that consumes chunk ``take`` and produces chunk ``give``."""
     slot_units = geometry.chunk_bytes // UNIT
     if take < 0:
         spot = table.sent[give]
-        received, own, kept = ABSENT, spot.start // UNIT, ABSENT
+        received = ABSENT
+        own = spot.start // UNIT
+        kept = ABSENT
     else:
         spot = table.received[take]
         received = (take % geometry.slots) * slot_units
@@ -320,12 +338,16 @@ def operation(
 def kernel_constants(
     dtype: str, wire_dtype: str, queue: int, blocks: int, threads: int, tile_bytes: int
 ) -> dict[str, Any]:
-    """The compile-time arguments of ``kernels.reduce_bucket``."""
+    """Return the compile-time arguments of ``kernels.reduce_bucket``."""
     item = DTYPES[dtype][1]
     return {
-        "QUEUE": queue, "BLOCKS": blocks, "TILE": tile_bytes // 4, "UNIT": UNIT // item,
-        "THREADS": threads, "WORD": DTYPES[wire_dtype][2],
-    }  # fmt: skip
+        "QUEUE": queue,
+        "BLOCKS": blocks,
+        "TILE": tile_bytes // 4,
+        "UNIT": UNIT // item,
+        "THREADS": threads,
+        "WORD": DTYPES[wire_dtype][2],
+    }
 
 
 def _check(slots: int, chunk_bytes: int, dtype: str, wire_dtype: str, checked: bool) -> None:

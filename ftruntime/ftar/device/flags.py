@@ -30,7 +30,7 @@ TAIL: Final = 0
 ABORT: Final = 1
 PULSE: Final = 2
 DEADLINE: Final = 3
-HEADS: Final = LINE  # of block 0; each block has a line
+HEADS: Final = LINE  # the HEAD of block 0; each block has its own cache line
 EXPIRED: Final = HEADS + 1
 DEFAULT_DEADLINE_S: Final = 60.0
 
@@ -46,17 +46,18 @@ Words = npt.NDArray[np.int64]
 
 
 def padded(size: int) -> int:
-    """``size`` bytes, rounded up to whole units."""
+    """Round ``size`` bytes up to a multiple of ``UNIT``."""
     return -(-size // UNIT) * UNIT
 
 
 def words_of_flags(blocks: int) -> int:
-    """How many words TAIL, ABORT and the heads of ``blocks`` thread blocks take."""
+    """Return the length, in words, of the flags for a kernel with ``blocks`` thread blocks."""
     return HEADS + blocks * LINE
 
 
 class Flags:
-    """The host's side of ``flags``, ``queue`` and ``sums``, all of them memory that the kernel sees.
+    """The host's access to the ``flags``, the operation ``queue`` and the checksums ``sums``, which it shares
+    with the kernel.
 
     flags:  int64[words_of_flags(blocks)];  queue: int64[slots, FIELDS];  sums: int64[slots, blocks]
     """
@@ -65,16 +66,19 @@ class Flags:
         assert len(flags) == words_of_flags(blocks), "flags are of another number of blocks"
         assert len(queue) == len(sums) and queue.shape[1] == FIELDS and sums.shape[1] == blocks
         assert len(queue) & (len(queue) - 1) == 0, "the kernel finds an operation's place by its low bits"
-        self._flags, self._queue, self._sums, self._blocks = flags, queue, sums, blocks
+        self._flags = flags
+        self._queue = queue
+        self._sums = sums
+        self._blocks = blocks
         self._heads = flags.data[HEADS::LINE]
         self._expired = flags.data[EXPIRED::LINE]
         self._fence = threading.Lock()
-        self._over = 0  # operations 0 .. n-1 were of rounds that are over
+        self._over = 0  # the number of operations in rounds that have ended
         self.set_deadline(DEFAULT_DEADLINE_S)
 
     @property
     def published(self) -> int:
-        """Operations 0 .. n-1 were handed to the kernel, by ``publish`` or by the native loop."""
+        """The number of operations handed to the kernel so far, by ``publish`` or by the native loop."""
         return int(self._flags[TAIL])
 
     @published.setter
@@ -98,12 +102,12 @@ class Flags:
 
     @property
     def capacity(self) -> int:
-        """Operations that may be published and not done."""
+        """The maximum number of operations that may be published and not yet done."""
         return len(self._queue)
 
     @property
     def done(self) -> int:
-        """Operations 0 .. n-1 are done by all blocks, or belong to kernels that were aborted."""
+        """The number of leading operations that all blocks have done, or whose kernels were aborted."""
         return max(self._over, min(self._heads))
 
     def publish(self, fields: tuple[int, ...]) -> int:
@@ -116,7 +120,8 @@ class Flags:
         return number
 
     def checksum(self, number: int) -> int:
-        """The checksum of completed operation ``number``; valid until ``capacity`` more are published."""
+        """Return the checksum of completed operation ``number``. It is available until ``capacity`` more
+        operations are published."""
         assert number < self.done and self.published - number <= len(self._queue)
         return int(self._sums[number % len(self._queue)].sum()) & 0xFFFFFFFF
 
@@ -137,12 +142,14 @@ class Flags:
 
 
 def shared(capacity: int, blocks: int, pin: bool) -> tuple[Flags, tuple[Any, Any, Any]]:
-    """Fresh flags for ``blocks`` thread blocks, and the tensors (queue, flags, sums) for the kernel."""
+    """Allocate the memory that host and kernel share. Return the host's ``Flags``, and the tensors (queue,
+    flags, sums) to pass to a kernel with ``blocks`` thread blocks."""
     import torch
 
     def words(count: int) -> Any:
         return torch.zeros(count, dtype=torch.int64, pin_memory=pin)
 
     queue = words(capacity * FIELDS).view(capacity, FIELDS)
-    flags, sums = words(words_of_flags(blocks)), words(capacity * blocks).view(capacity, blocks)
+    flags = words(words_of_flags(blocks))
+    sums = words(capacity * blocks).view(capacity, blocks)
     return Flags(flags.numpy(), queue.numpy(), sums.numpy(), blocks), (queue, flags, sums)

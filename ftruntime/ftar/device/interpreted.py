@@ -20,7 +20,7 @@ _ready: set[Any] = set()
 
 
 def run(kernel: Any, *arguments: Any, **constants: Any) -> None:
-    """One thread block of ``kernel``, on this thread; returns when it has ended."""
+    """Run one thread block of ``kernel`` on the calling thread, and return when it has ended."""
     function = _function(kernel)
     given = inspect.getcallargs(function, *arguments, **constants)
     converted = {
@@ -31,7 +31,7 @@ def run(kernel: Any, *arguments: Any, **constants: Any) -> None:
 
 
 def _function(kernel: Any) -> Any:
-    """The kernel as a Python function. Raises TypeError if the kernel is not interpreted."""
+    """Return the kernel as a Python function. Raises TypeError if the kernel is not interpreted."""
     if not isinstance(kernel, interpreter.InterpretedFunction):
         raise TypeError("kernels are compiled: set TRITON_INTERPRET=1 before they are imported")
     with _lock:

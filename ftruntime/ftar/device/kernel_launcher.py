@@ -1,4 +1,5 @@
-"""All calls to the device in a round: event queries, launches, and the wait for kernels to end.
+"""Makes all of a round's calls to the device: event queries, kernel launches, and the wait for kernels to
+end.
 
 Any CUDA call can block while another thread synchronises the device, which waits for FTAR's kernel, which
 waits for the polling loop. So these calls have a thread of their own, and nothing that feeds or aborts a
@@ -23,14 +24,16 @@ from .stream import thread_setup
 WATCH_S: Final = 20e-3  # between checks of the device when all buckets are launched
 
 
-class Launcher:
+class KernelLauncher:
     """Launches the kernels of ``engine``, which must end within ``limit_s`` of an abort."""
 
     def __init__(self, engine: Engine, limit_s: float) -> None:
-        self._engine, self._limit_s = engine, limit_s
+        self._engine = engine
+        self._limit_s = limit_s
         self._round: tuple[Summing, Callable[[int], object]] | None = None
         self._failure: Failure | None = None
-        self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._stopping = threading.Event()
+        self._stopped = threading.Event()
         self._inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.launched = 0
         if not engine.on_host:
@@ -38,14 +41,16 @@ class Launcher:
 
     def begin(self, wanted: Summing, launch: Callable[[int], object]) -> None:
         """Have ``launch`` called for each bucket, in order, when the device has passed its event."""
-        self._round, self.launched = (wanted, launch), 0
+        self._round = (wanted, launch)
+        self.launched = 0
         if not self._engine.on_host:
             self._stopping.clear()
             self._stopped.clear()
             self._inbox.put(thread_setup(self._engine.device))
 
     def poll(self) -> None:
-        """Call often: it shows the kernel that its host is alive. Raises Failure."""
+        """Signal to the kernel that its host is alive; call this often. Raises Failure if a launch failed or
+        the kernel gave up waiting."""
         self._engine.flags.pulse()
         if self._engine.on_host:
             self._launch_ready()
@@ -56,7 +61,8 @@ class Launcher:
             raise failure(ErrorClass.TRANSIENT, reason)
 
     def end(self) -> None:
-        """After the engine's abort: wait for its kernels, and finish the round. Raises Failure."""
+        """Wait for the kernels to end after the engine's abort, and finish the round. Raises Failure if they
+        hang or have failed."""
         if self._engine.on_host:
             self._await_kernels()
         elif self._round is not None:
@@ -94,7 +100,7 @@ class Launcher:
         self._await_kernels()
 
     def _launch_ready(self) -> bool:
-        """Returns whether all buckets are launched."""
+        """Launch the buckets that have become ready, and return whether all buckets are launched."""
         assert self._round is not None, "no round has begun"
         wanted, launch = self._round
         while self.launched < len(wanted.sums) and is_there(wanted, self.launched):
@@ -105,7 +111,8 @@ class Launcher:
         return self.launched == len(wanted.sums)
 
     def _await_kernels(self) -> None:
-        until, idle = time.monotonic() + self._limit_s, 0
+        until = time.monotonic() + self._limit_s
+        idle = 0
         while not self._engine.ended:
             if time.monotonic() > until:
                 raise self._hung()

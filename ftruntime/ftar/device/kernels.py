@@ -1,4 +1,4 @@
-"""FTAR's data plane on a GPU: a kernel that carries out the operations of a bucket (docs/ftar.md).
+"""The Triton kernel that executes the operations of one gradient bucket (docs/ftar.md).
 
 Each thread block does its own tiles of every operation, and reports progress to the host, so blocks never
 wait for one another. An operation reads what was received, adds the own share, and stores the result in a
@@ -25,12 +25,19 @@ LINE = tl.constexpr(f.LINE)
 HEADS = tl.constexpr(f.HEADS)
 TAIL = tl.constexpr(f.TAIL)
 ABORT = tl.constexpr(f.ABORT)
-PULSE, DEADLINE, EXPIRED = tl.constexpr(f.PULSE), tl.constexpr(f.DEADLINE), tl.constexpr(f.EXPIRED)
+PULSE = tl.constexpr(f.PULSE)
+DEADLINE = tl.constexpr(f.DEADLINE)
+EXPIRED = tl.constexpr(f.EXPIRED)
 FIELDS = tl.constexpr(f.FIELDS)
-RECEIVED, OWN, SENT = tl.constexpr(f.RECEIVED), tl.constexpr(f.OWN), tl.constexpr(f.SENT)
-KEPT, ELEMENTS, CHECK = tl.constexpr(f.KEPT), tl.constexpr(f.ELEMENTS), tl.constexpr(f.CHECK)
+RECEIVED = tl.constexpr(f.RECEIVED)
+OWN = tl.constexpr(f.OWN)
+SENT = tl.constexpr(f.SENT)
+KEPT = tl.constexpr(f.KEPT)
+ELEMENTS = tl.constexpr(f.ELEMENTS)
+CHECK = tl.constexpr(f.CHECK)
 ABSENT = tl.constexpr(f.ABSENT)
-MIX_INDEX, MIX_WORD = tl.constexpr(checksum.MIX_INDEX), tl.constexpr(checksum.MIX_WORD)
+MIX_INDEX = tl.constexpr(checksum.MIX_INDEX)
+MIX_WORD = tl.constexpr(checksum.MIX_WORD)
 NAN = tl.constexpr(0x7FC00000)
 
 INTERPRETED: bool = knobs.runtime.interpret
@@ -75,28 +82,34 @@ else:
 
 
 @device
-def of_lane(values, lane, which):
-    """One thread's value, for all threads: warps that read a flag or the clock themselves could disagree."""
+def broadcast_from(values, lane, which):
+    """Broadcast the value of thread ``which`` to all threads. Warps that each read a flag or the clock
+    themselves could disagree."""
     return tl.sum(tl.where(lane == which, values, 0), axis=0)
 
 
 @device
-def look(flags, lane):
-    """(TAIL, ABORT, PULSE)."""
+def read_flags(flags, lane):
+    """Read the host's flags TAIL, ABORT and PULSE."""
     line = tl.load(flags + lane, mask=lane <= PULSE, other=0, volatile=True)
-    return of_lane(line, lane, TAIL), of_lane(line, lane, ABORT), of_lane(line, lane, PULSE)
+    return (
+        broadcast_from(line, lane, TAIL),
+        broadcast_from(line, lane, ABORT),
+        broadcast_from(line, lane, PULSE),
+    )
 
 
 @device
 def await_operation(flags, lane, block, op, epoch, deadline_ns):
-    """True when ``op`` is published; False if the launch is aborted, or the host stops for too long."""
-    tail, aborted, pulse = look(flags, lane)
-    since_ns = of_lane(clock_ns(), lane, 0)
+    """Wait until operation ``op`` is published, and return True. Return False if the launch is aborted, or if
+    the host stops for longer than ``deadline_ns``."""
+    tail, aborted, pulse = read_flags(flags, lane)
+    since_ns = broadcast_from(clock_ns(), lane, 0)
     now_ns = since_ns
     while (tail <= op) & (aborted < epoch) & (now_ns - since_ns <= deadline_ns):
         rest()
-        now_ns = of_lane(clock_ns(), lane, 0)
-        tail, aborted, latest = look(flags, lane)
+        now_ns = broadcast_from(clock_ns(), lane, 0)
+        tail, aborted, latest = read_flags(flags, lane)
         since_ns = tl.where(latest == pulse, since_ns, now_ns)
         pulse = latest
     if (tail <= op) & (aborted < epoch):
@@ -106,7 +119,8 @@ def await_operation(flags, lane, block, op, epoch, deadline_ns):
 
 @device
 def converted(values, TO: tl.constexpr):
-    """From or to float32. bfloat16 by its bits, so that GPU, interpreter and torch round alike."""
+    """Convert ``values`` from or to float32. bfloat16 is rounded with integer operations, so that GPU,
+    interpreter and torch give the same bits."""
     if values.dtype == TO:
         result = values
     elif values.dtype == tl.bfloat16:
@@ -130,10 +144,19 @@ def mixed(result, at, WORD: tl.constexpr):
 
 @device
 def carry_out(
-    place, received, sent, own, kept, block,
-    BLOCKS: tl.constexpr, TILE: tl.constexpr, UNIT: tl.constexpr, WORD: tl.constexpr,
-):  # fmt: skip
-    """The block's tiles of the operation at ``place``; returns its part of the checksum (0: none wanted)."""
+    place,
+    received,
+    sent,
+    own,
+    kept,
+    block,
+    BLOCKS: tl.constexpr,
+    TILE: tl.constexpr,
+    UNIT: tl.constexpr,
+    WORD: tl.constexpr,
+):
+    """Execute this block's tiles of the operation at ``place`` in the queue. Return the block's part of the
+    checksum, or 0 if none was requested."""
     source = tl.load(place + RECEIVED, volatile=True)
     share = tl.load(place + OWN, volatile=True)
     slot = tl.load(place + SENT, volatile=True)
@@ -182,16 +205,17 @@ def reduce_bucket(
     kept,  # the bucket's sums
     first: tl.int64,  # number of the bucket's first operation
     end: tl.int64,  # number after its last one
-    epoch: tl.int64,  # of this launch
-    block0: tl.int32,  # of the first block of this launch
+    epoch: tl.int64,  # the epoch of this launch
+    block0: tl.int32,  # the number of this launch's first block
     QUEUE: tl.constexpr,
     BLOCKS: tl.constexpr,
     TILE: tl.constexpr,  # elements that a block takes at a time
-    UNIT: tl.constexpr,  # elements of a unit of offsets
-    THREADS: tl.constexpr,  # of a block
+    UNIT: tl.constexpr,  # elements in the unit in which offsets count
+    THREADS: tl.constexpr,  # threads in a block
     WORD: tl.constexpr,  # the unsigned type as wide as an element of a slot
 ):
-    """Operations ``first`` to ``end`` - 1, each when it is published; ends early if ``epoch`` is aborted."""
+    """Execute operations ``first`` to ``end`` - 1, each as soon as it is published. The kernel ends early if
+    ``epoch`` is aborted."""
     block = tl.program_id(0) + block0
     lane = tl.arange(0, THREADS)
     op = first
@@ -207,7 +231,7 @@ def reduce_bucket(
             total = carry_out(place, received, sent, own, kept, block, BLOCKS, TILE, UNIT, WORD)
             tl.store(sums + (op % QUEUE) * BLOCKS + block, total)
             # Every thread's stores come before the flag: the barrier orders them before this thread, and the
-            # release orders them for the whole system, the network card included.
+            # release orders them for the whole system, the NIC included.
             tl.debug_barrier()
             op += 1
             tl.atomic_xchg(flags + HEADS + block * LINE, op, sem="release", scope="sys")

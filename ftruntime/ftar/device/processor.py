@@ -17,11 +17,12 @@ from . import flags as f
 from .checksum import checksum
 
 SPIN: Final = 200  # polls of TAIL before the thread begins to sleep between them
-NAP_S: Final = 20e-6
+SLEEP_S: Final = 20e-6
 
 
-class Processor:
-    """A stream whose launches are carried out by one thread. Engines on it have one block."""
+class CpuStream:
+    """A stream that executes launches on one CPU thread. An engine that uses it must have one thread
+    block."""
 
     pinned = False
 
@@ -67,11 +68,15 @@ class Processor:
 
 
 def _carry_out(arguments: tuple[Any, ...], constants: Mapping[str, Any]) -> None:
-    """Operations first .. end - 1, as ``kernels.reduce_bucket``."""
+    """Execute the operations of one launch, as ``kernels.reduce_bucket`` does on a GPU."""
     operations, flags, sums, received, sent, own, kept, first, end, epoch = arguments
-    received, sent = received.view(-1), sent.view(-1)
-    words, places, parts = flags.numpy(), operations.numpy(), sums.numpy()
-    unit, capacity = constants["UNIT"], constants["QUEUE"]
+    received = received.view(-1)
+    sent = sent.view(-1)
+    words = flags.numpy()
+    places = operations.numpy()
+    parts = sums.numpy()
+    unit = constants["UNIT"]
+    capacity = constants["QUEUE"]
     for op in range(first, end):
         if not _await_operation(words, op, epoch):
             return
@@ -86,8 +91,11 @@ def _carry_out(arguments: tuple[Any, ...], constants: Mapping[str, Any]) -> None
 
 
 def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
-    """False if the launch was aborted, or has passed its deadline."""
-    looks, pulse, since_ns = 0, words[f.PULSE], time.monotonic_ns()
+    """Wait until operation ``op`` is published. Return False if the launch is aborted or its deadline passes
+    first."""
+    looks = 0
+    pulse = words[f.PULSE]
+    since_ns = time.monotonic_ns()
     while True:
         published = words[f.TAIL] > op
         if max(words[f.ABORT], words[f.EXPIRED]) >= epoch:
@@ -95,17 +103,19 @@ def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
         if published:
             return True
         if pulse != words[f.PULSE]:
-            pulse, since_ns = words[f.PULSE], time.monotonic_ns()
+            pulse = words[f.PULSE]
+            since_ns = time.monotonic_ns()
         elif time.monotonic_ns() - since_ns > words[f.DEADLINE]:
             words[f.EXPIRED] = epoch
         looks += 1
-        time.sleep(0 if looks < SPIN else NAP_S)
+        time.sleep(0 if looks < SPIN else SLEEP_S)
 
 
 def _result(
     received: torch.Tensor, own: torch.Tensor, source: int, share: int, count: int, unit: int
 ) -> torch.Tensor:
-    """A view where nothing is summed. ``source`` and ``share`` are in units."""
+    """Return the sum of the received chunk and the own share, or a view of the one that is present.
+    ``source`` and ``share`` are offsets in units."""
     here = received[source * unit :][:count] if source >= 0 else None
     if share == f.ABSENT and here is not None:
         return here

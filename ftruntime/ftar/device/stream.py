@@ -1,4 +1,4 @@
-"""Where kernels run: a stream of a GPU, or threads that run the thread blocks of interpreted kernels."""
+"""The streams on which kernels run: a CUDA stream, or threads that run the blocks of interpreted kernels."""
 
 from __future__ import annotations
 
@@ -16,32 +16,33 @@ LOOKS_EVERY_S: Final = 5e-3  # between checks for a device failure
 
 
 class Stream(Protocol):
-    """Carries out launches one after another."""
+    """The interface of a stream, which executes kernel launches one after another."""
 
     pinned: bool  # whether host memory must be pinned for kernels to see it
 
     @property
     def failure(self) -> BaseException | None:
-        """Why a launch failed, if one did."""
+        """The error of a launch that has failed, or None."""
 
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
     ) -> None:
-        """Returns at once. ``kernel`` takes the number of its first block as its last argument."""
+        """Queue a launch and return at once. ``kernel`` gets the number of its first block as its last
+        argument."""
 
     def follow(self) -> None:
         """Make later launches wait for the device work that this thread has queued."""
 
     @property
     def idle(self) -> bool:
-        """Every launch has ended."""
+        """Whether every launch has ended."""
 
     def close(self) -> None:
-        """Ends when the launches have ended."""
+        """Wait for all launches to end, and release the stream."""
 
 
-class Threads:
-    """A thread for each thread block. They run on the processor, so they must be interpreted."""
+class InterpreterStream:
+    """A stream that runs interpreted kernels on the CPU, with one thread for each thread block."""
 
     pinned = False
 
@@ -95,8 +96,9 @@ class Threads:
             thread.join()
 
 
-class Cuda:
-    """A stream of its own on a GPU, beside the backward pass; ``warps`` a thread block."""
+class CudaStream:
+    """A separate CUDA stream, so that kernels overlap the backward pass. A thread block has ``warps``
+    warps."""
 
     pinned = True
 
@@ -121,7 +123,8 @@ class Cuda:
 
     @property
     def failure(self) -> BaseException | None:
-        """A failed launch shows only in a device query, which is rate-limited."""
+        """The error of a failed launch, or None. Only a query of the device reveals it, so queries are
+        rate-limited."""
         now = time.monotonic()
         if now >= self._look_at:
             self._look_at = now + LOOKS_EVERY_S
@@ -143,14 +146,14 @@ class Cuda:
         self._last.synchronize()
 
 
-def catch_up(device: Any) -> None:
+def synchronize_stream(device: Any) -> None:
     """Wait for the work that this thread has queued on ``device``."""
     if device.type != "cpu":
         torch.accelerator.current_stream(device).synchronize()
 
 
 def thread_setup(device: torch.device) -> Callable[[], None]:
-    """A function that gives another thread this thread's device and stream."""
+    """Return a function that gives the thread which calls it the current thread's device and stream."""
     if device.type == "cpu":
         return lambda: None
     current = torch.accelerator.current_stream(device)

@@ -1,4 +1,5 @@
-"""Memory for sums that the left neighbour writes finished chunks into (docs/ftar.md).
+"""Buffers for the summed gradients, into which the left neighbour writes finished chunks directly
+(docs/ftar.md).
 
 A buffer holds all buckets of a round and is registered once. It is free again when no view of it is left, so
 holding a view is enough to keep it out of use while a late write may still land there.
@@ -22,19 +23,19 @@ MAX_BUFFERS: Final = 3  # this round's, the previous one's, and one that a faile
 
 
 def offsets(sizes: Sequence[int]) -> list[int]:
-    """Where each bucket begins in a buffer, and where the last one ends."""
+    """Return the offset of each bucket in a buffer, followed by the buffer's total size."""
     return [0, *itertools.accumulate(-(-size // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for size in sizes)]
 
 
 def allocate(size: int, device: torch.device) -> torch.Tensor:
-    """``size`` uninitialised bytes; on the host in huge pages where the system has them."""
+    """Allocate ``size`` uninitialised bytes. Host memory gets huge pages if the system has them."""
     if device.type == "cpu":
         return torch.frombuffer(mapped(size), dtype=torch.uint8)
     return torch.empty(size, dtype=torch.uint8, device=device)
 
 
 class SumBuffers:
-    """At most ``MAX_BUFFERS`` on ``device``. Any thread may call.
+    """A thread-safe pool of at most ``MAX_BUFFERS`` sum buffers on ``device``.
 
     A GPU gets all of them in the first round. Allocated after a failure, one might not fit, and then every
     survivor would run out of memory at once.
@@ -46,7 +47,8 @@ class SumBuffers:
         self._lock = threading.Lock()
 
     def take(self, sizes: Sequence[int]) -> list[torch.Tensor] | None:
-        """A view for each bucket, padded to 16 bytes; None if all buffers are in use."""
+        """Return a view of a free buffer for each bucket, padded to 16 bytes, or None if all buffers are in
+        use."""
         *starts, total = offsets(sizes)
         with self._lock:
             free = (b for b, count in self._buffers if len(b) >= total and _references(b) == count)
@@ -61,7 +63,7 @@ class SumBuffers:
             return [buffer[start : start + padded(size)] for start, size in zip(starts, sizes, strict=True)]
 
     def buffer_of(self, sums: Sequence[torch.Tensor], sizes: Sequence[int]) -> torch.Tensor | None:
-        """The buffer, if ``sums`` are laid out in one as ``take(sizes)`` does it."""
+        """Return the pool's buffer in which ``sums`` lie as ``take(sizes)`` would place them, or None."""
         placed = zip(sums, offsets(sizes), sizes, strict=False)
         bases = {tensor.data_ptr() - start for tensor, start, size in placed if size}
         return next((buffer for buffer, _ in self._buffers if bases == {buffer.data_ptr()}), None)

@@ -1,4 +1,5 @@
-"""FTAR by a collective library, for clusters that prefer NCCL; called like ``Communicator`` (docs/ftar.md).
+"""An all-reduce on a collective library, for clusters that prefer NCCL. It has the interface of
+``Communicator`` (docs/ftar.md).
 
 A collective cannot identify a member that stalls, and a group has a fixed set of members. So members meet
 before each round (``rendezvous``), which identifies absent ones and costs a few round trips. The group is
@@ -21,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
-from ftruntime.ftar.device.stream import catch_up
+from ftruntime.ftar.device.stream import synchronize_stream
 from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, first_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
@@ -44,18 +45,21 @@ class Library(Protocol):
     aborts: bool
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
-        """Meet in ``store``; collectives of the group fail after ``seconds``."""
+        """Create a group whose members meet in ``store``. Its collectives time out after ``seconds``."""
 
     def set_timeout(self, group: Group, seconds: float) -> None:
-        """Collectives that begin from now on fail after ``seconds``."""
+        """Make the group's later collectives time out after ``seconds``."""
 
     def end(self, group: Group, busy: bool) -> None:
-        """End the group, whatever it is doing: a collective is under way if it is ``busy``. Returns soon."""
+        """End the group without blocking for long. ``busy`` says that a collective is still running."""
 
 
 class Nccl:
-    """For one GPU per member. Communicators are non-blocking so that they can be aborted. By default torch
-    ends this process when a member dies or is late, and waits half an hour for an absent one (!)."""
+    """Creates NCCL groups, with one GPU for each member.
+
+    Communicators are non-blocking, so that they can be aborted. Torch's defaults are overridden: they end
+    this process when a member dies or is late, and wait half an hour for an absent one (!).
+    """
 
     aborts = True
 
@@ -67,7 +71,9 @@ class Nccl:
         options.config.blocking = False
         options._timeout = timedelta(seconds=seconds)
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(seconds))))  # read once
-        with _set("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"):  # abort the group, and let the process live
+        with _temporary_variable(
+            "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
+        ):  # abort the group, and let the process live
             return _c10d.ProcessGroupNCCL(store, rank, size, options)
 
     def set_timeout(self, group: Group, seconds: float) -> None:
@@ -78,10 +84,12 @@ class Nccl:
 
 
 class Gloo:
-    """On CPUs. An idle group is reconfigured for its next members, if torch can do that.
+    """Creates gloo groups for CPUs. An idle group is reconfigured for its next members, if torch supports
+    that.
 
     Gloo cannot abort: a collective that is under way occupies its group until it times out. That group is
-    replaced, and kept until then, since destroying it earlier blocks."""
+    replaced, and kept until then, since destroying it earlier blocks.
+    """
 
     aborts = False
 
@@ -90,10 +98,12 @@ class Gloo:
         self._idle: ReconfigurableGloo | None = None
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
+        """Reconfigure the idle group if there is one, or else create a group."""
         self._seconds = seconds
         if not AVAILABLE:
             return _c10d.ProcessGroupGloo(store, rank, size, timedelta(seconds=seconds))
-        group, self._idle = self._idle or ReconfigurableGloo(rank, size, seconds), None
+        group = self._idle or ReconfigurableGloo(rank, size, seconds)
+        self._idle = None
         group.reconfigure(store, rank, size)
         return group
 
@@ -111,11 +121,12 @@ class Gloo:
 
 
 class Collective:
-    """Sums gradients with the ranks of the same position in other replicas, by ``library``.
+    """Sums gradients with the ranks of the same position in other replicas, using ``library``.
 
     host:      address at which other members find this one
-    patience:  seconds for a member to come, and for a collective to end
-    Calls are made by one thread.
+    patience:  seconds to wait for a member to arrive, and for a collective to end
+
+    Only one thread may call it.
     """
 
     notices = False
@@ -125,29 +136,35 @@ class Collective:
     ) -> None:
         if dtype not in DTYPES:
             raise ConfigError(f"gradients of {dtype} cannot be summed; choose one of {', '.join(DTYPES)}")
-        self.me, self._library, self._dtype, self._patience = me, library, DTYPES[dtype], patience
-        self._meeting = Rendezvous(me, host)
+        self.me = me
+        self._library = library
+        self._dtype = DTYPES[dtype]
+        self._patience = patience
+        self._rendezvous = Rendezvous(me, host)
         self._group: Group = None
-        self._timeout_s = patience  # of the group's collectives
+        self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
-        self._places: list[torch.Tensor] = []  # where the present round is summed
+        self._targets: list[torch.Tensor] = []  # the tensors in which this round is summed
         self._made: Round = 0  # the round in which the group was made
         self._met: tuple[Round, tuple[MemberId, ...]] = (0, (me,))
-        self.made = 0  # groups so far
+        self.made = 0  # the number of groups created so far
 
     @property
     def card(self) -> bytes:
-        """The data that another member passes to ``meet``."""
-        return self._meeting.card
+        """The connection details that another member passes to its ``meet``."""
+        return self._rendezvous.card
 
     def meet(self, peer: MemberId, card: bytes) -> None:
         """Record how to reach ``peer``."""
-        self._meeting.know(peer, card)
+        self._rendezvous.know(peer, card)
 
     def all_reduce(self, wanted: Summing) -> None:
-        """As ``AllReduce``; the others are all members. The present stream waits for all events."""
+        """Sum the gradients of one round (see ``AllReduce``). It returns when all members have the sums, and
+        raises Failure otherwise. The current stream must wait for all events."""
         assert wanted.round > self._met[0], f"round {wanted.round} after round {self._met[0]}"
-        alone, whole, device = len(wanted.members) == 1, False, wanted.sums[0].device
+        alone = len(wanted.members) == 1
+        whole = False
+        device = wanted.sums[0].device
         try:
             if not alone:
                 timeout_s = self._patience + wanted.patience_s
@@ -155,21 +172,21 @@ class Collective:
                 if timeout_s != self._timeout_s:
                     self._library.set_timeout(self._group, timeout_s)
                     self._timeout_s = timeout_s
-            self._end_well(self._begin(wanted, alone), wanted.given_up)
-            for place, total in zip(self._places, wanted.sums, strict=True):
+            self._wait_for(self._begin(wanted, alone), wanted.given_up)
+            for place, total in zip(self._targets, wanted.sums, strict=True):
                 if place is not total:
                     total.copy_(place)
-            catch_up(device)
+            synchronize_stream(device)
             whole = True
             if not alone:
-                self._end_well([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
+                self._wait_for([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
         except Failure as error:
             error.whole = whole
             self._end_group()
-            catch_up(device)  # or pending copies would write to memory that has been reused (!)
+            synchronize_stream(device)  # or pending copies would write to memory that has been reused (!)
             raise
         finally:
-            self._places = []  # their memory may be used again
+            self._targets = []  # their memory may be used again
 
     def _begin(self, wanted: Summing, alone: bool) -> list[Any]:
         """Start a collective for each gradient as it becomes ready."""
@@ -179,40 +196,42 @@ class Collective:
             # A collective that outlives its round must not write to the sums of a later one (!).
             place = total if alone or self._library.aborts else torch.empty_like(total)
             place.zero_() if wanted.grads is None else place.copy_(wanted.grads[bucket])
-            self._places.append(place)
+            self._targets.append(place)
             if not alone:
                 works.append(self._sum(place.view(self._dtype)))
         return works
 
     def _join(self, wanted: Summing, timeout_s: float) -> None:
         """Keep or create a group of exactly the members of ``wanted``."""
-        round, members = wanted.round, wanted.members
+        round = wanted.round
+        members = wanted.members
         if members != self._met[1]:
             self._end_group()
-        kept = self._meeting.come(round, members, self._made, timeout_s, wanted.given_up)
+        kept = self._rendezvous.come(round, members, self._made, timeout_s, wanted.given_up)
         self._met = (round, members)
         if kept:
             return
         self._end_group()
-        store = dist.PrefixStore(f"{GROUPS}{round}", self._meeting.store(members[0]))
+        store = dist.PrefixStore(f"{GROUPS}{round}", self._rendezvous.store(members[0]))
         try:
             self._group = self._library.group(store, members.index(self.me), len(members), self._patience)
         except RuntimeError as error:
-            self._meeting.forget(members[0])  # a late reply may still arrive on this connection
+            self._rendezvous.forget(members[0])  # a late reply may still arrive on this connection
             raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {first_line(error)}") from None
-        self._made, self._timeout_s = round, self._patience
+        self._made = round
+        self._timeout_s = self._patience
         self.made += 1
 
     def _sum(self, tensor: torch.Tensor) -> Any:
-        """Begin a collective."""
+        """Start an asynchronous all-reduce of ``tensor``, and return its work handle."""
         self._busy = True
         try:
             return self._group.allreduce([tensor])
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {first_line(error)}") from None
 
-    def _end_well(self, works: list[Any], given_up: Callable[[], bool]) -> None:
-        """Wait for ``works``. Raises Failure."""
+    def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
+        """Wait until all ``works`` are complete. Raises Failure if one fails or the round is given up."""
         idle = 0
         try:
             while not all(work.is_completed() for work in works):
@@ -227,12 +246,14 @@ class Collective:
     def _end_group(self) -> None:
         if self._group is not None:
             self._library.end(self._group, self._busy)
-        self._group, self._made, self._busy = None, 0, False
+        self._group = None
+        self._made = 0
+        self._busy = False
 
     def close(self) -> None:
         """Release all resources."""
         self._end_group()
-        self._meeting.close()
+        self._rendezvous.close()
 
 
 def _set_timeout(group: Group, seconds: float) -> None:
@@ -241,8 +262,9 @@ def _set_timeout(group: Group, seconds: float) -> None:
 
 
 @contextlib.contextmanager
-def _set(name: str, value: str) -> Iterator[None]:
-    """Set a variable temporarily. Torch reads it at group creation; other groups must not see it (!)."""
+def _temporary_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable temporarily. Torch reads it when it creates a group, and other groups must
+    not see it (!)."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:

@@ -13,7 +13,8 @@ _c10d: Any = dist.distributed_c10d  # older versions of torch lack some of the n
 
 
 class _CurrentStore(dist.Store):
-    """Forwards to ``target``. A group keeps its store for life, but the member that serves one may die."""
+    """A store that forwards to a replaceable ``target``. A group keeps one store for life, but the member
+    that serves a store may die."""
 
     target: Any = None
 
@@ -34,15 +35,18 @@ class _CurrentStore(dist.Store):
 
 
 class ReconfigurableGloo:
-    """Keeps its threads and its listening socket when the members change."""
+    """A gloo group that keeps its threads and its listening socket when its members change."""
 
     def __init__(self, rank: int, size: int, seconds: float) -> None:
-        self._store, self._timeout = _CurrentStore(), timedelta(seconds=seconds)
+        self._store = _CurrentStore()
+        self._timeout = timedelta(seconds=seconds)
         self._group = _c10d.ProcessGroupGloo(self._store, rank, size, self._timeout, enable_reconfigure=True)
-        self.allreduce, self.set_timeout = self._group.allreduce, self._group.set_timeout
+        self.allreduce = self._group.allreduce
+        self.set_timeout = self._group.set_timeout
 
     def reconfigure(self, store: dist.Store, rank: int, size: int) -> None:
-        """Become member ``rank`` of those that meet in ``store``, which is empty. Raises RuntimeError."""
+        """Become rank ``rank`` of the ``size`` members that meet in the empty ``store``. Raises RuntimeError
+        if they do not all come in time."""
         self._store.target = store
         if rank == 0:  # part of the next handles, which must differ between members that were in two groups
             store.set("uuid", str(int.from_bytes(os.urandom(7))))
@@ -51,6 +55,8 @@ class ReconfigurableGloo:
         store.wait(keys, self._timeout)
         uuid, *handles = (value.decode() for value in store.multi_get(keys))
         options = _c10d.ReconfigureOptions()
-        options.uuid, options.handles, options.timeout = int(uuid), handles, self._timeout
+        options.uuid = int(uuid)
+        options.handles = handles
+        options.timeout = self._timeout
         self._group.reconfigure(options).wait()
         self.set_timeout(self._timeout)

@@ -1,4 +1,5 @@
-"""Members of a round meet before a collective, which would hang if one of them did not come (docs/ftar.md).
+"""Makes the members of a round meet before a collective, which would hang if one of them were absent
+(docs/ftar.md).
 
 Every member runs a small store for the rounds in which it is the first member. Each member writes there the
 round in which its group was created (0: it has none). All read the same values, so all make the same
@@ -28,7 +29,8 @@ WORDS = re.compile(rf"({GROUPS})?(\d+)/")  # keys of a round, or of its group
 
 
 class Rendezvous:
-    """This member's store and its connections to the others' stores. ``card``: how to reach it."""
+    """Serves this member's store, and connects to the stores of the others. ``card`` has the connection
+    details of this member's store."""
 
     def __init__(self, me: MemberId, host: str) -> None:
         self._me = me
@@ -48,7 +50,8 @@ class Rendezvous:
         self._cards[peer] = card.decode()
 
     def store(self, first: MemberId) -> Store:
-        """The store of a round's first member. Raises Failure, which accuses it, if it cannot be reached."""
+        """Return a connection to the store of a round's ``first`` member. If that member cannot be reached,
+        raises a Failure that accuses it."""
         if first not in self._stores:
             host, port, secret = self._cards[first].split(" ")
             try:
@@ -64,7 +67,7 @@ class Rendezvous:
         return self._stores[first]
 
     def forget(self, peer: MemberId) -> None:
-        """``peer`` is gone, or its store does not answer any more."""
+        """Drop the connection to the store of ``peer``, which is gone or no longer answers."""
         if peer != self._me:
             self._stores.pop(peer, None)
         if peer in self._sponsors:
@@ -85,9 +88,10 @@ class Rendezvous:
     ) -> bool:
         """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all have the
         group created in round ``group``. Raises Failure, which accuses absent members."""
-        store, first = self.store(members[0]), members[0]
+        store = self.store(members[0])
+        first = members[0]
         if first == self._me:
-            self._tidy(round, group)
+            self._delete_old_keys(round, group)
         keys = [f"{round}/{member}" for member in members]
         try:
             store.set(f"{round}/{self._me}", str(group))
@@ -106,7 +110,8 @@ class Rendezvous:
         patience: float,
         given_up: Callable[[], bool],
     ) -> None:
-        until, idle = time.monotonic() + patience, 0
+        until = time.monotonic() + patience
+        idle = 0
         while not store.check(keys):
             check_given_up(given_up)
             if time.monotonic() > until:
@@ -116,7 +121,7 @@ class Rendezvous:
                 raise failure(ErrorClass.PEER_LOST, f"{names} never joined", accused)
             idle = rest(idle)
 
-    def _tidy(self, round: Round, group: Round) -> None:
+    def _delete_old_keys(self, round: Round, group: Round) -> None:
         """Delete keys older than the last round that met here, successful or not (!): a member that is late
         for that round may still read its keys. A library may read a group's keys for as long as the group
         exists, so only those older than ``group`` are deleted."""

@@ -1,4 +1,4 @@
-// FTAR's polling loop: a thread that never takes the interpreter lock, and its C interface (native_loop.py).
+// FTAR's polling loop: a thread that never takes the interpreter lock, and its C interface (loop.py).
 #include <pthread.h>
 #include <sys/prctl.h>
 
@@ -41,7 +41,7 @@ class CudaContext {
   void* context_ = nullptr;
 };
 
-struct Costs {  // as in native_loop.py
+struct Costs {  // as in loop.py
   int64_t loop_ns, transport_ns, thread_ns;
 };
 

@@ -22,15 +22,16 @@ from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.protocol.layout import layout
 
-SIGNALS_VERSION: Final = 1  # of ``Signal`` in native_round.h
+SIGNALS_VERSION: Final = 1  # the version of ``Signal`` in native_round.h
 CONSTANTS: Final = ("TAIL", "HEADS", "LINE", "FIELDS", "UNIT", "ABSENT", "ZEROS")
 
 
 class Setup(NamedTuple):
-    """A round, as ``Setup`` in native_round.h. Slots, sums, flags and queue are addresses."""
+    """The parameters of a round, laid out like ``Setup`` in native_round.h. Slots, sums, flags and queue are
+    given by their addresses."""
 
     round: int
-    signature: int  # of all that must be equal at two neighbours
+    signature: int  # a hash of the settings that two neighbours must share
     members: int
     chunks: int
     buckets: int
@@ -59,7 +60,7 @@ class Setup(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """How far a round is, as ``Progress`` in native_round.h."""
+    """The progress counters of a round, laid out like ``Progress`` in native_round.h."""
 
     ready: int = 0
     joined: int = 0
@@ -74,7 +75,8 @@ class Progress(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """Running totals. The first two are elapsed time, of the turns in which a round advanced."""
+    """The time that the polling thread has spent so far. The first two fields are elapsed time, and count
+    only turns in which a round advanced."""
 
     loop_ns: int  # in the loop's own code, which on a CPU includes the additions
     transport_ns: int
@@ -89,14 +91,15 @@ class Outcome(enum.IntEnum):
 
 @functools.cache
 def library() -> ctypes.CDLL:
-    """The compiled loop. Raises BuildError."""
+    """Compile the loop if necessary, and return the loaded library. Raises BuildError."""
     defines = [f"-DFTAR_{name}={getattr(flags, name)}" for name in CONSTANTS]
     options = [*defines, "-O3", "-ffp-contract=off", "-ldl"]
     return ctypes.CDLL(str(build_library(Path(__file__).with_suffix(".cpp"), options)))
 
 
 def _call(name: str, *arguments: Any) -> int:
-    """Integers and pointers have 64 bits. The interpreter lock is released for the call."""
+    """Call the library's function ``ftar_<name>`` with the interpreter lock released. Integers and pointers
+    are passed as 64 bits."""
     function = getattr(library(), f"ftar_{name}")
     function.restype = ctypes.c_int64
     return int(function(*(ctypes.c_int64(a) if isinstance(a, int) else a for a in arguments)))
@@ -114,7 +117,8 @@ class NativeLoop:
 
     @classmethod
     def on_nixl(cls, me: MemberId, device: torch.device) -> NativeLoop:
-        """For memory on ``device``. Raises BuildError, and WireError if nixl cannot be used."""
+        """Create a loop that uses nixl for memory on ``device``. Raises BuildError if the loop cannot be
+        compiled, and WireError if nixl cannot be used."""
         error = ctypes.create_string_buffer(512)
         index = -1 if device.type == "cpu" else device.index
         handle = _call("on_nixl", bytes(c_library()), agent_name(me).encode(), index, error, len(error))
@@ -124,7 +128,8 @@ class NativeLoop:
 
     @classmethod
     def in_memory(cls, me: MemberId, budget: ctypes.c_int64 | None = None) -> NativeLoop:
-        """Among threads of this process. ``budget`` holds writes up or fails them (memory_transport.h)."""
+        """Create a loop that connects threads of this process, for tests. ``budget`` delays or fails writes
+        (see memory_transport.h)."""
         budget = ctypes.c_int64(1 << 62) if budget is None else budget
         loop = cls(_call("in_memory", agent_name(me).encode(), ctypes.byref(budget)))
         loop._registered[ctypes.addressof(budget)] = budget
@@ -135,7 +140,8 @@ class NativeLoop:
         return ctypes.string_at(_call("card", self._handle), _call("card_bytes", self._handle))
 
     def register(self, memory: torch.Tensor) -> bool:
-        """Make ``memory`` a source and target of writes until the loop is closed. False: it was refused."""
+        """Make ``memory`` a source and target of writes until the loop is closed. Return False if the
+        transport refuses it."""
         address = memory.data_ptr()
         if address not in self._registered and _call("add_memory", self._handle, address, memory.nbytes):
             self._registered[address] = memory
@@ -147,36 +153,39 @@ class NativeLoop:
     def begin(
         self, setup: Setup, chunks: bytes, buckets: Sequence[tuple[int, int]], left_card: bytes
     ) -> None:
-        """``chunks`` is a ``chunk_table``; ``buckets`` are (offset in registered sums, wire item bytes)."""
+        """Begin a round. ``chunks`` is a ``chunk_table``. ``buckets`` has, for each bucket, its offset in the
+        registered sums and the bytes of an element on the wire."""
         _call("begin", self._handle, _packed(setup), chunks, _packed(buckets), left_card, len(left_card))
 
     def add_bucket(self, round: Round, own: torch.Tensor, kept: torch.Tensor) -> None:
-        """The next bucket's kernel is launched. From any thread; ignored when ``round`` has ended."""
+        """Tell the loop that the next bucket's kernel is launched. Any thread may call it; it has no effect
+        once ``round`` has ended."""
         _call("add_bucket", self._handle, round, own.data_ptr(), kept.data_ptr())
 
     def wait(self, timeout_s: float) -> Progress:
-        """Returns early when the round is finished."""
+        """Wait until the round is finished or ``timeout_s`` has passed, and return its progress."""
         words = (ctypes.c_int64 * len(Progress._fields))()
         _call("wait", self._handle, int(timeout_s * 1e9), words)
         return Progress(*words)
 
     def progress(self) -> Progress:
-        """Including all that has arrived by now."""
+        """Poll the transport once, and return the round's progress including everything that has arrived."""
         _call("refresh", self._handle)
         return self.wait(0.0)
 
     def costs(self) -> Costs:
-        """Turns are timed from the first call on."""
+        """Return the time that the polling thread has spent. Turns are timed only from the first call on."""
         words = (ctypes.c_int64 * len(Costs._fields))()
         _call("costs", self._handle, words)
         return Costs(*words)
 
     def end(self) -> None:
-        """Nothing more of the round is published, posted or acknowledged."""
+        """End the round: the loop publishes, posts and acknowledges nothing more for it."""
         _call("end", self._handle)
 
     def outcome(self, round: Round) -> Outcome:
-        """Of the writes of a round that has ended. FAILED is reported once."""
+        """Return whether the writes of the ended ``round`` are done, pending or failed. FAILED is reported
+        only once."""
         return Outcome(_call("outcome", self._handle, round))
 
 
@@ -198,10 +207,13 @@ def _packed(rows: Sequence[Any]) -> bytes:
 
 @functools.lru_cache(maxsize=64)
 def chunk_table(geometry: Geometry, index: int) -> bytes:
-    """A ``Chunk`` of native_round.h for each chunk number of ring member ``index``."""
+    """Return the packed table of ring member ``index``, with one ``Chunk`` of native_round.h for each chunk
+    number."""
     table = layout(geometry, index)
     per_step = [piece.per_step for piece in geometry.pieces for _ in range(piece.per_step * geometry.steps)]
-    return _packed([
-        (out.bucket, out.step, count, out.start, out.end - out.start, into.start, into.end - into.start)
-        for out, into, count in zip(table.sent, table.received, per_step, strict=True)
-    ])  # fmt: skip
+    return _packed(
+        [
+            (out.bucket, out.step, count, out.start, out.end - out.start, into.start, into.end - into.start)
+            for out, into, count in zip(table.sent, table.received, per_step, strict=True)
+        ]
+    )

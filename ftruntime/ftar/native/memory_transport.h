@@ -93,7 +93,7 @@ class MemoryTransport final : public Transport {
     return false;
   }
 
-  static inline std::shared_mutex mutex_;  // of `everyone_` and their regions
+  static inline std::shared_mutex mutex_;  // guards `everyone_` and their regions
   static inline std::map<std::string, MemoryTransport*> everyone_;
   std::string name_;
   int64_t* budget_;

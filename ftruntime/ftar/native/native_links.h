@@ -19,7 +19,7 @@ class Links {
     while (!links_.empty()) cut(links_.begin()->first);
   }
 
-  Stopwatch stopwatch;  // of calls to the transport
+  Stopwatch stopwatch;  // times the calls to the transport
 
   Timed<Transport> transport() { return {*transport_, stopwatch}; }
   bool is_up(Member peer) const { return links_.count(peer); }
@@ -72,7 +72,7 @@ class Links {
     return count;
   }
 
-  // Of all writes of a round that has ended. FAILED is reported once: those bytes may arrive at any time.
+  // Returns the outcome of an ended round's writes. FAILED is reported once: those bytes may arrive at any time.
   Outcome outcome(int64_t round) {
     if (cut_rounds_.erase(round)) return FAILED;
     for (const auto& [peer, link] : links_)

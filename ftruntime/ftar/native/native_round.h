@@ -14,7 +14,7 @@
 
 namespace ftar {
 
-// native_loop.py fills the next three structs, and reads the fourth, as arrays of int64.
+// loop.py fills the next three structs, and reads the fourth, as arrays of int64.
 struct Setup {
   int64_t round, signature, members, chunks, buckets, contributing;
   int64_t replica, incarnation, left_replica, left_incarnation, right_replica, right_incarnation;
@@ -226,7 +226,7 @@ class Round {
   Links& links_;
   const std::vector<Chunk> chunks_;
   const std::vector<Bucket> buckets_;
-  std::vector<Addresses> ready_;  // of the buckets whose kernel is launched
+  std::vector<Addresses> ready_;  // addresses of the buckets whose kernel is launched
   std::deque<Queued> queued_;
   int64_t* flags_;
   int64_t published_, window_, window_credit_;

@@ -1,4 +1,5 @@
-"""What a member publishes so that others can reach it, and can tell when its process has ended."""
+"""Defines a member's *card*: the connection details that it publishes, so that other members can reach it and
+can tell when its process has ended."""
 
 from __future__ import annotations
 
@@ -11,7 +12,8 @@ from .wire import WireError
 
 
 class Process(msgspec.Struct, frozen=True, array_like=True):
-    """``pid`` within ``namespace``, which names a boot of a host and a PID namespace; empty if unknown."""
+    """Identifies a process by its ``pid`` and its ``namespace``, which names a host's boot and a PID
+    namespace, and is empty if unknown."""
 
     namespace: str
     pid: int
@@ -28,7 +30,8 @@ class Process(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.namespace) and self.namespace == Process.this().namespace
 
     def has_ended(self) -> bool:
-        """True only when that is certain, so never for a process of another host."""
+        """Return True if the process has certainly ended. For a process on another host that is never
+        known."""
         if not self.is_local():
             return False
         try:
@@ -39,17 +42,18 @@ class Process(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberCard(msgspec.Struct, frozen=True):
-    """Cards of the wire and of the native loop. ``loop_version`` is 0 for a member without one."""
+    """A member's connection details for its wire and its native loop. ``loop_version`` is 0 if the member has
+    no native loop."""
 
     wire: bytes
     process: Process
-    dtypes: tuple[str, str]  # of gradients, and on the wire
+    dtypes: tuple[str, str]  # the dtype of gradients, and the dtype on the wire
     loop_version: int = 0
     loop: bytes = b""
 
 
 def read_card(card: bytes) -> MemberCard:
-    """Raises WireError."""
+    """Decode a member's card. Raises WireError if it cannot be decoded."""
     try:
         return msgspec.msgpack.decode(card, type=MemberCard)
     except msgspec.DecodeError as error:

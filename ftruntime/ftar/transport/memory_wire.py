@@ -1,7 +1,7 @@
 """A wire between threads of one process that models the delays and faults of a network.
 
-A write is carried out when its sender or receiver next polls, so the send slot is read as late as a network
-card might read it. Tests inject faults through ``Net``: damage, duplication, delay, a stopped process, a dead
+A write is carried out when its sender or receiver next polls, so the send slot is read as late as a NIC
+might read it. Tests inject faults through ``Net``: damage, duplication, delay, a stopped process, a dead
 process.
 """
 
@@ -22,7 +22,7 @@ import torch
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
-from .wire import Done, Failed, Gone, Heard, Sight, WireError, Word, decode, encode
+from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 
 Bytes = npt.NDArray[np.uint8]
 _keys = itertools.count(1)
@@ -47,7 +47,9 @@ class Net:
     """
 
     wires: dict[MemberId, MemoryWire] = field(default_factory=dict)
-    landed: Callable[[MemberId, MemberId, Bytes, Word], object] = lambda source, target, there, word: None
+    landed: Callable[[MemberId, MemberId, Bytes, WireMessage], object] = lambda source, target, there, word: (
+        None
+    )
     lock: Any = field(default_factory=threading.RLock)
     stopped: set[MemberId] = field(default_factory=set)
 
@@ -69,17 +71,21 @@ class Net:
 
 
 class MemoryWire:
-    """The wire of ``me`` on ``net``. sent, received: the slots, bytes [C, S]."""
+    """The in-memory wire of member ``me`` on ``net``. ``sent`` and ``received`` are its slots, as byte
+    tensors of shape [slots, chunk bytes]."""
 
     def __init__(self, net: Net, me: MemberId, sent: torch.Tensor, received: torch.Tensor) -> None:
-        self._net, self.me, self._sent, self._received = net, me, sent.numpy(), received.numpy()
+        self._net = net
+        self.me = me
+        self._sent = sent.numpy()
+        self._received = received.numpy()
         self._key = next(_keys)
-        self._keys: dict[MemberId, int] = {}  # of the peers' slots
+        self._keys: dict[MemberId, int] = {}  # the key of each peer's receive slots
         self._parted: set[MemberId] = set()
         self._numbers = itertools.count()
         self._posted: deque[_Write] = deque()
         self._adrift: deque[_Write] = deque()
-        self._inbox: deque[Sight] = deque()
+        self._inbox: deque[WireEvent] = deque()
         with net.lock:
             assert me not in net.wires, f"{me} is on the net already"
             net.wires[me] = self
@@ -89,7 +95,7 @@ class MemoryWire:
         return msgspec.msgpack.encode((self._key, self._received.shape))
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Raises WireError for slots of another size."""
+        """Record the key of ``peer``'s receive slots. Raises WireError if they have another size."""
         key, shape = msgspec.msgpack.decode(card, type=tuple[int, tuple[int, int]])
         if shape != self._sent.shape:
             raise WireError(
@@ -98,8 +104,8 @@ class MemoryWire:
         self._keys[peer] = key
         self._parted.discard(peer)
 
-    def tell(self, peer: MemberId, word: Word) -> None:
-        """Messages do not overtake earlier writes."""
+    def tell(self, peer: MemberId, word: WireMessage) -> None:
+        """Deliver a message after the writes that were posted before it."""
         with self._net.lock:
             self._progress()
             wire = self._net.wires.get(peer)
@@ -110,12 +116,12 @@ class MemoryWire:
         self.tell(peer, ack)
 
     def feel(self, peer: MemberId) -> None:
-        """A death is detected at once, also by a member that pings later."""
+        """Ping ``peer``, and report it as Gone at once if it is dead, however long ago it died."""
         with self._net.lock:
             if peer not in self._net.wires:
                 self._inbox.append(Gone(peer, "reset: the process is dead"))
 
-    def write(self, peer: MemberId, slot: int, size: int, word: Word) -> int:
+    def write(self, peer: MemberId, slot: int, size: int, word: WireMessage) -> int:
         """Post a write, which a later poll carries out."""
         number = next(self._numbers)
         data = self._sent[slot, :size]
@@ -130,8 +136,8 @@ class MemoryWire:
                 self._posted.append(write)
         return number
 
-    def poll(self) -> list[Sight]:
-        """First carries out pending writes from and to this rank."""
+    def poll(self) -> list[WireEvent]:
+        """Carry out the pending writes from and to this rank, and return the new events."""
         with self._net.lock:
             self._progress()
             for wire in self._net.wires.values():
@@ -142,7 +148,7 @@ class MemoryWire:
         return seen
 
     def part(self, peer: MemberId) -> None:
-        """Writes posted to ``peer`` are reported as failed, but may still land."""
+        """Disconnect from ``peer``. Writes posted to it are reported as failed, but may still land."""
         with self._net.lock:
             self._parted.add(peer)
             left = [write for write in self._posted if write.to == peer]
@@ -153,7 +159,8 @@ class MemoryWire:
 
     def revoke(self, received: torch.Tensor) -> None:
         with self._net.lock:
-            self._key, self._received = next(_keys), received.numpy()
+            self._key = next(_keys)
+            self._received = received.numpy()
 
     def close(self) -> None:
         self._net.kill(self.me)

@@ -1,4 +1,4 @@
-"""Credits by one-sided writes: 8 bytes that a member writes into its left neighbour (docs/ftar.md).
+"""Sends credits as one-sided writes of 8 bytes into the memory of the left neighbour (docs/ftar.md).
 
 Acknowledgements are cumulative, so the latest supersedes earlier ones and none needs its own message. Every
 member has a *cell* for each replica, which only that replica writes. It holds the round and the count of
@@ -14,29 +14,36 @@ import torch
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
-CELLS: Final = 4096  # one a replica; 32 KiB
+CELLS: Final = 4096  # one for each replica; 32 KiB in all
 BYTES: Final = 8
-BITS: Final = 32  # of a word, for the chunks
+BITS: Final = 32  # the low bits of a cell, which count chunks
 
 
 class _Link:
-    """A reusable write. ``wanted`` is the latest value that the peer must get."""
+    """The reusable write of credits to one peer. ``wanted`` is the latest value that the peer must get."""
 
     __slots__ = ("busy", "posted", "wanted", "write")
 
     def __init__(self, write: Any) -> None:
-        self.write, self.busy, self.posted, self.wanted = write, False, 0, 0
+        self.write = write
+        self.busy = False
+        self.posted = 0
+        self.wanted = 0
 
 
 class Credits:
-    """The credits of ``replica``, written through nixl's ``agent``. ``address``: of its own cells."""
+    """Writes and reads the credits of ``replica`` through nixl's ``agent``. ``address`` is where other
+    members find its cells."""
 
     def __init__(self, agent: Any, replica: int) -> None:
-        self._agent, self._replica = agent, replica
+        self._agent = agent
+        self._replica = replica
         own, given = (torch.zeros(CELLS, dtype=torch.int64) for _ in range(2))
         self._registered = [agent.register_memory(cells) for cells in (own, given)]
-        self.address, self._given_at = own.data_ptr(), given.data_ptr()
-        self._own, self._given = own.numpy().data, given.numpy().data
+        self.address = own.data_ptr()
+        self._given_at = given.data_ptr()
+        self._own = own.numpy().data
+        self._given = given.numpy().data
         self._seen = [0] * CELLS
         self._links: dict[MemberId, _Link] = {}
 
@@ -55,7 +62,7 @@ class Credits:
         return self._agent.initialize_xfer("WRITE", *both, agent, b"")
 
     def busy(self) -> list[MemberId]:
-        """Peers with a write in flight."""
+        """Return the peers to which a credit is still being written."""
         return [peer for peer, link in self._links.items() if link.busy]
 
     def go_on(self, peer: MemberId) -> None:
@@ -70,7 +77,7 @@ class Credits:
             link.busy = _is_busy(self._agent.transfer(link.write))
 
     def got(self, peer: MemberId) -> Ack | None:
-        """The credit that ``peer`` has written since the last call, if any."""
+        """Return the credit that ``peer`` has written since the last call, or None."""
         word = self._own[peer.replica]
         if word == self._seen[peer.replica]:
             return None

@@ -1,4 +1,5 @@
-"""A wire on NVIDIA's nixl: one-sided writes over RDMA where there is a card, else over shared memory or TCP.
+"""A wire on NVIDIA's nixl. It makes one-sided writes over RDMA if the host has an RDMA NIC, and otherwise
+over shared memory or TCP.
 
 Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled:
 
@@ -36,13 +37,13 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
 from .nixl_credits import CELLS, Credits
-from .wire import Done, Failed, Gone, Heard, Sight, WireError, Word, decode, encode
+from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 from .wire_errors import UNREACHABLE, error_class
 
 VERSION: Final = 2
 NUMBER: Final = struct.Struct("<II")  # message prefix: connection epoch, sequence number
 EARLY: Final = 4096  # messages that wait for an earlier one; slots and probes are far fewer
-SIGN_OF_LIFE: Final = b"\0"
+PING: Final = b"\0"
 STATUS: Final = {
     "nixlRemoteDisconnectError": "NIXL_ERR_REMOTE_DISCONNECT",
     "nixlBackendError": "NIXL_ERR_BACKEND",
@@ -57,9 +58,9 @@ STATUS: Final = {
 }
 
 
-class Card(msgspec.Struct, frozen=True, array_like=True):
-    """How to reach a rank, and its receive slots: ``slots`` of ``chunk_bytes`` each from ``address`` on.
-    ``credits``: where its cells are (``nixl_credits.py``)."""
+class NixlCard(msgspec.Struct, frozen=True, array_like=True):
+    """The connection details of a rank's nixl agent. Its ``slots`` receive slots, of ``chunk_bytes`` each,
+    begin at ``address``; its credit cells (``nixl_credits.py``) are at the address ``credits``."""
 
     version: int
     agent: str
@@ -77,12 +78,16 @@ class _Peer:
 
     __slots__ = ("agent", "card", "descriptors", "encoded", "epoch", "said")
 
-    def __init__(self, encoded: bytes, card: Card, agent: str, descriptors: Any, epoch: int) -> None:
-        self.encoded, self.card, self.agent, self.descriptors = encoded, card, agent, descriptors
-        self.epoch, self.said = epoch, 0
+    def __init__(self, encoded: bytes, card: NixlCard, agent: str, descriptors: Any, epoch: int) -> None:
+        self.encoded = encoded
+        self.card = card
+        self.agent = agent
+        self.descriptors = descriptors
+        self.epoch = epoch
+        self.said = 0
 
     def number(self) -> bytes:
-        """The prefix of the next message."""
+        """Return the prefix that numbers the next message to this peer."""
         self.said += 1
         return NUMBER.pack(self.epoch, self.said - 1)
 
@@ -95,10 +100,13 @@ class _Stream:
         self._early: dict[int, bytes] = {}
 
     def take(self, data: bytes) -> list[bytes]:
-        """The messages that become deliverable with ``data``. Duplicates are dropped."""
+        """Accept ``data``, and return the messages that can now be delivered in order. Duplicates are
+        dropped."""
         epoch, number = NUMBER.unpack_from(data)
         if epoch > self._epoch:
-            self._epoch, self._next, self._early = epoch, 0, {}
+            self._epoch = epoch
+            self._next = 0
+            self._early = {}
         full = len(self._early) >= EARLY and number != self._next  # always accept the next message (!)
         if epoch < self._epoch or number < self._next or full:
             return []
@@ -111,7 +119,8 @@ class _Stream:
 
 
 class NixlWire:
-    """The wire of ``me``. sent, received: the slots, bytes [C, S], in host or device memory.
+    """The nixl wire of member ``me``. ``sent`` and ``received`` are its slots, as byte tensors of shape
+    [slots, chunk bytes] in host or device memory.
 
     Raises WireError when nixl is missing, or cannot register the slots.
     """
@@ -121,16 +130,19 @@ class NixlWire:
     ) -> None:
         if me.replica >= CELLS:
             raise WireError(f"replica {me.replica} is one too many: rings have room for {CELLS}")
-        self.me, self._sent = me, sent
+        self.me = me
+        self._sent = sent
         self._agent = _agent(agent_name(me), backend)
         self._peers: dict[MemberId, _Peer] = {}
         self._names: dict[str, MemberId] = {}
         self._numbers = itertools.count()
         self._epochs: dict[MemberId, int] = {}
         self._streams: dict[MemberId, _Stream] = {}
-        self._under_way: dict[int, tuple[MemberId, Any, bytes]] = {}  # peer, transfer, message prefix
-        self._sights: deque[Sight] = deque()
-        self._strangers: dict[str, deque[bytes]] = {}  # messages of agents whose card is not known yet
+        self._in_flight: dict[int, tuple[MemberId, Any, bytes]] = {}  # peer, transfer, message prefix
+        self._events: deque[WireEvent] = deque()
+        self._from_unknown_agents: dict[
+            str, deque[bytes]
+        ] = {}  # messages of agents whose card is not known yet
         self._written: MemberId | None = None  # target of the last write, whose credits are polled
         self._registered: dict[int, tuple[torch.Tensor, Any]] = {}  # slots, by their address
         try:
@@ -141,9 +153,9 @@ class NixlWire:
             raise WireError(f"nixl cannot register the slots: {_status(error)}") from None
         rows = self._rows(_kind(sent), sent.data_ptr(), _device(sent), len(sent), sent.shape[1])
         self._local = self._agent.prep_xfer_dlist("NIXL_INIT_AGENT", rows)
-        self._show(received)
+        self._update_card(received)
 
-    def _show(self, received: torch.Tensor) -> None:
+    def _update_card(self, received: torch.Tensor) -> None:
         self._received = received
         where = (
             _kind(received),
@@ -152,7 +164,7 @@ class NixlWire:
             *received.shape,
             self._credits.address,
         )
-        self._card = encode(Card(VERSION, self._agent.name, self._agent.get_agent_metadata(), *where))
+        self._card = encode(NixlCard(VERSION, self._agent.name, self._agent.get_agent_metadata(), *where))
 
     def _rows(self, kind: str, address: int, device: int, slots: int, size: int) -> Any:
         rows = [(address + size * slot, size, device) for slot in range(slots)]
@@ -165,12 +177,13 @@ class NixlWire:
         return self._card
 
     def meet(self, peer: MemberId, card: bytes) -> None:
-        """Also delivers messages that arrived before the card. Raises WireError."""
+        """Connect to ``peer`` or update its slots, and deliver its messages that arrived before its card.
+        Raises WireError if it is incompatible or unreachable."""
         known = self._peers.get(peer)
         if known is not None and known.encoded == card:
             return
         try:
-            seen = msgspec.msgpack.decode(card, type=Card)
+            seen = msgspec.msgpack.decode(card, type=NixlCard)
         except msgspec.DecodeError as error:
             raise WireError(f"the card of {peer} cannot be read: {error}") from None
         if (seen.version, seen.slots, seen.chunk_bytes) != (VERSION, *self._sent.shape):
@@ -196,7 +209,7 @@ class NixlWire:
         self._peers[peer] = fresh = _Peer(card, seen, agent, descriptors, self._epochs[peer])
         fresh.said = 0 if known is None else known.said
         self._names[agent] = peer
-        self._hear(agent, list(self._strangers.pop(agent, ())))
+        self._hear(agent, list(self._from_unknown_agents.pop(agent, ())))
 
     def _forget_before(self, peer: MemberId) -> None:
         """Forget earlier incarnations of ``peer``'s replica, unless they are still connected."""
@@ -209,18 +222,18 @@ class NixlWire:
         self._epochs = {other: epoch for other, epoch in self._epochs.items() if stays(other)}
 
     def part(self, peer: MemberId) -> None:
-        """Disconnect. The outcome of transfers in flight is unknown."""
+        """Disconnect from ``peer``. The outcome of transfers in flight stays unknown."""
         self._give_up(peer, "closed: by this rank")
 
     def _give_up(self, peer: MemberId, status: str) -> None:
         known = self._peers.pop(peer, None)
-        for number in [number for number, (to, _, _) in self._under_way.items() if to == peer]:
+        for number in [number for number, (to, _, _) in self._in_flight.items() if to == peer]:
             self._end(number, Failed(number, status))
         if known is not None:  # its messages are still delivered: it may not have noticed the failure
             self._release(peer, known)
             with suppress(Exception):
                 self._agent.remove_remote_agent(known.agent)
-        self._sights.append(Gone(peer, status))
+        self._events.append(Gone(peer, status))
 
     def _release(self, peer: MemberId, known: _Peer) -> None:
         with suppress(Exception):
@@ -230,8 +243,8 @@ class NixlWire:
 
     # -- messages and writes -------------------------------------------------------------------
 
-    def tell(self, peer: MemberId, word: Word) -> None:
-        """A notification that belongs to no transfer."""
+    def tell(self, peer: MemberId, word: WireMessage) -> None:
+        """Send a message as a nixl notification that belongs to no transfer."""
         known = self._peers.get(peer)
         if known is None:
             return
@@ -244,7 +257,7 @@ class NixlWire:
             self._give_up(peer, _status(error))
 
     def credit(self, peer: MemberId, ack: Ack) -> None:
-        """A one-sided write without a notification."""
+        """Send an acknowledgement as a one-sided write without a notification."""
         known = self._peers.get(peer)
         if known is None:
             return
@@ -253,7 +266,7 @@ class NixlWire:
         except Exception as error:
             self._give_up(peer, _status(error))
 
-    def _see_credits(self) -> None:
+    def _poll_credits(self) -> None:
         for peer in self._credits.busy():
             try:
                 self._credits.go_on(peer)
@@ -261,36 +274,37 @@ class NixlWire:
                 self._give_up(peer, _status(error))
         ack = None if self._written is None else self._credits.got(self._written)
         if self._written is not None and ack is not None:
-            self._sights.append(Heard(self._written, ack))
+            self._events.append(Heard(self._written, ack))
 
     def feel(self, peer: MemberId) -> None:
         """Send a ping, which fails if ``peer`` was killed. Pings are not numbered (!): many go to a peer that
         may not poll for long, and they must not displace messages there."""
         known = self._peers.get(peer)
         if known is not None:
-            self._notify(peer, known, SIGN_OF_LIFE)
+            self._notify(peer, known, PING)
 
-    def write(self, peer: MemberId, slot: int, size: int, word: Word) -> int:
-        """A one-sided write with ``word`` as its notification."""
-        number, known = next(self._numbers), self._peers.get(peer)
+    def write(self, peer: MemberId, slot: int, size: int, word: WireMessage) -> int:
+        """Post a one-sided write with ``word`` as its notification, and return the write's number."""
+        number = next(self._numbers)
+        known = self._peers.get(peer)
         self._written = peer
         if known is None:
-            self._sights.append(Failed(number, "closed: there is no connection"))
+            self._events.append(Failed(number, "closed: there is no connection"))
             return number
         place = known.number()
         try:
             handle = self._transfer(known, slot, size, place + encode(word))
             status = self._agent.transfer(handle)
         except Exception as error:
-            self._sights.append(Failed(number, _status(error)))
-            self._fill(peer, place)
+            self._events.append(Failed(number, _status(error)))
+            self._send_placeholder(peer, place)
             self._disconnect_if_lost(peer, _status(error))
             return number
-        self._under_way[number] = (peer, handle, place)
-        self._note(number, status)
+        self._in_flight[number] = (peer, handle, place)
+        self._record_status(number, status)
         return number
 
-    def _fill(self, peer: MemberId, place: bytes) -> None:
+    def _send_placeholder(self, peer: MemberId, place: bytes) -> None:
         """Send an empty message in place of a failed write's, so that later ones are not blocked."""
         known = self._peers.get(peer)
         if known is not None:
@@ -312,20 +326,20 @@ class NixlWire:
         remote = self._agent.get_xfer_descs(theirs, known.card.memory)
         return self._agent.initialize_xfer("WRITE", local, remote, known.agent, word)
 
-    def poll(self) -> list[Sight]:
-        """Completed transfers first, then received messages."""
-        for number, (_, handle, _) in list(self._under_way.items()):
-            if number not in self._under_way:
+    def poll(self) -> list[WireEvent]:
+        """Return the new events: first completed transfers, then received messages."""
+        for number, (_, handle, _) in list(self._in_flight.items()):
+            if number not in self._in_flight:
                 continue  # given up with its connection
             try:
-                self._note(number, self._agent.check_xfer_state(handle))
+                self._record_status(number, self._agent.check_xfer_state(handle))
             except Exception as error:
                 self._fail(number, _status(error))
         for name, words in self._agent.get_new_notifs().items():
             self._hear(_text(name), words)
-        self._see_credits()
-        seen = list(self._sights)
-        self._sights.clear()
+        self._poll_credits()
+        seen = list(self._events)
+        self._events.clear()
         return seen
 
     def _disconnect_if_lost(self, peer: MemberId, status: str) -> None:
@@ -334,45 +348,46 @@ class NixlWire:
             self._give_up(peer, status)
 
     def _hear(self, name: str, words: list[bytes]) -> None:
-        words = [word for word in words if word != SIGN_OF_LIFE]
+        words = [word for word in words if word != PING]
         peer = self._names.get(name)
         if peer is None:
-            self._strangers.setdefault(name, deque(maxlen=EARLY)).extend(words)
-            while len(self._strangers) > 64:
-                self._strangers.pop(next(iter(self._strangers)))
+            self._from_unknown_agents.setdefault(name, deque(maxlen=EARLY)).extend(words)
+            while len(self._from_unknown_agents) > 64:
+                self._from_unknown_agents.pop(next(iter(self._from_unknown_agents)))
             return
         stream = self._streams.setdefault(peer, _Stream())
-        self._sights += [Heard(peer, decode(word)) for data in words for word in stream.take(data)]
+        self._events += [Heard(peer, decode(word)) for data in words for word in stream.take(data)]
 
-    def _note(self, number: int, status: str) -> None:
+    def _record_status(self, number: int, status: str) -> None:
         if status == "DONE":
             self._end(number, Done(number))
         elif status != "PROC":
             self._fail(number, "NIXL_ERR_BACKEND")
 
     def _fail(self, number: int, status: str) -> None:
-        peer = self._under_way[number][0]
+        peer = self._in_flight[number][0]
         self._end(number, Failed(number, status))
         self._disconnect_if_lost(peer, status)
 
-    def _end(self, number: int, sight: Sight) -> None:
-        peer, handle, place = self._under_way.pop(number)
+    def _end(self, number: int, event: WireEvent) -> None:
+        peer, handle, place = self._in_flight.pop(number)
         with suppress(Exception):
             handle.release()
-        if isinstance(sight, Failed):
-            self._fill(peer, place)
-        self._sights.append(sight)
+        if isinstance(event, Failed):
+            self._send_placeholder(peer, place)
+        self._events.append(event)
 
     # -- slots ---------------------------------------------------------------------------------
 
     def revoke(self, received: Any) -> None:
-        """Only the card changes. A peer that knows the old slots can still write to them."""
+        """Switch to the receive slots ``received``. This only changes the card: a peer that knows the old
+        slots can still write to them."""
         self._register(received)
-        self._show(received)
+        self._update_card(received)
 
     def _register(self, slots: torch.Tensor) -> None:
-        """Register once, until ``close`` (!). Revoked slots are reused later, and a neighbour that knows them
-        refuses a card with a different key for the same memory."""
+        """Register ``slots`` once, and keep them registered until ``close`` (!). Revoked slots are reused
+        later, and a neighbour that knows them refuses a card with a different key for the same memory."""
         at = slots.data_ptr()
         if at not in self._registered:
             self._registered[at] = slots, self._agent.register_memory(slots)
@@ -381,7 +396,7 @@ class NixlWire:
         """Release resources in the order that nixl requires."""
         for peer in list(self._peers):
             self.part(peer)
-        self._sights.clear()
+        self._events.clear()
         with suppress(Exception):
             self._credits.close()
         with suppress(Exception):
@@ -398,7 +413,8 @@ def agent_name(me: MemberId) -> str:
 
 
 def _nixl() -> Any:
-    """The ``nixl`` package loads its build for the CUDA version of the installed torch."""
+    """Import and return the ``nixl`` package, which loads its build for the CUDA version of the installed
+    torch. Raises WireError if it is not installed."""
     for library in ("NIXL", "UCX"):
         os.environ.setdefault(f"{library}_LOG_LEVEL", "FATAL")  # errors are reported by this module
     # A blocking connect to a host that has vanished would hang every member for minutes (!).
@@ -412,8 +428,10 @@ def _nixl() -> Any:
 
 
 def c_library() -> Path:
-    """nixl's C interface: in its wheel, else on the loader's path. Raises WireError without nixl."""
-    package, name = Path(_nixl()._bindings.__file__).parent, "libnixl_capi.so"
+    """Return the path of nixl's C library: the one in its wheel, or else a name for the dynamic loader to
+    find. Raises WireError if nixl is not installed."""
+    package = Path(_nixl()._bindings.__file__).parent
+    name = "libnixl_capi.so"
     return next(package.parent.glob(f"*{package.name}*.libs/{name}"), Path(name))
 
 
@@ -423,7 +441,7 @@ def _agent(name: str, backend: str) -> Any:
 
 
 def _status(error: Exception) -> str:
-    """The status name for an exception class of nixl."""
+    """Return the nixl status name that corresponds to an exception of nixl's Python binding."""
     return STATUS.get(type(error).__name__, f"NIXL_ERR_UNKNOWN: {type(error).__name__}: {error}")
 
 

@@ -1,4 +1,4 @@
-"""What FTAR needs of a network with one-sided writes (docs/ftar.md).
+"""The interface that FTAR requires of a *wire*, a network with one-sided writes (docs/ftar.md).
 
 A member writes into the receive slots of its right neighbour, which only gets a notification. Three rules
 keep this safe when any member aborts, dies or stalls:
@@ -22,29 +22,31 @@ from ftruntime.protocol.messages import Ack, Chunk, Join, Probe, Waiting
 
 
 class Quiet(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """To the right neighbour of ``round``: no write of it will touch the granted slots any more."""
+    """Tells the right neighbour of ``round`` that no write of that round will touch its granted slots any
+    more."""
 
     round: Round
     incarnation: Incarnation
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """To the left neighbour, with a Join: where the sender's receive slots are now (``Wire.card``)."""
+    """Sends a Join to the left neighbour, together with the sender's ``Wire.card``, which says where its
+    receive slots are now."""
 
     join: Join
     card: bytes
 
 
-Word: TypeAlias = Join | Chunk | Ack | Probe | Waiting | Quiet | Grant
+WireMessage: TypeAlias = Join | Chunk | Ack | Probe | Waiting | Quiet | Grant
 encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(Word).decode
+decode = msgspec.msgpack.Decoder(WireMessage).decode
 
 
 class Heard(NamedTuple):
     """Message ``word`` arrived from ``peer``; data written before it is visible."""
 
     peer: MemberId
-    word: Word
+    word: WireMessage
 
 
 class Done(NamedTuple):
@@ -54,59 +56,63 @@ class Done(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """Write number ``write`` failed, and has ended. ``status`` as the transport names it."""
+    """Write number ``write`` has ended with an error. ``status`` is the transport's name for that error."""
 
     write: int
     status: str
 
 
 class Gone(NamedTuple):
-    """The connection to ``peer`` has ended. ``status`` as the transport names it."""
+    """The connection to ``peer`` has ended. ``status`` is the transport's name for the reason."""
 
     peer: MemberId
     status: str
 
 
-Sight: TypeAlias = Heard | Done | Failed | Gone
+WireEvent: TypeAlias = Heard | Done | Failed | Gone
+
+# The released names, which wires in other packages import.
+Sight: TypeAlias = WireEvent
+Word: TypeAlias = WireMessage
 
 
 class Wire(Protocol):
-    """One rank's network. No call waits; everything comes back from ``poll``."""
+    """One rank's access to the network. No call blocks; all results come back as events from ``poll``."""
 
     @property
     def card(self) -> bytes:
-        """What another rank needs to reach this one, and its receive slots as they are now."""
+        """The connection details that another rank needs to reach this one and its current receive slots."""
 
     def meet(self, peer: MemberId, card: bytes) -> None:
         """Connect to ``peer``, or update its slots. Raises WireError for an incompatible card."""
 
-    def tell(self, peer: MemberId, word: Word) -> None:
+    def tell(self, peer: MemberId, word: WireMessage) -> None:
         """Send a small message, in order with others to ``peer``. It is dropped if the peer is gone."""
 
     def credit(self, peer: MemberId, ack: Ack) -> None:
-        """As ``tell``, but of consecutive credits only the last must be delivered, and none twice. Delivery
-        may wait until this rank polls again."""
+        """Send an acknowledgement. Unlike with ``tell``, only the last of consecutive credits must be
+        delivered, and none twice. Delivery may wait until this rank polls again."""
 
     def feel(self, peer: MemberId) -> None:
         """Ping ``peer``, so that its death is detected soon even without writes to it."""
 
-    def write(self, peer: MemberId, slot: int, size: int, word: Word) -> int:
-        """From the send slot to ``peer``'s receive slot of this number, then ``word``. Returns the write's
-        number, which a Done or Failed will name."""
+    def write(self, peer: MemberId, slot: int, size: int, word: WireMessage) -> int:
+        """Write ``size`` bytes from send slot ``slot`` to the same receive slot of ``peer``, and then deliver
+        the message ``word``. Return the write's number, which a later Done or Failed names."""
 
-    def poll(self) -> list[Sight]:
-        """Events since the last call, in order for each peer."""
+    def poll(self) -> list[WireEvent]:
+        """Return the events since the last call, in order for each peer."""
 
     def part(self, peer: MemberId) -> None:
-        """End the connection to ``peer``: writes to it are Failed, then it is Gone. Bytes of such a write may
-        still arrive later."""
+        """End the connection to ``peer``. Pending writes to it are reported as Failed, and then the peer as
+        Gone. The bytes of such a write may still arrive later."""
 
     def revoke(self, received: Any) -> None:
-        """``received`` takes the place of the receive slots. ``card`` changes."""
+        """Replace the receive slots with ``received``. This changes ``card``."""
 
     def close(self) -> None:
         """Release all resources."""
 
 
 class WireError(Exception):
-    """The transport cannot do what was asked, in one line."""
+    """Raised, with a one-line message, when the transport cannot do what was asked."""

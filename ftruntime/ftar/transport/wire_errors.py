@@ -13,42 +13,62 @@ UNREACHABLE: Final = "unreachable"  # no connection could be made, for whatever 
 CLASSES: Final = {
     ErrorClass.TRANSIENT: (
         # verbs: the queue pair stopped; a fresh one may do
-        "IBV_WC_RETRY_EXC_ERR", "IBV_WC_RNR_RETRY_EXC_ERR", "IBV_WC_WR_FLUSH_ERR", "IBV_WC_RESP_TIMEOUT_ERR",
+        "IBV_WC_RETRY_EXC_ERR",
+        "IBV_WC_RNR_RETRY_EXC_ERR",
+        "IBV_WC_WR_FLUSH_ERR",
+        "IBV_WC_RESP_TIMEOUT_ERR",
     ),
     ErrorClass.PEER_LOST: (
-        "NIXL_ERR_REMOTE_DISCONNECT", "NIXL_ERR_NOT_FOUND", "NIXL_ERR_UNKNOWN",
+        "NIXL_ERR_REMOTE_DISCONNECT",
+        "NIXL_ERR_NOT_FOUND",
+        "NIXL_ERR_UNKNOWN",
         # the transport gave up on one transfer: nixl refuses all later ones of that connection, too (!)
-        "NIXL_ERR_BACKEND", "NIXL_ERR_CANCELED",
+        "NIXL_ERR_BACKEND",
+        "NIXL_ERR_CANCELED",
         # the slots were taken away from this rank: the peer goes on without it
-        "IBV_WC_REM_ACCESS_ERR", "IBV_WC_REM_OP_ERR", "IBV_WC_REM_ABORT_ERR",
-        "closed", "reset", UNREACHABLE,
+        "IBV_WC_REM_ACCESS_ERR",
+        "IBV_WC_REM_OP_ERR",
+        "IBV_WC_REM_ABORT_ERR",
+        "closed",
+        "reset",
+        UNREACHABLE,
     ),
     ErrorClass.LOCAL_FATAL: (
-        "NIXL_ERR_INVALID_PARAM", "NIXL_ERR_NOT_ALLOWED", "NIXL_ERR_REPOST_ACTIVE",
-        "IBV_WC_LOC_LEN_ERR", "IBV_WC_LOC_PROT_ERR", "IBV_WC_LOC_QP_OP_ERR", "IBV_WC_LOC_ACCESS_ERR",
+        "NIXL_ERR_INVALID_PARAM",
+        "NIXL_ERR_NOT_ALLOWED",
+        "NIXL_ERR_REPOST_ACTIVE",
+        "IBV_WC_LOC_LEN_ERR",
+        "IBV_WC_LOC_PROT_ERR",
+        "IBV_WC_LOC_QP_OP_ERR",
+        "IBV_WC_LOC_ACCESS_ERR",
         "IBV_WC_FATAL_ERR",
     ),
     ErrorClass.JOB_FATAL: (
-        "NIXL_ERR_MISMATCH", "NIXL_ERR_NOT_SUPPORTED", "IBV_WC_REM_INV_REQ_ERR",
+        "NIXL_ERR_MISMATCH",
+        "NIXL_ERR_NOT_SUPPORTED",
+        "IBV_WC_REM_INV_REQ_ERR",
     ),
-}  # fmt: skip
-_OF: Final = {status: kind for kind, statuses in CLASSES.items() for status in statuses}
+}
+_CLASS_OF_STATUS: Final = {status: kind for kind, statuses in CLASSES.items() for status in statuses}
 DEAD: Final = ("reset",)
 
 
 def error_class(status: str) -> ErrorClass:
-    """Of a status as the transport names it; what follows a colon is explanation."""
-    return _OF.get(_name(status), ErrorClass.PEER_LOST)
+    """Return the error class of a transport's status name. Text after a colon is an explanation, and is
+    ignored."""
+    return _CLASS_OF_STATUS.get(_name(status), ErrorClass.PEER_LOST)
 
 
 def is_dead(status: str, replaced: bool = False) -> bool:
-    """Whether the connection has ended because the peer has. After other failures the peer may still write
-    here (!), unless it was ``replaced`` by a later incarnation, which is started when it has ended."""
+    """Return whether ``status`` shows that the peer's process has ended. After other failures the peer may
+    still write here (!), unless it was ``replaced`` by a later incarnation, which starts only once it has
+    ended."""
     return _name(status) in DEAD or (replaced and error_class(status) is ErrorClass.PEER_LOST)
 
 
 def is_disconnect(status: str) -> bool:
-    """The peer has probably ended. If the network reset this connection, it can still write by another."""
+    """Return whether ``status`` says that the peer disconnected. It has then probably ended, but if the
+    network only reset this connection, it can still write through another."""
     return _name(status) == "NIXL_ERR_REMOTE_DISCONNECT"
 
 
