@@ -1,4 +1,4 @@
-"""Keeps the parts of the documentation that are made from code: state diagrams, settings, fault kinds.
+"""Updates the parts of the documentation that are made from code: diagrams, tables and the reference.
 
     python docs/diagrams.py            write them anew into the pages
     python docs/diagrams.py --check    say what is out of date, exit status 1 if anything is
@@ -10,6 +10,7 @@ A page holds a *block* between two comments; the first says what belongs there:
     <!-- settings Timeouts -->                         the keys of that part of the configuration
     <!-- kinds -->                                     every kind of fault, its targets and fields
     <!-- order -->                                     which time-out must be shorter than which
+    <!-- api -->, <!-- commands -->, <!-- variables -->  the reference (reference.py, variables.py)
     <!-- run fthsdp emulate --steps 20 -->             what that command prints (only with ``--runs``)
     <!-- end -->
 """
@@ -27,7 +28,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,6 +38,7 @@ ROOT = Path(__file__).resolve().parent.parent
 if str(ROOT) not in sys.path:  # so that the script runs without an installation
     sys.path.insert(0, str(ROOT))
 
+from docs import reference, variables  # noqa: E402
 from faultinject import KINDS  # noqa: E402
 from faultinject.vocabulary.base import PLACES  # noqa: E402
 from ftruntime.protocol import advance, config, head, recovery, registry, tap  # noqa: E402
@@ -214,37 +216,6 @@ def _first_sentence(kind: Any) -> str:
     return (inspect.getdoc(kind) or "").split("\n\n")[0].replace("\n", " ")
 
 
-def _plain(text: str) -> str:
-    return text.replace("``", "`").replace("|", "\\|")
-
-
-def settings_table(name: str) -> str:
-    """Keys, defaults and meaning of one struct of the configuration."""
-    kind = getattr(config, name)
-    says = _explained(inspect.getdoc(kind) or "")
-    lines = ["| key | default | what it is |", "|---|---|---|"]
-    for field in msgspec.structs.fields(kind):
-        words = next((text for names, text in says if field.name in names), "")
-        lines.append(f"| `{field.name}` | {_default(field.default)} | {_plain(words)} |")
-    return "\n".join(lines)
-
-
-def _default(value: Any) -> str:
-    return "a table" if isinstance(value, msgspec.Struct) else f"`{value!r}`"
-
-
-def _explained(doc: str) -> list[tuple[set[str], str]]:
-    """Lines of the form "name, name:  words" of a docstring, with the lines that go on with them."""
-    found: list[tuple[set[str], str]] = []
-    for line in doc.splitlines():
-        match = re.match(r"([a-z_]+(?:, [a-z_]+)*): +(\S.*)", line)
-        if match:
-            found.append((set(match[1].split(", ")), match[2]))
-        elif found and line.startswith("  "):
-            found[-1] = (found[-1][0], f"{found[-1][1]} {line.strip()}")
-    return found
-
-
 def order_table() -> str:
     """Which time-outs must be shorter than which, as ``config.check`` holds them."""
     lines = ["| must be less than | | because |", "|---|---|---|"]
@@ -261,7 +232,7 @@ def kinds_table() -> str:
         fields = [field for field in msgspec.structs.fields(kind) if field.name not in ONSET]
         targets = kind.ONE_OF or tuple(field.name for field in fields if field.name in TARGETS)
         others = [f.name + "*" * (not f.required) for f in fields if f.name not in targets]
-        effect = _plain(_first_sentence(kind).split(". ")[0].rstrip(".:"))
+        effect = reference.plain(_first_sentence(kind).split(". ")[0].rstrip(".:"))
         hit = ", ".join(targets).replace(", ".join(PLACES), "*place*")
         lines.append(f"| `{name}` | {hit} | {', '.join(others)} | {effect} |")
     return "\n".join(lines)
@@ -279,7 +250,7 @@ def run(command: str) -> str:
         shown = []
         for part in command.split(" && "):
             done = subprocess.run(
-                [sys.executable, "-c", "from emulator.cli import main; main()", *shlex.split(part)[1:]],
+                [sys.executable, "-m", "fthsdp", *shlex.split(part)[1:]],
                 cwd=folder,
                 capture_output=True,
                 text=True,
@@ -292,7 +263,15 @@ def run(command: str) -> str:
 
 # -- pages -------------------------------------------------------------------------------------------
 
-MAKERS = {"diagram": diagram, "settings": settings_table}
+MAKERS: dict[str, Callable[..., str]] = {
+    "diagram": diagram,
+    "settings": reference.settings_table,
+    "order": order_table,
+    "kinds": kinds_table,
+    "api": reference.python_interface,
+    "commands": reference.commands,
+    "variables": reference.variables,
+}
 
 
 def pages() -> list[Path]:
@@ -307,12 +286,8 @@ def renewed(text: str, runs: bool = False) -> str:
         kind, what = match["kind"], match["what"].strip()
         if kind == "run":
             body = run(what) if runs else match["body"].rstrip("\n")
-        elif kind == "order":
-            body = order_table()
-        elif kind == "kinds":
-            body = kinds_table()
         else:
-            body = MAKERS[kind](what)
+            body = MAKERS[kind](*what.split())
         return f"{match['open']}{body}\n{match['close']}"
 
     return BLOCK.sub(make, text)
@@ -340,7 +315,10 @@ def main() -> int:
             )
         else:
             page.write_text(after, encoding="utf-8")
-    return 1 if options.check and stale else 0
+    mistakes = variables.mistakes()
+    for line in mistakes:
+        print(line, file=sys.stderr)
+    return 1 if mistakes or (options.check and stale) else 0
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ import click
 import pytest
 
 import faultinject
+from docs import variables
 from faultinject import JobShape
 from fthsdp.cli import main
 
@@ -74,6 +75,17 @@ def test_every_page_is_looked_at():
 @pytest.mark.parametrize("page", PAGES, ids=_id)
 def test_what_is_made_from_code_is_up_to_date(page):
     assert DIAGRAMS["renewed"](_text(page)) == _text(page), "run: python docs/diagrams.py"
+
+
+def test_every_environment_variable_is_documented():
+    assert not (mistakes := variables.mistakes()), "\n".join(mistakes)
+
+
+def test_an_undocumented_variable_is_reported_with_the_remedy(monkeypatch):
+    monkeypatch.delitem(variables.GROUPS["Place in the job"], "FTHSDP_TOKEN")
+    assert any(
+        "FTHSDP_TOKEN is not documented: add it to docs/variables.py" in m for m in variables.mistakes()
+    )
 
 
 @pytest.mark.slow

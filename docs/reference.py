@@ -1,0 +1,166 @@
+"""Makes the reference pages from docstrings and command definitions. ``docs/diagrams.py`` calls it."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import click
+import msgspec
+
+import fthsdp
+from docs.variables import GROUPS
+from fthsdp.cli import COMMANDS, main
+from ftruntime.protocol import config
+
+ROW = re.compile(r"([a-z_]+(?:, [a-z_]+)*): {2,}(\S.*)")  # "name, name:  text" in a docstring
+FIRST = ("Trainer", "Step", "Update", "replica_mesh", "local_device")  # the other names follow by alphabet
+WITH_METHODS = ("Trainer", "Step")
+MADE_BY_THE_TRAINER = ("Step", "Update", "SampleError")  # their constructors are not shown
+FOR_THE_RUNTIME = ("gradient_arrived", "finish")  # methods that scripts do not call
+
+
+def plain(text: str) -> str:
+    """Turn docstring text into Markdown, in which pages that it names are links."""
+    text = text.replace("``", "`")
+    return re.sub(r"(?<![\w/`])docs/([\w/-]+)\.md", r"[\1](\1.md)", text)
+
+
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [headings, *([cell.replace("|", "\\|") for cell in row] for row in rows)]
+    head, *body = ("| " + " | ".join(line) + " |" for line in lines)
+    return "\n".join([head, "|" + "---|" * len(headings), *body])
+
+
+def _split(paragraph: str) -> tuple[list[str], list[list[str]], list[str]]:
+    """Split a docstring's paragraph into the lines before its rows, the rows, and the lines after them."""
+    before: list[str] = []
+    rows: list[list[str]] = []
+    after: list[str] = []
+    for line in paragraph.splitlines():
+        if match := ROW.match(line):
+            rows.append([match[1], match[2]])
+        elif rows and line.startswith("  "):
+            rows[-1][1] += f" {line.strip()}"
+        else:
+            (after if rows else before).append(line.strip())
+    return before, rows, after
+
+
+def _markdown(docstring: str) -> Iterator[str]:
+    for paragraph in docstring.split("\n\n"):
+        if paragraph.startswith("    "):
+            yield f"```python\n{textwrap.dedent(paragraph)}\n```"
+            continue
+        before, rows, after = _split(paragraph)
+        cells = [(re.sub(r"\w+", r"`\g<0>`", names), plain(text)) for names, text in rows]
+        parts = [
+            plain("\n".join(before)),
+            table(["name", "meaning"], cells) if rows else "",
+            plain("\n".join(after)),
+        ]
+        yield from filter(None, parts)
+
+
+# -- the Python interface ------------------------------------------------------------------------------
+
+
+def _signature(name: str, function: Any) -> str:
+    """Return a call with its defaults, without annotations, wrapped to the width of a page."""
+    whole = inspect.signature(function)
+    kept = [p.replace(annotation=p.empty) for p in whole.parameters.values() if p.name != "self"]
+    call = f"{name}{whole.replace(parameters=kept, return_annotation=whole.empty)}"
+    return "```text\n" + textwrap.fill(call, 100, subsequent_indent="    ") + "\n```"
+
+
+def _members(name: str, cls: type) -> Iterator[str]:
+    for member, value in vars(cls).items():
+        is_property = isinstance(value, property)
+        public = not member.startswith("_") and member not in FOR_THE_RUNTIME
+        if public and (is_property or inspect.isfunction(value)) and value.__doc__:
+            yield f"### {name}.{member}"
+            if not is_property:
+                yield _signature(member, value)
+            yield from _markdown(inspect.getdoc(value) or "")
+
+
+def python_interface() -> str:
+    """Describe every name that the package ``fthsdp`` exports."""
+    parts = []
+    for name in [*FIRST, *sorted(set(fthsdp.__all__) - set(FIRST))]:
+        value = getattr(fthsdp, name)
+        parts.append(f"## {name}")
+        if name not in MADE_BY_THE_TRAINER:
+            parts.append(_signature(name, value.__init__ if isinstance(value, type) else value))
+        parts += _markdown(inspect.getdoc(value) or "")
+        if name in WITH_METHODS:
+            parts += _members(name, value)
+    return "\n\n".join(parts)
+
+
+def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
+    """Return what the docstring of ``struct`` says about each field; "" if it says nothing."""
+    paragraphs = (inspect.getdoc(struct) or "").split("\n\n")
+    rows = [row for paragraph in paragraphs for row in _split(paragraph)[1]]
+    said = {name: text for names, text in rows for name in names.split(", ")}
+    return {name: said.get(name, "") for name in struct.__struct_fields__}
+
+
+def settings_table(name: str) -> str:
+    """List the keys, defaults and meanings of one struct of the configuration."""
+    struct = getattr(config, name)
+    said = meanings(struct)
+    rows = []
+    for field in msgspec.structs.fields(struct):
+        default = "a table" if isinstance(field.default, msgspec.Struct) else f"`{field.default!r}`"
+        rows.append((f"`{field.name}`", default, plain(said[field.name])))
+    return table(["key", "default", "what it is"], rows)
+
+
+# -- commands and variables ----------------------------------------------------------------------------
+
+
+def _command(context: click.Context) -> Iterator[str]:
+    """Describe a command as its ``--help`` does, and then the commands below it."""
+    command = context.command
+    yield f"## {context.command_path}"
+    yield f"```text\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```"
+    for text in filter(None, (command.help, command.epilog)):
+        for paragraph in inspect.cleandoc(text).split("\n\n"):
+            if "\b\n" in paragraph:  # click's mark for a paragraph that it must not wrap
+                yield "```text\n" + paragraph.partition("\b\n")[2] + "\n```"
+            else:
+                yield plain(paragraph)
+    options = [option for option in command.params if isinstance(option, click.Option)]
+    records = filter(None, (option.get_help_record(context) for option in options))
+    if rows := [(f"`{names}`", plain(" ".join(text.split()))) for names, text in records]:
+        yield table(["option", "meaning"], rows)
+    yield from _commands_below(context)
+
+
+def _commands_below(context: click.Context) -> Iterator[str]:
+    group = context.command
+    if isinstance(group, click.Group):
+        for name in group.list_commands(context):
+            command = group.get_command(context, name)
+            assert command is not None
+            yield from _command(click.Context(command, context, name, **command.context_settings))
+
+
+def commands() -> str:
+    """Describe every command of ``fthsdp``, after a table of contents."""
+    root = click.Context(main, info_name="fthsdp")
+    index = [(f"[{name}](#fthsdp-{name})", command.help) for name, command in COMMANDS.items()]
+    return "\n\n".join([table(["command", "what it does"], index), *_commands_below(root)])
+
+
+def variables() -> str:
+    """List every environment variable, by topic."""
+    parts = []
+    for title, group in GROUPS.items():
+        rows = [(f"`{name}`", default, meaning) for name, (default, meaning) in group.items()]
+        parts += [f"## {title}", table(["variable", "default", "meaning"], rows)]
+    return "\n\n".join(parts)

@@ -1,0 +1,108 @@
+"""Describes every FTHSDP_ environment variable. ``python docs/diagrams.py`` makes variables.md from this.
+
+Each entry is ``name: (default, meaning)``. The names are compared with those that the source mentions.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from ftruntime import limits
+from ftruntime.observe.settings import Observe
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGES = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance")
+REQUIRED = "required"
+
+GROUPS: dict[str, dict[str, tuple[str, str]]] = {
+    "Place in the job": {
+        "FTHSDP_TOKEN": (
+            REQUIRED,
+            "The job's shared secret, of at least 16 characters. A launcher on one machine makes its own.",
+        ),
+        "FTHSDP_STORE": (REQUIRED, "The address of the [consensus store](launch.md#stores)."),
+        "FTHSDP_REPLICA": (REQUIRED, "The number of this process's replica, from 0."),
+        "FTHSDP_REPLICAS": (REQUIRED, "The number of replicas in the job."),
+        "FTHSDP_JOB": ("the Trainer's `job=`", "The job's name, which separates jobs in one store."),
+        "FTHSDP_INTERFACE": (
+            "the route to the store",
+            "The interface, network or address at which the rank listens.",
+        ),
+        "FTHSDP_LIFE": ("the store is asked", "How often this replica was started before."),
+        "FTHSDP_CHECKPOINTS": ("", "The shared folder for checkpoints and for the positions of loaders."),
+        "FTHSDP_BEGIN_WITH": ("", "A checkpoint of another job, from which this job starts."),
+        "FTHSDP_JOURNALS": ("", "The folder for the event logs that `fthsdp check` reads."),
+    },
+    "Limits and network": {
+        "FTHSDP_NOTICE_SECONDS": (
+            f"`{limits.NOTICE_S:g}`",
+            "How long a process may take to save its state after SIGTERM. With 0 it exits at once.",
+        ),
+        "FTHSDP_HANG_SECONDS": (
+            f"`{limits.HANG_S:g}`",
+            "A rank that is stuck, or cannot join, for this long exits. With 0 it waits for ever.",
+        ),
+        "FTHSDP_SUMS": (
+            "`ring` on CPUs, `ftar` on GPUs",
+            "The all-reduce between replicas: `ring`, `ftar`, `nccl` or a [plug-in](backends.md).",
+        ),
+        "FTHSDP_FTAR_LOOP": (
+            "",
+            "`python` selects the slow reference loop of [FTAR](ftar.md). `native` forbids falling back "
+            "to it on CPUs.",
+        ),
+        "FTHSDP_OPEN_TCPSTORE": (
+            "",
+            "`1` lets any client connect to the job's TCPStores, which is needed behind NAT.",
+        ),
+    },
+    "Logs and metrics": {
+        "FTHSDP_LOG": ("", "The file to which the structured log is appended, or `-` for standard error."),
+        "FTHSDP_LOG_FORM": (f"`{Observe().form}`", "The format of that log: `json` or `human`."),
+        "FTHSDP_LOG_MB": (
+            f"`{limits.LOG_MB:g}`",
+            "The size at which logs, journals and error files rotate. With 0 they never do.",
+        ),
+        "FTHSDP_METRICS_PORT": ("", "Each rank serves Prometheus metrics at this port plus its global rank."),
+        "FTHSDP_METRICS_HOST": (f"`{Observe().metrics_host}`", "The address at which metrics are served."),
+        "FTHSDP_SPANS": ("", "`true` emits OpenTelemetry spans."),
+        "FTHSDP_STATUS_SECONDS": (
+            f"`{Observe().publish_s:g}`",
+            "The least time between two reports of a replica for `fthsdp status`. With 0 it sends none.",
+        ),
+    },
+    "Emulation and compiled code": {
+        "FTHSDP_EMULATE": (
+            "",
+            "`1` runs a script with [mock modules](emulate.md#emulate-your-own-script).",
+        ),
+        "FTHSDP_COMPILED": (
+            "the cache",
+            "The folder of the emulator's [compiled core](emulate.md#large-jobs), or `off` for plain Python.",
+        ),
+        "FTHSDP_CACHE": (
+            "`fthsdp` in `$XDG_CACHE_HOME` or `~/.cache`",
+            "The folder for code that is compiled on first use.",
+        ),
+    },
+    "Set by fthsdp for its own processes": {
+        "FTHSDP_FAILURE_FILE": ("", "The file in which a rank tells its launcher why it failed."),
+        "FTHSDP_LAYOUTS": ("", "The folder that describes the whole layout, if replicas may shrink."),
+        "FTHSDP_MISSING": ("", "The positions for which a shrunk replica has no GPU, as in `2,3`."),
+        "FTHSDP_REAL_RANKS": ("", "The ranks that have a process in a folded rehearsal, as in `0,8`."),
+    },
+}
+
+
+def mistakes() -> list[str]:
+    """Return a line, with the remedy, for each variable that only the source or only ``GROUPS`` has."""
+    sources = [file for package in PACKAGES for file in (ROOT / package).rglob("*.py")]
+    name = re.compile(r"\bFTHSDP_[A-Z0-9_]*[A-Z0-9]\b")
+    used = {found for file in sources for found in name.findall(file.read_text(encoding="utf-8"))}
+    described = {variable for group in GROUPS.values() for variable in group}
+    remedy = "docs/variables.py, then run: python docs/diagrams.py"
+    return [
+        *(f"{variable} is not documented: add it to {remedy}" for variable in sorted(used - described)),
+        *(f"{variable} is no longer used: remove it from {remedy}" for variable in sorted(described - used)),
+    ]
