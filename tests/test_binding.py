@@ -1,4 +1,4 @@
-"""The compiler is given the same program, with the names that it would look up again and again bound once."""
+"""Tests the rewrite that binds frequently looked-up names once before the core is compiled."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def module(tmp_path, monkeypatch):
     del sys.modules["for_binding"]
 
 
-def test_the_bound_module_does_the_same(module):
+def test_a_module_with_bound_names_behaves_like_the_original(module):
     text = bound("for_binding", SOURCE, ())
     space = {"__name__": "for_binding"}
     exec(compile(text, "bound", "exec"), space)
@@ -64,12 +64,12 @@ def test_the_bound_module_does_the_same(module):
     ]
 
 
-def test_what_is_compiled_itself_is_reached_directly(module):
+def test_names_from_compiled_modules_are_not_bound(module):
     text = bound("for_binding", SOURCE, ("fractions",))
     assert "_bound_Fraction" not in text and "_bound_json_dumps" in text
 
 
-def test_two_names_are_never_taken_for_one(module, monkeypatch):
+def test_a_collision_of_bound_names_fails_an_assertion(module, monkeypatch):
     monkeypatch.setattr(module, "json_dumps", module.Fraction, raising=False)
     source = SOURCE.replace("what + half", "json_dumps(1)")
     with pytest.raises(AssertionError, match="json_dumps would be taken for another"):
@@ -79,7 +79,7 @@ def test_two_names_are_never_taken_for_one(module, monkeypatch):
 @pytest.mark.parametrize(
     "name", ["emulator.job.process", "ftruntime.protocol.member", "ftruntime.protocol.ring"]
 )
-def test_lines_of_the_core_keep_their_numbers(name):
+def test_binding_keeps_the_line_numbers_of_the_core(name):
     source = ROOT.joinpath(*name.split(".")).with_suffix(".py").read_text(encoding="utf-8")
     before, after = source.splitlines(), bound(name, source, CORE).splitlines()
     places = [i for i, line in enumerate(before) if line.lstrip().startswith(("def ", "class "))]

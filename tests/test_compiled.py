@@ -1,4 +1,5 @@
-"""The compiled core does what the Python one does, and is never taken for what it is not."""
+"""Tests that the compiled core behaves like the Python one, and that a build of other sources is never
+used."""
 
 from __future__ import annotations
 
@@ -74,14 +75,14 @@ def test_a_folder_without_the_core_of_these_sources_is_refused(tmp_path, stamp, 
     assert done.returncode == 1 and word in last and "python -m ftruntime.build" in last
 
 
-def test_without_the_variable_all_is_python():
+def test_the_python_core_is_used_without_the_variable():
     found = "m.__file__ for m in map(sys.modules.get, sys.argv[1:]) if m"
     program = f"import sys, emulator.job.process; print(*({found}))"
     files = _python("-c", program, *CORE).stdout.split()
     assert files and all(file.endswith(".py") for file in files)
 
 
-def test_a_command_tells_of_it_in_one_line(tmp_path):
+def test_a_command_reports_an_unusable_compiled_core_in_one_line(tmp_path):
     done = _python("-c", "from emulator.cli import main; main()", "emulate", core=tmp_path)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 2 and "holds no compiled core" in line

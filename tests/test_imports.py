@@ -1,4 +1,4 @@
-"""What a person who only looks, or only emulates fingerprints, must not pay for: torch."""
+"""Tests that commands and modules which do not need torch do not import it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ for name in sys.argv[1:]:
 """
 
 
-def test_torch_stays_out():
+def test_light_commands_and_modules_do_not_import_torch():
     """In one process: whoever is the first to bring it is named."""
     command = [sys.executable, "-c", PROGRAM, *LIGHT]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)

@@ -1,4 +1,4 @@
-"""What takes long is dealt out first, and nothing is lost."""
+"""Tests the scheduling of the test suite itself: slow tests start first, and none is lost."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def items(name, count):
     return [SimpleNamespace(path=ROOT / name, number=number) for number in range(count)]
 
 
-def test_all_that_is_named_is_there():
+def test_every_file_in_the_list_of_slow_tests_exists():
     assert [name for name in LONG if not (ROOT / name).exists()] == []
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
-def test_each_worker_begins_with_its_share_of_what_takes_long(workers):
+def test_each_worker_begins_with_its_share_of_the_slow_tests(workers):
     quick, long = items("tests/test_docs.py", 100), [items(f"tests/train/test_{n}.py", 3) for n in range(4)]
     every = [*quick[:50], *chain(*long), *quick[50:]]
     found = dealt(every, workers)
@@ -32,6 +32,6 @@ def test_each_worker_begins_with_its_share_of_what_takes_long(workers):
         assert slow == sorted(slow, reverse=True) and sum(slow) >= 3
 
 
-def test_files_stay_whole_where_all_of_them_take_long():
+def test_the_order_is_kept_when_all_files_are_slow():
     every = [*items("tests/train/test_a.py", 9), *items("tests/driver/test_b.py", 1)]
     assert dealt(every, 2) == every

@@ -83,11 +83,11 @@ def _of(folder: str) -> list[str]:
     return [f for f in CODE if f.startswith(folder + "/")]
 
 
-def test_every_package_is_looked_at():
+def test_every_package_is_checked():
     assert {Path(f).parts[0] for f in CODE} == set(PACKAGES)
 
 
-def test_every_file_that_fails_is_told():
+def test_a_style_check_reports_every_failing_file():
     @each(["a", "b", "c"])
     def test_small(file):
         assert file == "b", "is not b"
@@ -97,13 +97,13 @@ def test_every_file_that_fails_is_told():
 
 
 @each(CODE)
-def test_files_are_small(file):
+def test_files_stay_under_the_line_limit(file):
     lines = (ROOT / file).read_text(encoding="utf-8").count("\n")
     assert lines <= FILE_LINES, f"{file} has {lines} lines: split it by ideas"
 
 
 @each(CODE)
-def test_functions_fit_a_screen(file):
+def test_functions_stay_under_the_line_limit(file):
     for node in ast.walk(_tree(file)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = node.end_lineno - node.lineno + 1
@@ -111,7 +111,7 @@ def test_functions_fit_a_screen(file):
 
 
 @each(CODE)
-def test_public_things_say_what_they_are(file):
+def test_public_classes_and_functions_have_docstrings(file):
     if Path(file).name != "__init__.py" or _tree(file).body:
         assert ast.get_docstring(_tree(file)), f"{file} has no docstring"
     public = list(_public(_tree(file)))
@@ -136,7 +136,7 @@ def _public(
 
 
 @each([f for f in CODE if f.endswith("__init__.py")])
-def test_init_files_show_a_public_face_and_nothing_else(file):
+def test_init_files_only_export_names(file):
     for node in _tree(file).body:
         docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         imports = isinstance(node, ast.Import | ast.ImportFrom)
@@ -159,7 +159,7 @@ ALIASES = (
 
 
 @each([f for f in CODE if f not in ALIASES])
-def test_arrows_point_one_way(file):
+def test_imports_between_packages_follow_the_layer_order(file):
     closed = {
         "ftruntime": {"fthsdp", "emulator", "faultinject", "conformance"},
         "faultinject": {"fthsdp", "emulator", "conformance"},
@@ -203,7 +203,7 @@ FLOORS = {
 
 
 @pytest.mark.parametrize("package", FLOORS)
-def test_imports_between_folders_point_down(package):
+def test_imports_between_folders_follow_the_layer_order(package):
     floors = {folder: number for number, folders in enumerate(FLOORS[package]) for folder in folders.split()}
     wrong = []
     for file in _of(package):
@@ -260,12 +260,12 @@ def _circles(imports: dict[str, frozenset[str]]) -> list[list[str]]:
     return sorted({frozenset(way): way for way in reversed(ways)}.values(), key=len)
 
 
-def test_circles_are_found():
+def test_the_cycle_finder_detects_import_cycles():
     imports = {"a": {"b"}, "b": {"c", "d"}, "c": {"a"}, "d": {"d2"}, "d2": set()}
     assert _circles(imports) == [["a", "b", "c", "a"]]
 
 
-def test_no_files_import_each_other_in_a_circle():
+def test_no_files_form_an_import_cycle():
     """Typing counts, too: whoever is handed the whole cannot be understood, or tested, without it."""
     circles = _circles({file: _imported_files(file) for file in CODE})
     lines = [" -> ".join(circle) for circle in circles[:10]]
@@ -283,14 +283,14 @@ def test_the_protocol_and_its_register_do_no_io(file):
 
 
 @each([f for folder in PURE for f in _of(folder)])
-def test_they_call_nothing_that_differs_between_processes(file):
+def test_the_protocol_calls_nothing_that_differs_between_processes(file):
     for node in ast.walk(_tree(file)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             assert node.func.id not in IMPURE_CALLS, f"{file}:{node.lineno} calls {node.func.id}"
 
 
 @each(ALL_CODE)
-def test_nothing_is_left_undone(file):
+def test_sources_have_no_todo_markers(file):
     unfinished = re.compile("|".join(("TO" + "DO", "FIX" + "ME", "Not" + "ImplementedError")))
     found = unfinished.search((ROOT / file).read_text(encoding="utf-8"))
     assert not found, f"{file} has {found.group() if found else ''}"
@@ -303,7 +303,7 @@ def _texts() -> list[str]:
 
 
 @each(_texts())
-def test_no_path_of_one_machine(file):
+def test_sources_contain_no_machine_specific_path(file):
     machine = re.compile(r"(?<![\w.])/(?:work|root|home|opt|Users)/\w")
     found = machine.search((ROOT / file).read_text(encoding="utf-8"))
     assert not found, f"{file} has a path of one machine at character {found.start() if found else 0}"

@@ -15,7 +15,7 @@ pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
 
 
 @pytest.mark.slow
-def test_each_phase_costs_one_round_and_nothing_is_left_behind():
+def test_a_death_in_each_phase_costs_one_round_and_leaks_nothing():
     words = "benchmarks/ftar/recovery.py --deaths 1 --mib 0.25 --patience 1 --json".split()
     ended = subprocess.run([sys.executable, *words], cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert ended.returncode == 0, ended.stdout + ended.stderr

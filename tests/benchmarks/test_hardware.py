@@ -17,7 +17,7 @@ pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
 
 
 @pytest.mark.slow
-def test_it_runs_without_hardware():
+def test_the_hardware_check_runs_without_a_gpu():
     words = [sys.executable, "benchmarks/ftar/hardware.py", "--quick", "--json"]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900)
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -32,7 +32,7 @@ def test_it_runs_without_hardware():
     assert [part for step in hardware.STEPS.values() for part in step] == list(hardware.PARTS)
 
 
-def test_what_fails_is_said_in_a_line_and_the_rest_goes_on(monkeypatch, capsys):
+def test_a_failed_part_is_reported_in_one_line_and_the_rest_still_runs(monkeypatch, capsys):
     monkeypatch.setitem(hardware.PARTS, "wire", lambda options: sys.exit("nothing was said for 300 s"))
     monkeypatch.setitem(hardware.PARTS, "control", lambda options: [{"s_a_chunk": 2e-5}])
     with pytest.raises(SystemExit) as ended:
@@ -43,7 +43,7 @@ def test_what_fails_is_said_in_a_line_and_the_rest_goes_on(monkeypatch, capsys):
 
 
 @pytest.mark.slow
-def test_one_member_is_refused():
+def test_a_ring_of_one_member_is_refused():
     words = [sys.executable, "benchmarks/ftar/hardware.py", "--members", "1"]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=100)
     assert ended.returncode != 0 and "write 2 or more" in ended.stderr and "Traceback" not in ended.stderr

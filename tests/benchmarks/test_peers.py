@@ -35,7 +35,7 @@ def test_the_search_brackets_the_limit(start, limit):
     assert len(set(tried)) == len(tried)
 
 
-def test_refining_narrows_to_the_limit():
+def test_refining_the_search_narrows_it_to_the_limit():
     assert largest(8, lambda size: size <= 777, refine=20) == (777, 778)
 
 
@@ -52,7 +52,7 @@ def test_ratios_say_how_many_times_better_the_emulator_did():
     assert found["same_job_step_seconds"] == pytest.approx(0.1)
 
 
-def test_what_was_not_measured_is_a_dash_or_a_reason():
+def test_an_unmeasured_value_is_shown_as_a_dash_or_a_reason():
     row = Row("gloo", "gloo", 96, 96, bytes_a_rank=2048, step_seconds=0.01)
     assert ratio_cells(row, EMULATOR)[-1] == "-"
     row.same_job_why = "time: over 60 s"
@@ -61,13 +61,13 @@ def test_what_was_not_measured_is_a_dash_or_a_reason():
     assert len(absent) == len(HEADINGS) and "not installed" in absent[3]
 
 
-def test_figures_are_short():
+def test_figures_are_formatted_compactly():
     assert [bytes_text(n) for n in (12, 4096, 5 << 20, 3 << 30)] == ["12 B", "4 KiB", "5 MiB", "3 GiB"]
     assert [seconds_text(s) for s in (0.00123, 2.345)] == ["1.23 ms", "2.35 s"]
     assert [times_text(r) for r in (None, 0.0123, 7.77, 1234.5)] == ["-", "0.012 x", "7.8 x", "1,234 x"]
 
 
-def test_a_bar_does_not_break_the_table():
+def test_a_vertical_bar_in_a_cell_does_not_break_the_table():
     assert markdown(["a", "b"], [["1|2", "3"]]) == "| a | b |\n| --- | --- |\n| 1/2 | 3 |"
 
 

@@ -18,7 +18,7 @@ def test_with_no_latency_a_ring_moves_bytes_all_the_time(members):
     assert seconds(geometry((size,), members, MIB, 8), INSTANT) == pytest.approx(ideal)
 
 
-def test_one_slot_waits_for_the_way_there_and_back():
+def test_a_single_slot_waits_a_round_trip_for_each_chunk():
     link = Link(1.0, 0.0, 0.0)
     shape = geometry((8 * 64,), 2, 64, 1)
     assert shape.total == 8
@@ -26,7 +26,7 @@ def test_one_slot_waits_for_the_way_there_and_back():
     assert seconds(geometry((8 * 64,), 2, 64, 8), link) < seconds(shape, link)
 
 
-def test_who_has_nobody_to_sum_with_needs_no_time():
+def test_a_ring_of_one_member_takes_no_time():
     assert seconds(geometry((MIB,), 1, 64 << 10, 4), nic(Tier.RACK)) == 0.0
 
 
@@ -37,7 +37,7 @@ def test_large_buckets_get_large_chunks_and_small_ones_are_cut_for_all_members()
     assert small.chunk_bytes <= MIB // 4
 
 
-def test_a_far_neighbour_needs_more_in_flight():
+def test_a_distant_neighbour_needs_more_bytes_in_flight():
     def in_flight(tier):
         sizes = choose((4 * MIB,), 2, Link(nic(tier).latency_s, nic(Tier.RACK).byte_s, 1e-6))
         return sizes.chunk_bytes * sizes.slots
@@ -47,14 +47,14 @@ def test_a_far_neighbour_needs_more_in_flight():
 
 @pytest.mark.parametrize("buckets", [(1,), (0, 5), (1000, 1000, 3), (96 * MIB, 7 * MIB)])
 @pytest.mark.parametrize("members", [2, 3, 7])
-def test_what_is_chosen_fits_every_bucket_and_the_memory(buckets, members):
+def test_the_chosen_sizes_fit_every_bucket_and_the_memory(buckets, members):
     memory = 32 * MIB
     sizes = choose(buckets, members, HOST, memory)
     assert 2 * sizes.chunk_bytes * sizes.slots <= memory
     assert geometry(buckets, members, sizes.chunk_bytes, sizes.slots).total > 0
 
 
-def test_what_cannot_be_is_one_line_that_names_the_value_and_the_mend():
+def test_invalid_arguments_give_one_line_with_value_and_remedy():
     with pytest.raises(ConfigError, match=r"^1000 bytes of memory hold no slots .* at least 262144$"):
         choose((MIB,), 2, HOST, memory=1000)
     with pytest.raises(ConfigError, match=r"^a link of 0 Gb/s"):

@@ -1,4 +1,5 @@
-"""Tests of the conformance suites: what is broken fails where it should, and the failure says why."""
+"""Runs the conformance suites on broken back ends. Each must fail the expected tests, with a message that
+says why."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_what_is_broken_fails_where_it_should_and_nowhere_else(file, tmp_path):
+def test_a_broken_back_end_fails_exactly_the_expected_tests(file, tmp_path):
     printed, found = run_file(file, tmp_path)
     assert sum(bool(mutant.fails) for mutant in found) >= 8
     for mutant, checks in found.items():
@@ -25,7 +26,7 @@ def test_what_is_broken_fails_where_it_should_and_nowhere_else(file, tmp_path):
         assert not mutant.fails or re.search(r"guarantee \d+ .*\npromised: .*\ncame: ", text), text
 
 
-def test_what_is_not_declared_is_skipped_with_its_reason_but_not_when_certified(tmp_path):
+def test_an_undeclared_capability_is_skipped_but_fails_under_certified(tmp_path):
     only = "tests/conformance/broken_stores.py", "-k", "TestGood and answer_is_lost"
     printed, (check,) = run(tmp_path, *only)
     assert "relayed is not declared: it is not reached through one TCP endpoint" in printed
@@ -33,7 +34,7 @@ def test_what_is_not_declared_is_skipped_with_its_reason_but_not_when_certified(
     assert "3 single_lineage   1 failed" in run(tmp_path, *only, "--certified")[0]
 
 
-def test_what_no_job_can_load_is_not_certified_or_says_so(tmp_path):
+def test_a_back_end_that_no_job_can_load_is_not_certified_or_is_flagged(tmp_path):
     good = [f"tests/conformance/broken_{kind}.py::TestGood" for kind in ("sums", "shelves", "devices")]
     printed, _ = run(tmp_path, *good, "--certified", "-k", "not broken_sums or process_is_killed")
     assert "--certified: only a fixture 'join' is given: set `sums`" in printed

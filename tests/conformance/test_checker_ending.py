@@ -1,4 +1,5 @@
-"""Planted faults at the end of a job: what is final stays so, and who ends well has the last state."""
+"""Plants violations at the end of a job: the final commit must stay, and a clean exit needs the last
+state."""
 
 from __future__ import annotations
 
@@ -21,26 +22,26 @@ def _end(log):
     return at + 1, newest[2:5], newest[13:15]
 
 
-def test_a_job_that_ends(log):
+def test_a_job_that_ends_correctly_passes(log):
     at, rank, state = _end(log)
     log.insert(at, ["over", log[at - 1][1], *rank, *state])
     assert broken(log) == set()
 
 
-def test_a_rank_ends_well_with_an_older_state(log):
+def test_a_clean_exit_with_an_older_state_is_a_violation(log):
     at, rank, _ = _end(log)
     older = next(log[i] for i in where(log, "applied", of(*rank)))[13:15]
     log.insert(at, ["over", log[at - 1][1], *rank, *older])
     assert broken(log) == {"single_lineage"}
 
 
-def test_a_rank_ends_well_though_the_job_is_not_over(log):
+def test_a_clean_exit_before_the_job_is_over_is_a_violation(log):
     at, rank, state = _end(log)
     log[at - 1] = ["over", log[at - 1][1], *rank, *state]
     assert broken(log) == {"single_lineage"}
 
 
-def test_a_job_ends_with_what_is_not_the_end_of_its_chain(log):
+def test_a_final_state_that_is_not_the_end_of_the_chain_is_a_violation(log):
     at, _, _ = _end(log)
     log[at - 1][3] = digest("elsewhere")
     assert broken(log) == {"single_lineage"}
@@ -55,19 +56,19 @@ def _end_of(head):
     return head[7]["step_after"], head[7]["lineage_after"]
 
 
-def test_something_is_committed_after_the_end(log):
+def test_a_commit_after_the_end_is_a_violation(log):
     _over_after(log, heads(log)[6])
     assert broken(log) == {"single_lineage"}
 
 
-def test_a_job_that_was_over_is_asked_to_go_on(log):
+def test_extending_a_finished_job_is_no_violation(log):
     head = heads(log)[6]
     log.insert(log.index(head) + 1, ["goes_on", head[1], 99])
     _over_after(log, head)
     assert broken(log) == set()
 
 
-def test_what_was_final_is_rolled_back(log):
+def test_a_rollback_of_the_final_commit_is_a_violation(log):
     head = rollback_head(log)
     before = [h for h in heads(log) if h[1] < head[1] and h[7] and h[7]["outcome"] == "committed"][-1]
     at = log.index(head)

@@ -1,4 +1,4 @@
-"""Whom a fault touches, and how long: the checker claims nothing of a job while a fault excuses it."""
+"""Tests which replicas a fault affects and for how long. The checker excuses a job only during that time."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from conformance.checker.faults import EVERYONE, STORE, Faults, touched
         ({"kind": "weather"}, {EVERYONE}),
     ],
 )
-def test_whom_a_fault_touches(fault, who):
+def test_each_fault_affects_the_expected_replicas(fault, who):
     assert touched(fault) == who
 
 
-def test_a_fault_is_on_until_it_heals():
+def test_a_fault_is_active_until_it_heals():
     faults = Faults()
     faults.begin(1.0, {"kind": "partition", "groups": [[1], [0, "store"]], "duration": 4.0})
     assert faults.on(1) and not faults.on(0)
@@ -46,7 +46,7 @@ def test_a_fault_is_on_until_it_heals():
     assert faults.clean_since(1, 5.1) and not faults.clean_since(1, 4.0)
 
 
-def test_a_fault_of_processes_ends_with_their_life():
+def test_a_process_fault_ends_with_its_incarnation():
     faults = Faults()
     faults.begin(1.0, {"kind": "hang", "rank": [1, 3]})
     faults.life_over(2.0, 0)
@@ -55,7 +55,7 @@ def test_a_fault_of_processes_ends_with_their_life():
     assert not faults.on(1) and faults.touched_since(1, 3.0)
 
 
-def test_of_two_faults_the_right_one_heals():
+def test_healing_one_of_two_faults_leaves_the_other_active():
     faults = Faults()
     first, second = {"kind": "slow", "rank": [1, 0]}, {"kind": "slow", "rank": [2, 0]}
     faults.begin(1.0, first)
@@ -65,7 +65,7 @@ def test_of_two_faults_the_right_one_heals():
 
 
 @pytest.mark.parametrize("kind", ["store_empty", "store_restored_old"])
-def test_a_store_without_its_content_is_away_until_a_new_epoch(kind):
+def test_a_store_that_lost_its_data_counts_as_away_until_a_new_epoch(kind):
     faults = Faults()
     faults.begin(1.0, {"kind": kind})
     assert faults.store_away()
@@ -74,7 +74,7 @@ def test_a_store_without_its_content_is_away_until_a_new_epoch(kind):
 
 
 @pytest.mark.parametrize("kind", ["store_lost_answer", "corrupt_gradient"])
-def test_what_strikes_once_is_no_lasting_excuse(kind):
+def test_a_one_time_fault_is_no_lasting_excuse(kind):
     faults = Faults()
     faults.begin(1.0, {"kind": kind, "rank": [0, 0]})
     assert not faults.active and faults.seen == 1

@@ -25,7 +25,7 @@ def path(tmp_path):
     return file
 
 
-def test_a_log_comes_back_from_disk_as_it_was(path):
+def test_a_log_is_read_back_from_disk_unchanged(path):
     reader = LogReader(path)
     assert list(reader) == good_log()
     assert reader.truncated == ""
@@ -33,14 +33,14 @@ def test_a_log_comes_back_from_disk_as_it_was(path):
 
 
 @pytest.mark.parametrize("cut", [1, 2, 100])
-def test_a_log_that_was_cut_off_is_said_to_be(path, cut):
+def test_a_truncated_log_is_reported_as_cut_off(path, cut):
     path.write_bytes(path.read_bytes()[:-cut])
     result = check_file(path)
     assert "cut off" in result.truncated and not result.ok
     assert result.steps_committed > 10
 
 
-def test_a_cut_in_the_length_itself(path):
+def test_a_log_truncated_within_a_length_field_is_reported_as_cut_off(path):
     path.write_bytes(path.read_bytes() + b"\1\0")
     assert "cut off" in check_file(path).truncated
 
@@ -59,7 +59,7 @@ def test_a_log_without_its_end_is_not_a_pass():
         (b"\0\0\0\0", "claims 0"),
     ],
 )
-def test_a_damaged_log_is_one_clear_line(tmp_path, content, message):
+def test_a_damaged_log_gives_a_one_line_error(tmp_path, content, message):
     file = tmp_path / "events.log"
     file.write_bytes(content)
     with pytest.raises(CorruptLog, match=message) as raised:
@@ -67,7 +67,7 @@ def test_a_damaged_log_is_one_clear_line(tmp_path, content, message):
     assert "block 1 at byte 0" in str(raised.value) and "\n" not in str(raised.value)
 
 
-def test_a_bit_flip_is_not_read_over(path):
+def test_a_flipped_bit_in_a_log_is_detected(path):
     raw = bytearray(path.read_bytes())
     raw[len(raw) // 2] ^= 16
     path.write_bytes(raw)
@@ -96,7 +96,7 @@ def test_a_bit_flip_is_not_read_over(path):
         (lambda log: log.clear(), "empty"),
     ],
 )
-def test_an_entry_out_of_schema_is_one_clear_line(change, message):
+def test_an_entry_that_violates_the_schema_gives_a_one_line_error(change, message):
     log = good_log()
     change(log)
     with pytest.raises(BadEntry, match=message) as raised:
@@ -104,12 +104,12 @@ def test_an_entry_out_of_schema_is_one_clear_line(change, message):
     assert "\n" not in str(raised.value)
 
 
-def test_every_kind_has_its_number_of_fields():
+def test_every_kind_of_entry_has_its_number_of_fields():
     assert set(ARITY) == set(TYPES) and ARITY["computed"] == 11 and ARITY["end"] == 4
     assert ARITY["last_fault"] == 2 and ARITY["head"] == 10 and ARITY["dropped"] == 6
 
 
-def test_the_arithmetic_is_the_schemas():
+def test_the_checkers_arithmetic_matches_the_schema():
     assert [mix(x) for x in (0, 1, M, M + 2)] == [other_mix(x) for x in (0, 1, M, M + 2)]
     assert initial(7, 3) == other_mix(7 * G + 4)
     seed = 12345 + 2 * G + 1
@@ -119,7 +119,7 @@ def test_the_arithmetic_is_the_schemas():
 
 
 @pytest.mark.parametrize("bucket", [0, 1, 7])
-def test_many_gradients_at_once_are_the_same_as_one_by_one(bucket):
+def test_checking_many_gradients_at_once_equals_checking_each(bucket):
     numbers = [0, 1, M, M - 1, 1 << 63, *(other_mix(n) for n in range(40))]
     positions = list(range(len(numbers)))
     together = all_gradients(numbers, numbers[::-1], positions, bucket)
@@ -130,7 +130,7 @@ def test_many_gradients_at_once_are_the_same_as_one_by_one(bucket):
 
 
 @pytest.mark.parametrize("wrong", [-1, M + 1, "x", None, 1.5])
-def test_what_is_no_number_of_64_bits_is_not_packed(wrong):
+def test_values_that_are_no_64_bit_numbers_are_not_packed(wrong):
     assert pack_numbers([1, wrong]) is None and all_gradients([1, wrong], [1, 1], [0, 1], 0) is None
 
 
@@ -139,7 +139,7 @@ def test_entries_survive_msgpack(path):
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(first)) == first
 
 
-def test_a_story_is_short_and_names_the_culprit():
+def test_the_story_of_a_violation_is_short_and_names_the_culprit():
     log = good_log()
     pick(log, "applied", lambda e: e[2:5] == [2, 1, 1], 9)[9][0] ^= 1
     violation = check(log).invariants["gradient"].violations[0]

@@ -29,18 +29,18 @@ def test_a_correct_run_holds_and_every_invariant_is_checked():
 
 
 @pytest.mark.parametrize("changed", [{"ranks_per_replica": 1}, {"ranks_per_replica": 5}, {"buckets": 3}])
-def test_other_shapes_hold_too(changed):
+def test_correct_runs_of_other_shapes_pass(changed):
     result = check(good_log(**changed))
     assert result.ok, first_failures(result)
 
 
-def test_json_has_two_numbers_for_each():
+def test_the_json_report_has_checked_and_violated_for_each_invariant():
     report = check(good_log()).as_json()
     assert set(report) == NAMES
     assert all(set(numbers) == {"checked", "violated"} for numbers in report.values())
 
 
-def test_a_run_without_faults_expects_no_more_than_it_shows():
+def test_a_run_without_faults_is_expected_to_exercise_only_the_basic_invariants():
     result = check(calm_log(3))
     assert result.ok, first_failures(result)
     calm = {"agreement", "atomicity", "single_lineage", "exactly_once", "gradient", "progress", "equality"}
@@ -57,11 +57,11 @@ def calm_log(steps: int) -> list:
     return job.log
 
 
-def test_a_job_that_has_committed_nothing_is_not_well():
+def test_a_job_that_committed_nothing_fails_the_check():
     assert check(calm_log(0)).failures == ["no step was committed: the job has not trained at all"]
 
 
-def test_a_job_that_was_over_before_it_began_or_was_broken_off_is_not_blamed():
+def test_a_job_that_was_already_over_or_was_interrupted_is_not_blamed():
     over, broken_off = calm_log(0), calm_log(0)
     over.insert(-1, ["final", over[-1][1], 0, over[0][2]["lineage_root"]])
     broken_off[-1][3] = "interrupted"
@@ -88,7 +88,7 @@ def test_a_second_commit_shows_that_the_first_was_applied():
 
 
 @pytest.mark.parametrize("file", sorted(CHECKER.glob("*.py")), ids=lambda p: p.name)
-def test_the_checker_shares_nothing_with_what_it_checks(file):
+def test_the_checker_imports_nothing_from_the_code_that_it_checks(file):
     for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         names = []
         if isinstance(node, ast.Import):

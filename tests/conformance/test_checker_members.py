@@ -1,4 +1,4 @@
-"""Planted faults of fencing, durability and resources: each is seen, by its invariant."""
+"""Plants violations of fencing, durability and resources in a log. The right invariant must report each."""
 
 from __future__ import annotations
 
@@ -18,57 +18,57 @@ def log():
 # -- fencing ---------------------------------------------------------------------------------
 
 
-def test_a_stale_life_changes_the_head(log):
+def test_a_stale_incarnation_changing_the_head_is_a_violation(log):
     heads(log)[-3][6] = [1, 2]
     assert broken(log) == {"fencing"}
 
 
-def test_a_life_that_is_not_registered_yet_changes_the_head(log):
+def test_an_unregistered_incarnation_changing_the_head_is_a_violation(log):
     heads(log)[0][6] = [0, 2]
     assert broken(log) == {"fencing"}
 
 
-def test_a_commit_by_a_life_that_is_no_contributor(log):
+def test_a_commit_by_a_non_contributor_is_a_violation(log):
     start = where(log, "start", of(1, 2))[0]
     head = next(e for e in log[start:] if e[0] == "head" and e[7]["outcome"] == "committed")
     head[6] = [1, 2]
     assert broken(log) == {"fencing"}
 
 
-def test_a_commit_by_nobody(log):
+def test_a_commit_without_an_author_is_a_violation(log):
     heads(log)[4][6] = None
     assert broken(log) == {"fencing"}
 
 
-def test_a_plan_counts_on_a_stale_life(log):
+def test_a_plan_with_a_stale_contributor_is_a_violation(log):
     plan = heads(log)[-2][8]
     plan["contributors"][1] = [1, 2]
     assert "fencing" in broken(log)
 
 
-def test_a_plan_has_a_stale_catcher(log):
+def test_a_plan_with_a_stale_catcher_is_a_violation(log):
     heads(log)[-2][8]["catchers"] = [[1, 2, -1, []]]
     assert "fencing" in broken(log)
 
 
-def test_an_incarnation_is_given_twice(log):
+def test_an_incarnation_given_out_twice_is_a_violation(log):
     i = where(log, "register", of(1, 3))[0]
     log.insert(i + 1, list(log[i]))
     assert broken(log) == {"fencing"}
 
 
-def test_an_incarnation_goes_back(log):
+def test_a_decreasing_incarnation_is_a_violation(log):
     i = where(log, "register", of(1, 3))[0]
     log.insert(i + 1, ["register", log[i][1], 1, 1])
     assert broken(log) == {"fencing"}
 
 
-def test_a_current_life_is_refused(log):
+def test_refusing_a_current_incarnation_is_a_violation(log):
     log.insert(-2, ["fenced", log[-3][1], 2, 1])
     assert "fencing" in broken(log)
 
 
-def test_a_life_acts_after_its_end(log):
+def test_an_incarnation_acting_after_its_exit_is_a_violation(log):
     i = where(log, "exit", of(1, 1))[0]
     log.insert(i + 1, ["dropped", log[i][1], 1, 1, 0, 9])
     assert broken(log) == {"fencing"}
@@ -87,22 +87,22 @@ def _zombie(log, leaves, restart):
     return log
 
 
-def test_a_fenced_life_that_leaves_is_well_behaved(log):
+def test_a_fenced_incarnation_that_exits_is_no_violation(log):
     assert broken(_zombie(log, leaves=True, restart=False)) - {"progress"} == set()
 
 
-def test_a_fenced_life_that_is_started_again(log):
+def test_a_fenced_incarnation_that_is_restarted_is_a_violation(log):
     assert "fencing" in broken(_zombie(log, leaves=True, restart=True))
 
 
-def test_a_fenced_life_that_stays(log):
+def test_a_fenced_incarnation_that_keeps_running_is_a_violation(log):
     assert "fencing" in broken(_zombie(log, leaves=False, restart=False))
 
 
 # -- durability ------------------------------------------------------------------------------
 
 
-def test_a_rollback_past_a_live_replica_that_had_every_bucket(log):
+def test_a_rollback_past_a_live_replica_with_every_bucket_is_a_violation(log):
     """1.2, the right neighbour of the committer, does not die: what it has acknowledged is not lost."""
     for kind in ("exit", "crash"):
         del log[where(log, kind, of(1, 2))[0]]
@@ -110,7 +110,7 @@ def test_a_rollback_past_a_live_replica_that_had_every_bucket(log):
     assert broken(log) == {"durability"}
 
 
-def test_a_rollback_past_a_live_replica_that_has_applied_it(log):
+def test_a_rollback_past_a_live_replica_that_applied_the_step_is_a_violation(log):
     lost = rollback_head(log)[9]
     commit = next(e for e in heads(log) if e[7] and e[7].get("step_after") == lost["from_step"])
     model = pick(log, "applied", of(2, 1), -1)
@@ -120,7 +120,7 @@ def test_a_rollback_past_a_live_replica_that_has_applied_it(log):
     assert "durability" in broken(log)
 
 
-def test_a_partitioned_holder_is_rightly_taken_for_lost(log):
+def test_a_rollback_past_a_partitioned_holder_is_no_violation(log):
     i = where(log, "crash", of(1, 2))[0]
     j = where(log, "exit", of(1, 2))[0]
     log[j][1] = log[-1][1] - 1.0
@@ -130,13 +130,13 @@ def test_a_partitioned_holder_is_rightly_taken_for_lost(log):
     assert "durability" not in broken(log)
 
 
-def test_a_rollback_without_the_first_of_its_two_steps(log):
+def test_a_rollback_without_a_recovering_head_is_a_violation(log):
     i = next(n for n in where(log, "head") if log[n][5] == "recovering")
     del log[i]
     assert broken(log) == {"durability"}
 
 
-def test_a_rollback_further_than_a_live_record(log):
+def test_a_rollback_further_back_than_a_live_record_is_a_violation(log):
     head = rollback_head(log)
     older = next(e for e in heads(log) if e[8] and e[8]["base_step"] == head[9]["to_step"] - 1)
     head[9].update(to_step=older[8]["base_step"], to_lineage=older[8]["base_lineage"])
@@ -144,27 +144,27 @@ def test_a_rollback_further_than_a_live_record(log):
 
 
 @pytest.mark.parametrize("said", [[], [1], 0, 2])
-def test_a_rollback_that_hides_what_it_loses(log, said):
+def test_a_rollback_that_hides_its_lost_steps_is_a_violation(log, said):
     rollback_head(log)[9]["lost_steps"] = said
     assert broken(log) == {"durability"}
 
 
-def test_a_rollback_that_does_not_ask_a_live_member(log):
+def test_a_rollback_that_does_not_ask_a_live_member_is_a_violation(log):
     rollback_head(log)[9]["live"] = []
     assert broken(log) == {"durability"}
 
 
-def test_a_record_of_somebody_who_never_lived(log):
+def test_a_record_of_an_incarnation_that_never_started_is_a_violation(log):
     rollback_head(log)[9]["live"][0][1] = 5
     assert broken(log) == {"durability"}
 
 
-def test_the_number_of_lost_steps_will_do(log):
+def test_a_rollback_may_report_just_the_number_of_lost_steps(log):
     rollback_head(log)[9]["lost_steps"] = 1
     assert broken(log) == set()
 
 
-def test_a_record_that_is_not_true(log):
+def test_a_false_record_is_a_violation(log):
     rollback_head(log)[9]["live"][0][2] -= 1
     assert broken(log) == {"durability"}
 
@@ -203,20 +203,20 @@ def _from_checkpoint():
     return job.log
 
 
-def test_a_start_from_a_checkpoint_holds():
+def test_a_correct_start_from_a_checkpoint_passes():
     result = check(_from_checkpoint())
     assert result.ok, first_failures(result)
     assert result.lost_steps == 2 and "durability" in result.expected
 
 
-def test_a_start_from_a_checkpoint_with_the_ledger_of_the_end():
+def test_a_start_from_a_checkpoint_with_a_later_ledger_is_a_violation():
     log = _from_checkpoint()
     i = log.index(rollback_head(log))
     log[i][8]["base_ledger"] = heads(log[:i])[-2][8]["base_ledger"]
     assert broken(log) == {"exactly_once"}
 
 
-def test_a_start_from_a_checkpoint_that_was_never_recorded():
+def test_a_start_from_an_unrecorded_checkpoint_is_a_violation():
     log = _from_checkpoint()
     del log[where(log, "checkpoint")[0]]
     saved = pick(log, "installed")
@@ -228,26 +228,26 @@ def test_a_start_from_a_checkpoint_that_was_never_recorded():
 # -- resources -------------------------------------------------------------------------------
 
 
-def test_a_counter_that_does_not_come_back(log):
+def test_a_resource_counter_that_stays_high_is_a_violation(log):
     t = pick(log, "crash", of(1, 1))[1]
     for i in where(log, "resources", lambda e: e[1] > t and e[2] == 0):
         log[i][7]["held"] = 1
     assert broken(log) == {"resources"}
 
 
-def test_a_counter_that_was_never_there_before(log):
+def test_a_new_resource_counter_that_stays_high_is_a_violation(log):
     t = pick(log, "crash", of(1, 1))[1]
     for i in where(log, "resources", lambda e: e[1] > t):
         log[i][7]["leaked"] = 1
     assert broken(log) == {"resources"}
 
 
-def test_a_counter_that_is_high_for_a_moment_only(log):
+def test_a_briefly_high_resource_counter_is_no_violation(log):
     log[where(log, "resources")[-1]][7]["held"] = 3
     assert broken(log) == set()
 
 
-def test_a_slow_leak_below_what_was_once_in_use():
+def test_a_slow_leak_below_the_earlier_peak_is_a_violation():
     job = Job()
     a, b, c = (0, 1), (1, 1), (2, 1)
     job.start(a, b, c)
@@ -269,7 +269,7 @@ def test_a_slow_leak_below_what_was_once_in_use():
     assert broken(job.log) == {"resources"}
 
 
-def test_resources_that_nobody_reported_are_a_failure(log):
+def test_a_run_in_which_no_resources_were_reported_fails_the_check(log):
     without = [e for e in log if e[0] != "resources"]
     result = check(without)
     assert [line.split(":")[0] for line in result.failures] == ["resources"]

@@ -1,4 +1,4 @@
-"""Chance plants the faults: whatever decisive field of a correct log is changed, something sees it."""
+"""Changes random decisive fields of a correct log. The checker must detect every change."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def seen(log):
 @pytest.mark.parametrize("kind", FIELDS)
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_a_changed_field_is_seen(kind, data):
+def test_a_changed_field_is_detected(kind, data):
     log = copy.deepcopy(GOOD)
     entry = log[data.draw(st.sampled_from(where(log, kind)))]
     field = data.draw(st.sampled_from(FIELDS[kind]))
@@ -65,7 +65,7 @@ def test_a_changed_field_is_seen(kind, data):
 @pytest.mark.parametrize(("part", "keys"), [(8, PLAN), (9, ROLLBACK), (7, COMMIT)])
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_a_changed_head_is_seen(part, keys, data):
+def test_a_changed_head_is_detected(part, keys, data):
     log = copy.deepcopy(GOOD)
     telling = [i for i in where(log, "head", lambda e: e[part])][:-1] if part == 8 else None
     telling = telling or where(log, "head", lambda e: e[part] and e[part].get("outcome") != "closed")
@@ -78,7 +78,7 @@ def test_a_changed_head_is_seen(part, keys, data):
 @pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
-def test_a_missing_entry_is_seen(data):
+def test_a_missing_entry_is_detected(data):
     """Any work that a commit rests on, any head, any start of a life; not the updates of the last step."""
     log = copy.deepcopy(GOOD)
     last = max(e[4] for e in log if e[0] == "head")

@@ -1,4 +1,4 @@
-"""Planted faults of what others must not find out by waiting: hangs, silence, endless tries."""
+"""Plants violations that would make other replicas wait: hangs, silence and endless retries."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def _with_a_hung_rank(steps, **changed):
     return job
 
 
-def test_a_replica_that_hangs_is_not_ended():
+def test_a_hung_replica_that_is_not_ended_is_a_violation():
     job = _with_a_hung_rank(9)
     assert _ended(job) == {"blast_radius"}
     assert "1.1 has a rank that hangs, and was not ended in 7 s" in _told(job)[0]
 
 
-def test_it_is_ended_in_time():
+def test_a_hung_replica_that_is_ended_in_time_is_no_violation():
     job = _with_a_hung_rank(5)
     job.exit(B)
     for _ in range(9):
@@ -58,11 +58,11 @@ def test_it_is_ended_in_time():
     assert _ended(job) == set()
 
 
-def test_nobody_promises_an_end():
+def test_a_hang_is_no_violation_without_a_hang_bound():
     assert _ended(_with_a_hung_rank(9, hang_bound_s=None)) == set()
 
 
-def test_a_rank_that_is_to_hang_in_its_next_exchange_does_not_hang_yet():
+def test_a_hang_planned_for_the_next_exchange_does_not_count_before_it():
     job = _began()
     job.put("fault", {"kind": "hang", "rank": [1, 1]})
     job.close()
@@ -75,7 +75,7 @@ def test_a_rank_that_is_to_hang_in_its_next_exchange_does_not_hang_yet():
     assert _ended(job) == set()
 
 
-def test_another_life_has_its_place():
+def test_a_hung_incarnation_that_was_replaced_is_no_violation():
     job = _with_a_hung_rank(4)
     job.start((1, 2))
     for _ in range(9):
@@ -83,7 +83,7 @@ def test_another_life_has_its_place():
     assert "blast_radius" not in _ended(job)
 
 
-def test_a_fault_starts_the_clock_anew():
+def test_another_fault_restarts_the_time_allowed_for_a_hang():
     job = _with_a_hung_rank(5)
     job.put("fault", {"kind": "slow", "rank": [0, 0]})
     for _ in range(5):
@@ -103,7 +103,7 @@ def _started_anew(hangs, life):
     return job
 
 
-def test_a_rank_that_hangs_from_the_start():
+def test_a_rank_that_hangs_from_its_start_and_is_not_ended_is_a_violation():
     job = _started_anew(1, (1, 2))
     job.put("hangs", 1, 2, 1)
     for _ in range(9):
@@ -112,7 +112,7 @@ def test_a_rank_that_hangs_from_the_start():
     assert any("1.2 has a rank that hangs" in line for line in _told(job))
 
 
-def test_the_life_that_was_to_hang_from_the_start_never_had_a_name():
+def test_a_start_up_hang_that_never_registered_is_not_blamed_on_its_successor():
     job = _started_anew(0, (1, 3))
     for _ in range(9):
         job.step()
@@ -136,20 +136,20 @@ def _tried(times, min_replicas=1):
     return job
 
 
-def test_a_step_is_tried_again_and_again():
+def test_a_step_that_is_retried_endlessly_is_a_violation():
     job = _tried(9)
     assert _ended(job) == {"blast_radius"} and "9 tries of a step have failed" in _told(job)[0]
 
 
-def test_a_few_tries_are_what_a_fault_costs():
+def test_a_few_retries_after_a_fault_are_no_violation():
     assert _ended(_tried(8)) == set()
 
 
-def test_with_too_few_replicas_nothing_else_can_be_done():
+def test_endless_retries_are_no_violation_below_min_replicas():
     assert _ended(_tried(12, min_replicas=3)) == set()
 
 
-def test_who_has_never_trained_may_not_be_ready_to_help_out():
+def test_retries_are_excused_if_the_other_replica_has_never_trained():
     job = _began(min_replicas=2)
     job.crash(C)
     job.exit(C)
@@ -164,7 +164,7 @@ def test_who_has_never_trained_may_not_be_ready_to_help_out():
     assert "blast_radius" not in _ended(job)
 
 
-def test_who_still_fetches_the_state_cannot_help_out():
+def test_retries_are_excused_while_the_other_replica_still_fetches():
     job = _began(min_replicas=2)
     for _ in range(2):  # 2.1 stays behind
         job.head(A, [A, B])
@@ -180,14 +180,14 @@ def test_who_still_fetches_the_state_cannot_help_out():
 # -- calm and silence --------------------------------------------------------------------------
 
 
-def test_a_step_takes_long_though_nothing_disturbs_it():
+def test_a_long_undisturbed_step_is_a_violation():
     job = _began()
     job.t += 4.5
     job.step()
     assert _ended(job) == {"blast_radius"} and "though nothing disturbed it" in _told(job)[0]
 
 
-def test_one_try_in_vain_is_not_long():
+def test_one_failed_attempt_does_not_make_a_step_too_long():
     job = _began()
     job.t += 3.5
     job.step()
@@ -208,17 +208,17 @@ def _listed_in_vain(seconds):
     return job
 
 
-def test_a_contributor_neither_begins_nor_says_no():
+def test_a_contributor_that_neither_starts_nor_votes_no_is_a_violation():
     job = _listed_in_vain(3.5)
     assert _ended(job) == {"blast_radius"}
     assert "1.1 was to contribute for 4 s, and neither began nor said no" in _told(job)[0]
 
 
-def test_a_contributor_that_says_no_soon():
+def test_a_contributor_that_votes_no_promptly_is_no_violation():
     assert _ended(_listed_in_vain(2.5)) == set()
 
 
-def test_others_soon_gave_the_round_up():
+def test_a_silent_contributor_is_excused_if_others_gave_the_round_up_promptly():
     """1.1 must have said no; what kept the round open was a leader that hangs."""
     job = _began()
     job.put("fault", {"kind": "hang", "rank": [2, 0]})

@@ -1,4 +1,5 @@
-"""Planted faults of convergence, progress and blast radius: each is seen, by its invariant."""
+"""Plants violations of convergence, progress and blast radius in a log. The right invariant must report
+each."""
 
 from __future__ import annotations
 
@@ -43,15 +44,15 @@ def _slow_return(steps, level_after=None):
 # -- convergence -----------------------------------------------------------------------------
 
 
-def test_a_replica_that_never_catches_up():
+def test_a_replica_that_never_catches_up_is_a_violation():
     assert broken(_slow_return(30)) == {"convergence"}
 
 
-def test_a_replica_that_catches_up_too_late():
+def test_a_replica_that_catches_up_too_late_is_a_violation():
     assert broken(_slow_return(30, level_after=22)) == {"convergence"}
 
 
-def test_a_replica_that_catches_up_in_time():
+def test_a_replica_that_catches_up_in_time_is_no_violation():
     log = _slow_return(30, level_after=10)
     assert broken(log) == set()
     assert check(log).invariants["convergence"].checked == 1
@@ -66,13 +67,13 @@ def test_replicas_that_have_finished_the_job_are_judged_too():
         assert (found.checked, found.violated) == (1, violated)
 
 
-def test_a_run_that_ends_before_the_bound_says_nothing():
+def test_convergence_is_not_judged_if_the_run_ends_before_its_bound():
     result = check(_slow_return(10))
     assert result.invariants["convergence"].checked == 0
     assert "convergence" not in result.expected
 
 
-def test_what_was_shared_before_the_fault_does_not_count(log):
+def test_states_shared_before_a_fault_do_not_count_as_convergence(log):
     """A late fault after which two replicas never hold the same again."""
     i = where(log, "head")[-8]
     log.insert(i, ["fault", log[i][1], {"kind": "slow", "target": [1, 0]}])
@@ -95,17 +96,17 @@ def _pause(log, seconds, n=5):
     return i
 
 
-def test_no_commit_for_too_long(log):
+def test_too_long_without_a_commit_is_a_violation(log):
     _pause(log, 15.0)
     assert broken(log) == {"progress"}
 
 
-def test_a_job_that_stops_committing_for_good(log):
+def test_a_job_that_stops_committing_for_good_is_a_violation(log):
     log[-1][1] += 15.0
     assert broken(log) == {"progress"}
 
 
-def test_a_store_that_is_away_is_an_excuse(log):
+def test_an_unavailable_store_excuses_a_lack_of_progress(log):
     i = _pause(log, 15.0)
     away = {"kind": "store_away", "duration": 15.0}
     log.insert(i, ["heal", log[i][1] - 0.5, away])
@@ -113,7 +114,7 @@ def test_a_store_that_is_away_is_an_excuse(log):
     assert broken(log) == set()
 
 
-def test_too_few_replicas_are_an_excuse(log):
+def test_too_few_replicas_excuse_a_lack_of_progress(log):
     log[0][2]["min_replicas"] = 3
     i = where(log, "start", of(1, 2))[0]
     for entry in log[i:]:
@@ -121,7 +122,7 @@ def test_too_few_replicas_are_an_excuse(log):
     assert "progress" not in broken(log)
 
 
-def test_a_replica_that_keeps_crashing_is_no_excuse(log):
+def test_a_replica_that_keeps_crashing_does_not_excuse_a_lack_of_progress(log):
     """Crashes of 1.1 and its successors do not start the clock of the others anew."""
     i = where(log, "head")[5]
     t = log[i][1]
@@ -136,14 +137,14 @@ def test_a_replica_that_keeps_crashing_is_no_excuse(log):
 
 
 @pytest.mark.parametrize("restart", [True, False])
-def test_a_bystander_leaves(log, restart):
+def test_the_exit_of_an_unaffected_replica_is_a_violation(log, restart):
     end = log.pop()
     end[2] = [state for state in end[2] if state[0] != 2]
     log += [["exit", end[1] - 1.0, 2, 1, "peer lost", restart], end]
     assert broken(log) == {"blast_radius"}
 
 
-def test_a_job_that_stops_whole_is_no_bystander(log):
+def test_all_replicas_exiting_on_a_job_fatal_error_is_no_violation(log):
     end = log.pop()
     for replica, incarnation, *_ in end[2]:
         log.append(["exit", end[1] - 1.0, replica, incarnation, "job fatal", False])
@@ -151,24 +152,24 @@ def test_a_job_that_stops_whole_is_no_bystander(log):
     assert broken(log) == set()
 
 
-def test_a_crash_after_which_the_replica_runs_on(log):
+def test_a_replica_that_runs_on_after_its_crash_is_a_violation(log):
     del log[where(log, "exit", of(1, 1))[0]]
     assert "blast_radius" in broken(log)
 
 
-def test_a_fault_costs_the_others_too_much(log):
+def test_a_fault_that_stalls_the_others_too_long_is_a_violation(log):
     i = where(log, "exit", of(1, 1))[0] + 1
     for entry in log[i:]:
         entry[1] += 6.0
     assert broken(log) == {"blast_radius"}
 
 
-def test_a_crash_of_what_does_not_live(log):
+def test_a_crash_of_an_incarnation_that_is_not_running_is_a_violation(log):
     crash = pick(log, "crash", of(1, 1))
     i = where(log, "start", of(1, 2))[0]
     log.insert(i, [crash[0], log[i][1], *crash[2:]])
     assert broken(log) == {"blast_radius"}
 
 
-def test_heads_are_not_counted_as_stall_without_a_fault(log):
+def test_blast_radius_is_not_checked_for_heads_without_a_fault(log):
     assert check(log).invariants["blast_radius"].checked < len(heads(log))

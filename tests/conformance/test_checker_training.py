@@ -1,4 +1,5 @@
-"""Planted faults of exactly once, and of the gradient: each is seen, by its invariant."""
+"""Plants violations of exactly-once training and of the gradient in a log. The right invariant must report
+each."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ def _retell(log, round, change):
 # -- exactly once ----------------------------------------------------------------------------
 
 
-def test_samples_are_skipped(log):
+def test_skipped_samples_are_a_violation(log):
     def skip(r):
         r[1] += 4
 
@@ -33,13 +34,13 @@ def test_samples_are_skipped(log):
 
 
 @pytest.mark.parametrize("changed", [[[0, 4, 4]], [[0, 0, 0]], [[99, 0, 4]], [[1, 0, 4]]])
-def test_a_plan_that_never_runs_gives_out_samples_wrongly(log, changed):
+def test_wrong_samples_in_a_plan_that_never_runs_are_a_violation(log, changed):
     plan = heads(log)[-1][8]
     plan["ranges"][0] = changed
     assert "exactly_once" in broken(log)
 
 
-def test_samples_are_trained_twice(log):
+def test_samples_trained_twice_are_a_violation(log):
     def again(r):
         r[1] -= 4
 
@@ -47,7 +48,7 @@ def test_samples_are_trained_twice(log):
     assert "exactly_once" in broken(log)
 
 
-def test_a_range_overlaps_the_next(log):
+def test_overlapping_sample_ranges_are_a_violation(log):
     def longer(r):
         r[2] += 1
 
@@ -55,17 +56,17 @@ def test_a_range_overlaps_the_next(log):
     assert "exactly_once" in broken(log)
 
 
-def test_a_device_reads_other_samples_than_planned(log):
+def test_reading_other_samples_than_planned_is_a_violation(log):
     pick(log, "computed", of(1, 1, 1), 4)[8][0][1] += 1
     assert "exactly_once" in broken(log)
 
 
-def test_a_device_reads_other_tokens_for_the_same_samples(log):
+def test_different_tokens_for_the_same_samples_are_a_violation(log):
     pick(log, "computed", of(1, 1, 1), 4)[9] ^= 1
     assert {"exactly_once", "gradient"} <= broken(log)
 
 
-def test_the_samples_of_a_lost_commit_read_differently_when_trained_again(log):
+def test_different_tokens_when_a_lost_commit_is_trained_again_are_a_violation(log):
     t = rollback_head(log)[1]
     before = [log[n][8] for n in where(log, "computed", lambda e: e[1] < t)]
     again = where(log, "computed", lambda e: e[1] > t and e[8] in before)
@@ -75,24 +76,24 @@ def test_the_samples_of_a_lost_commit_read_differently_when_trained_again(log):
     assert "exactly_once" in broken(log)
 
 
-def test_the_ledger_is_not_rewound_by_a_rollback(log):
+def test_a_rollback_that_does_not_rewind_the_ledger_is_a_violation(log):
     ledger = rollback_head(log)[8]["base_ledger"]
     ledger[0] += 4
     assert broken(log) == {"exactly_once"}
 
 
-def test_a_commit_without_the_work_of_one_rank(log):
+def test_a_commit_without_one_ranks_work_is_a_violation(log):
     del log[where(log, "computed", of(1, 1, 1))[4]]
     assert {"exactly_once", "gradient"} <= broken(log)
 
 
-def test_a_rank_trains_a_round_twice(log):
+def test_a_rank_training_a_round_twice_is_a_violation(log):
     i = where(log, "computed", of(1, 1, 1))[4]
     log.insert(i, list(log[i]))
     assert "exactly_once" in broken(log)
 
 
-def test_somebody_else_trains(log):
+def test_training_by_a_non_contributor_is_a_violation(log):
     entry = pick(log, "computed", of(1, 1, 0), 2)
     i = where(log, "start", of(1, 2))[0]
     stranger = list(entry)
@@ -101,18 +102,18 @@ def test_somebody_else_trains(log):
     assert "exactly_once" in broken(log)
 
 
-def test_gradients_are_reused_that_were_never_computed(log):
+def test_reusing_gradients_that_were_never_computed_is_a_violation(log):
     reused = pick(log, "reused", of(2, 1, 1))
     del log[where(log, "computed", lambda e: of(2, 1, 1)(e) and e[5] == reused[5] - 1)[0]]
     assert broken(log) == {"exactly_once"}
 
 
-def test_reused_gradients_have_changed(log):
+def test_reused_gradients_that_have_changed_are_a_violation(log):
     pick(log, "reused", of(2, 1, 1))[7][0] ^= 1
     assert {"exactly_once", "gradient"} <= broken(log)
 
 
-def test_reused_gradients_are_of_other_samples(log):
+def test_reusing_gradients_of_other_samples_is_a_violation(log):
     pick(log, "reused", of(2, 1, 1))[6][0][1] += 4
     assert "exactly_once" in broken(log)
 
@@ -120,24 +121,24 @@ def test_reused_gradients_are_of_other_samples(log):
 # -- gradient --------------------------------------------------------------------------------
 
 
-def test_one_replica_applies_another_sum(log):
+def test_one_replica_applying_another_sum_is_a_violation(log):
     pick(log, "applied", of(2, 1, 1), 4)[9][0] ^= 1
     assert broken(log) == {"gradient"}
 
 
-def test_all_replicas_apply_the_same_wrong_sum(log):
+def test_all_replicas_applying_the_same_wrong_sum_is_a_violation(log):
     for i in where(log, "applied", lambda e: e[5] == 4):
         log[i][9][0] += 1
     assert broken(log) == {"gradient"}
 
 
-def test_silent_corruption_of_a_local_gradient(log):
+def test_a_silently_corrupted_local_gradient_is_a_violation(log):
     pick(log, "computed", of(1, 1, 1), 4)[10][1] ^= 1 << 40
     assert broken(log) == {"gradient"}
 
 
 @pytest.mark.parametrize(("key", "place", "value"), [("divisor", 11, 13), ("lr_factor", 12, 0.9)])
-def test_plan_and_ranks_agree_on_a_wrong_number(log, key, place, value):
+def test_a_wrong_number_is_a_violation_even_if_plan_and_ranks_agree(log, key, place, value):
     head = heads(log)[5]
     head[8][key] = value
     for i in where(log, "applied", lambda e: e[5] == head[4]):
@@ -146,35 +147,35 @@ def test_plan_and_ranks_agree_on_a_wrong_number(log, key, place, value):
 
 
 @pytest.mark.parametrize(("place", "value"), [(11, 13), (12, 0.9), (10, [5.0]), (10, []), (6, False)])
-def test_one_rank_applies_another_number(log, place, value):
+def test_one_rank_applying_another_number_is_a_violation(log, place, value):
     pick(log, "applied", of(2, 1, 1), 4)[place] = value
     assert broken(log) == {"gradient"}
 
 
-def test_the_first_rank_to_apply_is_not_taken_at_its_word(log):
+def test_wrong_scalars_at_the_first_rank_to_apply_are_a_violation(log):
     pick(log, "applied", of(0, 1, 0), 4)[10] = [5.0]
     assert "gradient" in broken(log)
 
 
-def test_a_new_state_that_does_not_follow_from_the_update(log):
+def test_a_new_state_that_does_not_follow_from_the_update_is_a_violation(log):
     for i in where(log, "applied", lambda e: e[5] == 4 and e[4] == 0):
         log[i][15] ^= 1
     assert "gradient" in broken(log)
 
 
-def test_a_held_round_leaves_out_a_bucket(log):
+def test_a_held_round_that_omits_a_bucket_is_a_violation(log):
     held = next(i for i in where(log, "applied", of(1, 2, 0)) if not log[i][6])
     log[held][9][1] = 0
     assert broken(log) == {"gradient"}
 
 
-def test_divisor_of_replicas_is_demanded_where_configured(log):
+def test_the_configured_divisor_of_all_replicas_is_enforced(log):
     log[0][2]["divisor"] = "replicas"
     assert broken(log) == {"gradient"}
 
 
 @pytest.mark.parametrize("scaling", ["none", "linear"])
-def test_another_learning_rate_rule_is_not_accepted(log, scaling):
+def test_the_configured_learning_rate_rule_is_enforced(log, scaling):
     log[0][2]["lr_scaling"] = scaling
     assert broken(log) == {"gradient"}
 
@@ -197,12 +198,12 @@ def _as_tensors(log):
     return log
 
 
-def test_tensors_are_summed_within_a_tolerance(log):
+def test_tensor_sums_are_accepted_within_a_tolerance(log):
     assert broken(_as_tensors(log)) == set()
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_tensors_that_are_not_the_sum(log, place):
+def test_tensors_that_are_not_the_sum_are_a_violation(log, place):
     _as_tensors(log)
     for i in where(log, "applied", lambda e: e[5] == 4):
         log[i][9][1][place] *= 1.0001

@@ -26,7 +26,7 @@ class TestStatefulDataLoader(LoaderConformance):
     ("make", "remedy"),
     [([1], "give a function"), (lambda: [1], "use conformance.samples"), (lambda: iter([1]), "give Sharded")],
 )
-def test_other_data_is_refused_with_a_remedy(make, remedy):
+def test_data_that_is_not_iterable_is_refused_with_a_remedy(make, remedy):
     with pytest.raises(Misuse, match=remedy):
         as_sharded(make)
 

@@ -48,7 +48,7 @@ def site(tmp_path, monkeypatch):
     return site
 
 
-def test_addresses_of_plugins(site):
+def test_plugin_store_addresses_are_parsed(site):
     for text, found in {
         "sqlite:///a/b,c:1": Where((), "sqlite", "/a/b,c:1"),
         "acme.store:connect://b.db": Where((), "acme.store:connect", "b.db"),
@@ -87,7 +87,7 @@ def test_a_store_that_cannot_be_reached_is_one_line_with_its_reason(site):
     place.close()
 
 
-def test_content_that_is_damaged_or_newer_is_refused():
+def test_damaged_or_newer_store_content_is_refused():
     stored = bytes(StoreContent())
     with pytest.raises(StoreUnavailable, match="is damaged"):
         StoreContent(stored[:-1])
@@ -96,7 +96,7 @@ def test_content_that_is_damaged_or_newer_is_refused():
 
 
 @pytest.mark.slow
-def test_a_job_survives_a_kill_on_a_store_and_an_all_reduce_from_outside(site, tmp_path, monkeypatch):
+def test_a_job_survives_a_kill_with_a_plugin_store_and_all_reduce(site, tmp_path, monkeypatch):
     from tests.train.running import SMALL, await_line, end_equal, held, rank_of
 
     monkeypatch.setenv("FTHSDP_SUMS", "acme.all_reduce:FileAllReduce")
@@ -119,7 +119,7 @@ def test_a_job_survives_a_kill_on_a_store_and_an_all_reduce_from_outside(site, t
 
 
 @pytest.mark.slow
-def test_the_same_back_ends_are_certified(site):
+def test_the_example_back_ends_are_certified(site):
     command = [sys.executable, "-m", "pytest", "-q", "--certified", "--conformance-report=report"]
     ran = subprocess.run(command, cwd=site, capture_output=True, text=True, timeout=600)
     assert ran.returncode == 0, ran.stdout

@@ -56,7 +56,7 @@ def test_a_good_back_end_passes_and_a_broken_one_fails_where_it_is_broken(tmp_pa
 
 
 @pytest.mark.slow
-def test_certified_lets_nothing_be_left_out():
+def test_certified_fails_if_any_test_is_left_out():
     ran = run("--certified", DIGESTS)
     assert ran.returncode == 0 and "TestDigests: certified" in ran.stdout
     ran = run("--certified", f"{SHUFFLED}::test_g5_another_process_reads_the_same")
@@ -65,7 +65,7 @@ def test_certified_lets_nothing_be_left_out():
 
 
 @pytest.mark.slow
-def test_a_suite_runs_without_a_file_of_tests():
+def test_a_suite_runs_without_a_test_file():
     ran = run("--backend", "acme.testing:Corpus", PYTHONPATH="src")
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "7 passed, 1 skipped" in ran.stdout
@@ -81,7 +81,7 @@ def test_a_suite_runs_without_a_file_of_tests():
         ("acme.corpora:Digests", "acme.corpora:Digests: inherit from a suite, as ConsensusStoreConformance"),
     ],
 )
-def test_a_back_end_that_cannot_be_had_is_one_line(name, expected):
+def test_a_back_end_that_cannot_be_loaded_gives_a_one_line_error(name, expected):
     ran = run("--backend", name, PYTHONPATH="src")
     assert ran.returncode == 4
     assert [line for line in ran.stderr.splitlines() if line] == [ran.stderr.strip()]
@@ -96,7 +96,7 @@ def test_a_report_that_cannot_be_written_is_refused_before_the_tests(tmp_path):
 
 
 @pytest.mark.slow
-def test_known_failures_are_expected_and_must_go_on_failing(tmp_path):
+def test_known_failures_are_xfails_and_must_keep_failing(tmp_path):
     known = tmp_path / "xfails.txt"
     known.write_text(
         "# what Shuffled is known for\n"
@@ -118,7 +118,7 @@ def test_known_failures_are_expected_and_must_go_on_failing(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_back_end_that_hangs_or_leaves_threads_is_told_and_ends():
+def test_a_back_end_that_hangs_or_leaks_threads_is_reported_and_the_run_ends():
     ran = run("--backend", "acme.testing:Hangs", "--timeout-method=signal", PYTHONPATH="src")
     assert ran.returncode == 1 and "Timeout (>1.0s)" in ran.stdout, ran.stdout
     assert "its set-up hangs" in ran.stdout and "1 failed, 1 not declared, 6 not run" in ran.stdout
@@ -134,7 +134,7 @@ def test_a_back_end_that_hangs_or_leaves_threads_is_told_and_ends():
         ("Silent", "object has no 'tokens': ftruntime.data.source.SampleSource has it"),
     ],
 )
-def test_what_a_back_end_lacks_is_told_once_for_all_its_tests(name, expected):
+def test_a_missing_capability_is_reported_once_for_all_its_tests(name, expected):
     ran = run("--backend", f"acme.testing:{name}", PYTHONPATH="src")
     assert ran.returncode == 1 and "1 failed, 1 not declared, 6 not run" in ran.stdout, ran.stdout
     # The summary at the end repeats it, whole where CI is set and cut to the terminal's width elsewhere.

@@ -25,7 +25,7 @@ def run(*words):
     return CliRunner().invoke(main, ["conformance", "compare", *words])
 
 
-def test_what_differs_is_told_by_the_name_of_the_test_whoever_was_tested(tmp_path):
+def test_differences_are_reported_by_test_name_even_between_back_ends(tmp_path):
     one = report(tmp_path / "a", check("test_g5_x", "passed"), check("test_g5_y", "passed"))
     other = report(tmp_path / "b", check("test_g5_x", "failed", "its:TestIts"), check("test_g5_z", "passed"))
     ran = run(one, other)
@@ -47,7 +47,7 @@ def test_what_differs_is_told_by_the_name_of_the_test_whoever_was_tested(tmp_pat
         (b'{"backends": [], "checks": [], "format": 9}', "format 9 is newer than 2"),
     ],
 )
-def test_what_is_no_report_is_one_line(tmp_path, content, told):
+def test_a_file_that_is_no_report_gives_a_one_line_error(tmp_path, content, told):
     path = tmp_path / "report.json"
     if content is not None:
         path.write_bytes(content)
@@ -55,7 +55,7 @@ def test_what_is_no_report_is_one_line(tmp_path, content, told):
     assert ran.exit_code == 2 and told in ran.output and len(ran.output.splitlines()) == 1
 
 
-def test_one_failure_is_the_verdict_and_nothing_run_is_no_pass(tmp_path):
+def test_one_failure_fails_a_guarantee_and_no_tests_means_not_run(tmp_path):
     path = report(tmp_path / "a", check("test_g5_x", "passed"), check("test_g5_y", "not declared"))
     found = load(tmp_path / "a")
     assert path and verdict(found.of("mine:TestMine", 5)) == "passed"

@@ -42,13 +42,13 @@ def _tests(suite):
     return [name for name in dir(suite) if name.startswith("test_")]
 
 
-def test_the_numbers_are_those_of_the_page():
+def test_guarantee_numbers_match_the_guarantees_page():
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
     assert {int(n): name for n, name in re.findall(r"^## (\d+)\. (\w+)$", page, re.M)} == GUARANTEES
 
 
 @pytest.mark.parametrize("suite", SUITES)
-def test_every_test_cites_a_guarantee_and_needs_what_there_is(suite):
+def test_every_suite_test_cites_a_guarantee_and_only_known_capabilities(suite):
     assert _tests(suite)
     for name in _tests(suite):
         assert guarantee(name), f"{name} cites no guarantee"
@@ -56,13 +56,13 @@ def test_every_test_cites_a_guarantee_and_needs_what_there_is(suite):
             missing(suite, mark.args if mark.name == "needs" else ())
 
 
-def test_who_declares_what_there_is_not_is_told_what_there_is():
+def test_an_unknown_capability_is_refused_with_the_list_of_known_ones():
     suite = type("Mine", (ConsensusStoreConformance,), {"capabilities": frozenset({"durabel"})})
     with pytest.raises(ValueError, match=r"Mine: there is no capability 'durabel'; there are: dur"):
         missing(suite, ())
 
 
-def test_what_is_not_declared_is_left_out_with_its_reason():
+def test_tests_of_undeclared_capabilities_are_skipped_with_a_reason():
     assert missing(ConsensusStoreConformance, ("durable",)) == (
         "durable is not declared: what was answered may be lost when the store dies"
     )

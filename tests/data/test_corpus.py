@@ -46,13 +46,13 @@ def test_every_process_and_hash_seed_gives_the_same_documents():
     assert {digest_in_another_process(seed) for seed in ("0", "1", "random")} == {here}
 
 
-def test_the_order_of_calls_does_not_matter():
+def test_documents_do_not_depend_on_the_order_of_calls():
     shuffled = IDS[:]
     random.Random(3).shuffle(shuffled)
     assert documents(FakerCorpus(7, streams=8), shuffled) == documents(FakerCorpus(7, streams=8))
 
 
-def test_a_document_that_left_the_cache_comes_back_the_same():
+def test_a_document_evicted_from_the_cache_is_regenerated_identically():
     tight = FakerCorpus(7, streams=8, cached=1)
     assert documents(tight) == documents(tight) == documents(FakerCorpus(7, streams=8))
 
@@ -69,26 +69,26 @@ def test_threads_do_not_mix_documents():
     assert read == documents(FakerCorpus(7, ["en_US"], streams=8))
 
 
-def test_seeds_streams_and_indexes_all_matter():
+def test_seed_stream_and_index_each_change_the_document():
     everything = [FakerCorpus(seed, streams=8).tokens(*i) for seed in (0, 1, 2) for i in IDS]
     everything += [FakerCorpus(1, streams=40).tokens(23, 4), FakerCorpus(12, streams=40).tokens(3, 4)]
     assert len(set(everything)) == len(everything)
 
 
-def test_documents_are_small_text():
+def test_documents_are_short_texts():
     for tokens in documents(FakerCorpus(0, streams=8)).values():
         assert 60 < len(tokens) < 1500
         assert len(tokens.decode("utf-8").strip().splitlines()) >= 3
 
 
-def test_every_locale_is_seen():
+def test_every_locale_occurs_in_the_corpus():
     text = "".join(t.decode() for t in documents(FakerCorpus(0, streams=8)).values())
     scripts = {unicodedata.name(letter, "").split()[0] for letter in text if letter.isalpha()}
     assert {"LATIN", "CYRILLIC", "CJK", "HIRAGANA", "KATAKANA", "ARABIC", "DEVANAGARI"} <= scripts
 
 
 @pytest.mark.parametrize("locale", LOCALES)
-def test_each_locale_drawn_alone_gives_other_documents(locale):
+def test_different_single_locales_give_different_documents(locale):
     others = [name for name in LOCALES if name != locale]
     alone = documents(FakerCorpus(0, [locale], streams=8))
     assert not set(alone.values()) & set(documents(FakerCorpus(0, others, streams=8)).values())
@@ -103,7 +103,7 @@ def test_the_digest_is_over_the_tokens_in_the_order_of_the_ranges():
     assert corpus.digest(ranges[::-1]) != expected
 
 
-def test_what_cannot_work_is_refused_in_one_clear_line():
+def test_invalid_corpus_arguments_are_refused_in_one_line():
     for make, words in (
         (lambda: FakerCorpus(0, ["xx_YY"], streams=8), "no locale 'xx_YY'; try one of en_US"),
         (lambda: FakerCorpus(0, [], streams=8), "no locale given"),

@@ -50,7 +50,7 @@ def wait_for(condition):
         time.sleep(0.01)
 
 
-def test_the_shuffle_is_a_permutation_that_never_changes():
+def test_the_shuffle_is_a_stable_permutation():
     for size in (1, 2, 3, 16, 17, 1000):
         assert sorted(shuffled(i, size, 5) for i in range(size)) == list(range(size))
     assert abs(np.corrcoef(range(1000), [shuffled(i, 1000, 5) for i in range(1000)])[0, 1]) < 0.1
@@ -80,7 +80,7 @@ EVERY_SAMPLE = {
 
 @pytest.mark.parametrize("batch", ["elastic", "constant"])
 @pytest.mark.parametrize("kind", EVERY_SAMPLE)
-def test_each_epoch_trains_each_sample_once_whatever_fails(kind, batch):
+def test_each_epoch_trains_each_sample_once_despite_failures(kind, batch):
     job = FedJob(EVERY_SAMPLE[kind], 3, 2, 8, epochs=6, config={"batch": batch})
     assert Counter(job.run(faults=random.Random(kind)).values()) == dict.fromkeys(ALL, 6)
 
@@ -91,7 +91,7 @@ def test_the_streams_of_a_replica_that_never_returns_are_finished_by_the_others(
     assert sorted(job.run().values()) == list(range(200)) and job.steps == 50
 
 
-def test_epochs_and_seeds_have_orders_of_their_own():
+def test_each_epoch_and_seed_has_its_own_order():
     def job(seed):
         generator = torch.Generator().manual_seed(seed)
         return FedJob(lambda: DataLoader(ALL, shuffle=True, generator=generator), epochs=2).run()
@@ -102,7 +102,7 @@ def test_epochs_and_seeds_have_orders_of_their_own():
     assert one.config.digest() != other.config.digest()
 
 
-def test_replicas_with_different_splits_are_not_one_job():
+def test_replicas_with_different_data_splits_get_different_digests():
     def digest(seed):
         part, _ = td.random_split(Numbers(), [30, 7], torch.Generator().manual_seed(seed))
         return FedJob(lambda: DataLoader(part)).config.digest()
@@ -110,7 +110,7 @@ def test_replicas_with_different_splits_are_not_one_job():
     assert digest(1) == digest(1) != digest(2)
 
 
-def test_weights_are_followed():
+def test_a_weighted_sampler_follows_its_weights():
     loader = DataLoader(range(3), 100, sampler=td.WeightedRandomSampler([1, 0, 3], 4000))
     counts = Counter(FedJob(lambda: loader, samples=100, epochs=1).run().values())
     assert counts.total() == 4000 and counts[1] == 0 and 900 < counts[0] < 1100
@@ -133,7 +133,7 @@ def test_a_checkpoint_past_all_epochs_of_other_data_is_refused():
         FedJob(lambda: ALL, state=state, config=config, epochs=3)
 
 
-def test_workers_read_once_and_ahead_of_need():
+def test_workers_prefetch_and_read_each_sample_once():
     dataset = Numbers(200)
     with closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=1), samples=8, epochs=1)) as job:
         job.run(10)
@@ -191,7 +191,7 @@ def test_a_source_is_read_once_in_a_thread_and_not_past_the_last_step():
     assert len(source.reads) == len(set(source.reads)) == 40
 
 
-def test_a_damaged_sample_of_a_source():
+def test_a_damaged_sample_of_a_source_is_skipped_or_raised():
     source = ToldSource()
     source.broken = {(1, 2)}
     with closing(FedJob(lambda: source, max_damaged=1)) as job:

@@ -51,7 +51,7 @@ def sharded(kind=StatefulDataLoader, workers=0, **options):
 
 @pytest.mark.parametrize("batch", ["elastic", "constant"])
 @pytest.mark.parametrize("options", [{}, {"lost": 1}, {"kind": DataLoader}], ids=str)
-def test_each_shard_is_trained_without_gap_or_repeat_whatever_fails(options, batch, tmp_path):
+def test_each_shard_is_trained_without_gap_or_repeat_despite_failures(options, batch, tmp_path):
     job = FedJob(sharded(size=120, **options), 3, 2, 8, tmp_path, config={"batch": batch})
     job.run(24, random.Random(3))
     shards = [itertools.islice(itertools.cycle(range(s, 120, 6)), job.ledger[s // 2] // 2) for s in range(6)]
@@ -127,7 +127,7 @@ def test_a_checkpoint_continues_on_fewer_replicas_but_not_on_other_shards():
 
 
 @pytest.mark.slow
-def test_hugging_face_datasets(tmp_path):
+def test_hugging_face_streams_are_sharded_and_resumed(tmp_path):
     import datasets
     from datasets.distributed import split_dataset_by_node
 

@@ -1,4 +1,5 @@
-"""Reading ahead is only speculation: right, wrong, failed or late, the plan is what is read."""
+"""Tests that prefetching is only speculation: the plan decides what is read, whether the prefetch was right,
+wrong, failed or late."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ def first_round(contributors=(0, 1, 2), **options):
     return source, loader, advance(START, plan.ranges_by_replica())
 
 
-def test_a_right_guess_is_read_once_and_ahead_of_need():
+def test_a_correctly_predicted_sample_is_prefetched_and_read_once():
     source, loader, after = first_round()
     loader.follow(after)
     plan = make_plan(2, 1, after, [0, 1, 2])
@@ -35,7 +36,7 @@ def test_a_right_guess_is_read_once_and_ahead_of_need():
     assert loader.ahead == frozenset()
 
 
-def test_a_closed_round_is_read_again_and_the_guess_for_the_next_still_serves():
+def test_a_closed_round_is_read_again_and_the_prefetch_for_the_next_is_kept():
     source, loader, after = first_round()
     again = make_plan(2, 0, START, [0, 1, 2])
     assert [sample_of(t) for t in loader.read(again.ranges[0])] == [(0, 0), (0, 1)]
@@ -45,7 +46,7 @@ def test_a_closed_round_is_read_again_and_the_guess_for_the_next_still_serves():
     assert source.reads.count((3, 0)) == 1
 
 
-def test_a_wrong_guess_is_thrown_away_unseen():
+def test_a_wrong_prefetch_is_discarded():
     _, loader, _ = first_round()
     assert loader.ahead == {(3, 0), (3, 1)}
     loader.follow((2, 0, 0, 2, 0, 0, 0, 0, 0))
@@ -55,7 +56,7 @@ def test_a_wrong_guess_is_thrown_away_unseen():
     assert loader.ahead == {(0, 2), (0, 3)}
 
 
-def test_a_guess_that_could_not_be_read_is_no_error_until_it_is_asked_for():
+def test_a_failed_prefetch_raises_only_when_its_sample_is_requested():
     source = ToldSource()
     source.broken = {(3, 0)}
     loader = make_loader(0, source)
@@ -66,7 +67,7 @@ def test_a_guess_that_could_not_be_read_is_no_error_until_it_is_asked_for():
     assert [sample_of(t) for t in loader.read([SampleRange(3, 0, 2)])] == [(3, 0), (3, 1)]
 
 
-def test_a_sample_that_cannot_be_read_is_an_error_each_time_it_is_asked_for():
+def test_an_unreadable_sample_raises_each_time_it_is_requested():
     source = ToldSource()
     source.broken = {(0, 1)}
     loader = make_loader(0, source)
@@ -75,7 +76,7 @@ def test_a_sample_that_cannot_be_read_is_an_error_each_time_it_is_asked_for():
             loader.read([SampleRange(0, 0, 2)])
 
 
-def test_one_who_will_not_contribute_reads_nothing_ahead():
+def test_a_replica_that_will_not_contribute_prefetches_nothing():
     source = ToldSource()
     loader = make_loader(0, source)
     loader.speculate(make_plan(1, 0, START, [1, 2]))
@@ -83,24 +84,24 @@ def test_one_who_will_not_contribute_reads_nothing_ahead():
 
 
 @pytest.mark.parametrize(("most", "kept"), [(0, set()), (1, {(3, 0)})])
-def test_reading_ahead_is_bounded(most, kept):
+def test_prefetching_is_bounded(most, kept):
     _, loader, _ = first_round(max_ahead=most)
     assert loader.ahead == kept
 
 
-def test_closing_throws_everything_away():
+def test_closing_the_loader_discards_all_prefetched_samples():
     _, loader, _ = first_round()
     loader.close()
     assert loader.ahead == frozenset()
 
 
-def test_a_range_off_the_cursor_is_refused_even_if_it_was_read_ahead():
+def test_a_range_off_the_cursor_is_refused_even_if_it_was_prefetched():
     _, loader, _ = first_round()
     with pytest.raises(ProtocolError):
         loader.read([SampleRange(3, 1, 1)])
 
 
-def test_the_position_survives_json_and_leaves_the_speculation_behind():
+def test_the_loaders_position_survives_json_without_its_prefetched_samples():
     source, loader, after = first_round()
     loader.follow(after)
     state = json.loads(json.dumps(loader.state_dict()))
@@ -125,7 +126,7 @@ class GatedSource(ToldSource):
         return super().tokens(stream, index)
 
 
-def test_reading_ahead_in_a_thread_waits_for_what_runs_and_cancels_what_does_not():
+def test_threaded_prefetch_waits_for_running_reads_and_cancels_queued_ones():
     source = GatedSource()
     plan = make_plan(1, 0, START, [0, 1, 2])
     after = advance(START, plan.ranges_by_replica())
@@ -139,7 +140,7 @@ def test_reading_ahead_in_a_thread_waits_for_what_runs_and_cancels_what_does_not
     assert sorted(source.reads) == [(3, 0), (3, 1)]
 
 
-def test_a_guess_that_waits_for_a_worker_is_cancelled_when_it_is_wrong():
+def test_a_queued_prefetch_is_cancelled_when_it_proves_wrong():
     source = GatedSource()
     with ThreadPoolExecutor(max_workers=1) as executor:
         loader = make_loader(0, source, executor=executor)

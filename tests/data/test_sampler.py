@@ -20,7 +20,7 @@ def test_ids_come_in_the_order_of_the_ranges():
     assert ids == ((3, 9), (3, 10), (0, 8))
 
 
-def test_taking_does_not_move_the_position():
+def test_taking_samples_does_not_move_the_position():
     one = sampler()
     assert one.take([SampleRange(0, 8, 2)]) == one.take([SampleRange(0, 8, 2)])
     assert one.ledger == (8, 3, 0, 9)
@@ -39,12 +39,12 @@ def test_a_range_off_the_cursor_is_refused(start):
 
 
 @pytest.mark.parametrize("stream", [-1, 4])
-def test_a_stream_that_is_not_there_is_refused(stream):
+def test_an_unknown_stream_is_refused(stream):
     with pytest.raises(ProtocolError, match=f"stream {stream}, the ledger has 4"):
         sampler().take([SampleRange(stream, 0, 1)])
 
 
-def test_following_goes_forward_and_back():
+def test_the_sampler_follows_the_ledger_forward_and_back():
     one = sampler()
     one.follow((10, 3, 0, 9))
     assert one.take([SampleRange(0, 10, 1)]) == ((0, 10),)
@@ -65,7 +65,7 @@ def test_state_survives_json_and_fits_any_replica():
     assert other.state_dict() == state
 
 
-def test_a_guess_is_what_a_plan_would_say():
+def test_the_samplers_prediction_matches_the_next_plan():
     ledger = (8, 3, 0, 9)
     for replica in (0, 1):
         expected = assign(ledger, [0, 1], 2, 2, 8)[replica]

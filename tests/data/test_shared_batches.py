@@ -63,19 +63,19 @@ def second_batches(monkeypatch):
     return run
 
 
-def test_a_sample_that_neither_can_read_is_skipped(second_batches):
+def test_a_sample_that_neither_rank_can_read_is_skipped(second_batches):
     one, other = (rank.result() for rank in second_batches(Cropped(5, 5), Cropped(5, 5), max_damaged=1))
     assert one.damaged == other.damaged == (5,) and torch.equal(one.content, other.content)
 
 
-def test_a_sample_that_only_one_can_read_stops_both(second_batches):
+def test_a_sample_that_only_one_rank_can_read_stops_both(second_batches):
     for rank in second_batches(Cropped(), Cropped(5, 5), max_damaged=1):
         with pytest.raises(SampleError, match=r"ranks 0 and 1 .* cannot read \[\] and \[5\]"):
             rank.result()
 
 
 @pytest.mark.parametrize("wrap", [lambda data: data, lambda data: Subset(data, range(8))])
-def test_a_retry_at_one_does_not_change_its_random_transforms(second_batches, wrap):
+def test_a_retried_read_at_one_rank_does_not_change_its_random_transforms(second_batches, wrap):
     one, other = (rank.result() for rank in second_batches(wrap(Cropped()), wrap(Cropped(5))))
     assert other.samples == 4 and torch.equal(one.content, other.content)
 

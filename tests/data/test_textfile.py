@@ -1,4 +1,5 @@
-"""A corpus out of text files: every byte once a pass, and clear words for files that cannot be used."""
+"""Tests the corpus made from text files: each pass has every byte once, and unusable files are refused
+clearly."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ def write(folder, name, text):
     streams=st.integers(1, 5),
     limit=st.integers(16, 80),
 )
-def test_one_pass_reads_every_byte_once_in_whole_letters(text, streams, limit):
+def test_one_pass_reads_every_byte_once_without_splitting_characters(text, streams, limit):
     with tempfile.TemporaryDirectory() as folder:
         path = write(Path(folder), "corpus.txt", text)
         pieces = one_pass(TextFileCorpus(path, streams=streams, document_bytes=limit), streams)
@@ -60,7 +61,7 @@ def test_paragraphs_stay_together_where_they_fit(tmp_path):
     assert one_pass(corpus, 1) == [b"one one one\n\n", b"two two\ntwo\n"]
 
 
-def test_the_digest_tells_ranges_apart(tmp_path):
+def test_different_ranges_have_different_digests(tmp_path):
     corpus = TextFileCorpus(write(tmp_path, "a.txt", TEXT), streams=2, document_bytes=32)
     again = TextFileCorpus(tmp_path / "a.txt", streams=2, document_bytes=32, cached=0)
     ranges = [SampleRange(0, 0, 1), SampleRange(1, 0, 1)]
@@ -92,7 +93,7 @@ def test_a_folder_is_not_a_corpus_file(tmp_path):
         TextFileCorpus(tmp_path, streams=1)
 
 
-def test_numbers_that_cannot_work_are_refused(tmp_path):
+def test_invalid_numeric_arguments_are_refused(tmp_path):
     path = write(tmp_path, "a.txt", TEXT)
     for make, words in (
         (lambda: TextFileCorpus(path, streams=0), "streams is 0"),
@@ -104,7 +105,7 @@ def test_numbers_that_cannot_work_are_refused(tmp_path):
             make()
 
 
-def test_a_file_that_shrinks_or_goes_while_it_is_in_use_is_named(tmp_path):
+def test_a_file_that_shrinks_or_disappears_while_in_use_is_named(tmp_path):
     path = write(tmp_path, "a.txt", TEXT)
     corpus = TextFileCorpus(path, streams=1, cached=0)
     path.write_bytes(b"short")

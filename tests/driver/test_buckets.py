@@ -1,4 +1,4 @@
-"""What a driver tells the protocol of gradients that come while a round takes them over."""
+"""Tests the order in which a driver reports buckets while a retry reuses a running backward pass."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def launch(driver, round, reuse):
     driver.rounds.launch(SimpleNamespace(plan=plan, task=task, reuse=reuse, kept=0))
 
 
-def test_a_bucket_that_is_there_just_as_its_gradients_are_taken_over_comes_in_order():
+def test_a_bucket_that_becomes_ready_just_as_a_retry_starts_is_reported_in_order():
     """Seen with a replica that was killed in the middle of the others' backward."""
     driver = Driver(Settings(CONFIG, 0, 0, 0, Where((Endpoint("127.0.0.1", 1),)), TOKEN, "lo"), Toy(0))
     heard = []

@@ -1,4 +1,4 @@
-"""Checkpoints that came on record are marked as such, whoever has written them and died since."""
+"""Tests that recorded checkpoints are marked on disk even if their writer has died."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ftruntime.driver.handlers.checkpoint_writer import CheckpointWriter
 from ftruntime.protocol.head import Checkpoint
 
 
-def test_who_did_not_write_a_checkpoint_marks_it_before_it_ends(tmp_path):
+def test_a_replica_marks_another_writers_recorded_checkpoint_before_it_exits(tmp_path):
     recorded = [Checkpoint(f"step-{step}-ab", step, "ab", (step,)) for step in (4, 8)]
     keeper = CheckpointWriter(
         SimpleNamespace(after=lambda seconds, act: None), None, PlainShelf(tmp_path, 0), 3

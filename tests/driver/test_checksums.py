@@ -1,4 +1,4 @@
-"""Checksums that no flipped bit escapes, and numbers that are not finite."""
+"""Tests that checksums detect every flipped bit, and that non-finite numbers are found."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ftruntime.driver.checksums import checksums, finite, range_check, range_mat
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 61])
-def test_every_bit_of_a_part_counts(size):
+def test_every_bit_of_a_part_changes_its_checksum(size):
     part = np.random.default_rng(size).integers(0, 256, size, np.uint8)
     before = checksums([part])
     assert len(before) == 8
@@ -29,7 +29,7 @@ def test_two_flips_of_the_same_bit_do_not_cancel():
         assert checksums([flipped.view(np.uint8)]) != checksums([words.view(np.uint8)])
 
 
-def test_a_range_is_known_by_its_words_and_their_places():
+def test_a_range_checksum_depends_on_the_words_and_their_order():
     """Of two whole pieces and a rest."""
     chance = np.random.default_rng(1)
     part = chance.integers(0, 256, 2 * module.PIECE + 37, np.uint8)
@@ -50,7 +50,7 @@ def test_a_range_is_known_by_its_words_and_their_places():
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_one_number_that_is_not_finite_is_seen_wherever_it_is(dtype):
+def test_a_single_non_finite_number_is_found_at_any_position(dtype):
     bits = {"float32": (np.uint32, 0x7F800000, 0xFFC00000), "bfloat16": (np.uint16, 0x7F80, 0xFFC0)}
     kind, *wrong = bits[dtype]
     for place in (0, 57, 99):

@@ -1,4 +1,4 @@
-"""What chunks ask of connections: word of a fresh one, and room for what is sent at once."""
+"""Tests what chunks need of connections: a report of each reconnect, and enough queue space."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def rig(buckets, handle=None):
     return SimpleNamespace(settings=SimpleNamespace(config=config), links=links, handle=handle)
 
 
-def test_where_no_ring_sums_a_fresh_connection_is_told_of_too():
+def test_a_reconnect_is_reported_even_when_no_ring_is_running():
     """Or checksums that were on their way are never said again, and the round waits for them."""
     reported = []
     chunks = Chunks(rig([64], reported.append))
@@ -27,7 +27,7 @@ def test_where_no_ring_sums_a_fresh_connection_is_told_of_too():
     assert reported[1:] == [e.Transient(4, 1, "reset")]
 
 
-def test_a_learner_may_be_sent_all_of_a_large_round_at_once():
+def test_a_tapping_catcher_may_be_sent_a_whole_large_round_at_once():
     """An all-reduce beside the protocol finishes all chunks together. Beyond 4 GiB nobody could catch up."""
     large = rig([3 << 30, 3 << 30])
     Chunks(large)

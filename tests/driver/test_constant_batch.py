@@ -17,7 +17,7 @@ def config():
     return msgspec.structs.replace(CONFIG, ranks_per_replica=1, batch="constant")
 
 
-def test_the_sums_are_those_of_one_process_that_trains_all_samples(cluster):
+def test_constant_batch_sums_equal_those_of_one_process_that_trains_all_samples(cluster):
     cluster.everyone(3)
     cluster.fault("crash", 1)
     (cluster.folder / "crash-1-0").touch()  # before its gradient: between rounds nothing would be added

@@ -1,4 +1,4 @@
-"""A copy of a state that nobody wants any more holds up nobody."""
+"""Tests that an abandoned copy of the state delays nothing."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def copy_of(save):
     return StateCopy(Pool(), lambda: [memoryview(STATE[:30]), memoryview(STATE[30:])], (1,), save)
 
 
-def test_a_copy_in_pieces_is_whole(monkeypatch):
+def test_a_state_copied_in_pieces_is_complete(monkeypatch):
     monkeypatch.setattr(copying, "PIECE", 16)
     made = copy_of(lambda part, into: into.__setitem__(slice(None), part)).make()
     assert made.tobytes() == STATE.tobytes()
 
 
-def test_a_copy_that_is_given_up_ends_with_the_piece_that_it_is_at(monkeypatch):
+def test_an_abandoned_copy_stops_after_its_current_piece(monkeypatch):
     monkeypatch.setattr(copying, "PIECE", 16)
     saved = []
 
@@ -40,7 +40,7 @@ def test_a_copy_that_is_given_up_ends_with_the_piece_that_it_is_at(monkeypatch):
     copy.result()
 
 
-def test_nobody_waits_for_a_copy_that_was_given_up_before_it_began():
+def test_a_copy_abandoned_before_it_began_blocks_no_one():
     copy = copy_of(None)
     copy.give_up()
     copy.free(0)
@@ -49,7 +49,7 @@ def test_nobody_waits_for_a_copy_that_was_given_up_before_it_began():
 
 
 @pytest.mark.parametrize("end", [lambda c: c.pause(False), lambda c: c.free(0), StateCopy.give_up])
-def test_a_pause_holds_only_views_that_no_update_waits_for(end):
+def test_a_paused_copy_still_copies_the_views_that_an_update_waits_for(end):
     copy = copy_of(lambda part, into: None)
     copy.pause(True)
     thread = threading.Thread(target=copy.make, daemon=True)

@@ -1,4 +1,4 @@
-"""The end of a job of real processes: whoever is killed near it, all end well, with the same state."""
+"""Kills real processes near the end of a job. All replicas must exit cleanly with the same state."""
 
 from __future__ import annotations
 

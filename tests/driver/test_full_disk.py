@@ -1,4 +1,5 @@
-"""A disk that fills up under a checkpoint: the training goes on, and no half of one is taken for whole."""
+"""Fills the disk during a checkpoint. Training must go on, and no partial checkpoint may count as
+complete."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ def written(folder):
 
 
 @pytest.mark.slow
-def test_training_goes_on_and_checkpoints_come_again_when_there_is_room(cluster, disk):
+def test_training_survives_a_full_disk_and_checkpoints_resume_when_there_is_room(cluster, disk):
     cluster.until(lambda: cluster.head is not None and cluster.head.checkpoints)
     before, ballast = cluster.head.checkpoints[-1], fill(disk)
     (cluster.folder / HOLD).unlink()

@@ -39,7 +39,7 @@ threading.Event().wait()
     ("what", "status"),
     [("fail", OWN_FAULT), ("lambda: driver.exit(f.Exit('fenced', restart=False))", FOR_GOOD)],
 )
-def test_a_rank_ends_though_it_cannot_say_why(what, status):
+def test_a_rank_exits_although_its_standard_error_cannot_be_written(what, status):
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM % what], stderr=full, timeout=60, cwd=ROOT,

@@ -91,7 +91,7 @@ def test_spares_are_used_first_and_one_spare_lets_one_replica_grow(site):
     assert len(site.told_to_grow()) == 1
 
 
-def test_a_whole_group_leaves_and_the_next_node_serves_the_meeting(site):
+def test_a_whole_gpu_group_leaves_and_the_next_node_hosts_the_rendezvous(site):
     site.rules(PAIRS)
     site.fail("a", signal.SIGKILL)
     site.expect("bb", "ccdd")
@@ -140,7 +140,7 @@ def test_a_model_that_cannot_shrink_restarts_whole_with_the_reason(site, capsys)
     assert site.lost() == []
 
 
-def test_failed_shrunk_lives_are_forgotten_once_the_replica_was_whole(site):
+def test_failed_shrunk_starts_are_forgotten_once_the_replica_ran_with_all_ranks(site):
     site.registers()
     site.nodes["a"].give_notice()
     for _ in range(2):
@@ -163,7 +163,7 @@ def test_only_the_first_failure_costs_a_node_its_place(site, monkeypatch):
     site.expect("bbee", "ccdd")
 
 
-def test_failed_shrunk_lives_do_not_count_until_a_whole_replica_has_stored_its_layout(site):
+def test_failed_shrunk_starts_do_not_count_until_a_whole_replica_has_stored_its_layout(site):
     site.fail("a", signal.SIGKILL)
     for _ in range(2):
         site.expect("abb", "ccdd")
@@ -171,7 +171,7 @@ def test_failed_shrunk_lives_do_not_count_until_a_whole_replica_has_stored_its_l
     site.expect("abb", "ccdd")
 
 
-def test_after_two_failed_shrunk_lives_the_next_is_whole(site):
+def test_after_two_failed_shrunk_starts_the_replica_starts_with_all_ranks(site):
     site.registers()
     site.fail("a", signal.SIGKILL)
     for _ in range(2):
@@ -189,7 +189,7 @@ def test_after_two_failed_shrunk_lives_the_next_is_whole(site):
         (-signal.SIGABRT, "Watchdog caught collective operation timeout", False),
     ],
 )
-def test_which_failures_count_as_a_lost_gpu(status, error, lost):
+def test_only_kills_and_cuda_hardware_errors_count_as_a_lost_gpu(status, error, lost):
     assert is_gpu_loss(status, error) is lost
 
 
@@ -201,6 +201,6 @@ def test_healthy_gpus_are_left_out_until_the_heads_divide():
 
 
 @pytest.mark.parametrize(("content", "refusal"), [('{"format": 2}', "newer"), ("{", "cannot be read")])
-def test_rules_that_cannot_be_read_refuse(tmp_path, content, refusal):
+def test_unreadable_shrink_rules_prevent_shrinking(tmp_path, content, refusal):
     (tmp_path / "rules.json").write_text(content)
     assert refusal in read_rules(tmp_path).refusal

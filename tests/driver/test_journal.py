@@ -26,7 +26,7 @@ class Disk:
         return taken
 
 
-def test_an_entry_is_on_file_whole_or_not_at_all(tmp_path, monkeypatch):
+def test_a_journal_entry_is_written_completely_or_not_at_all(tmp_path, monkeypatch):
     disk, journal = Disk(monkeypatch), Journal(tmp_path / "1-0-0.log")
     journal(["first", 1.0])
     disk.room = 7
@@ -39,7 +39,7 @@ def test_an_entry_is_on_file_whole_or_not_at_all(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("left", [b"\x07", b"\x40\0\0\0half of", b"\0" * 9])
-def test_whoever_goes_on_with_a_journal_cuts_off_what_was_torn(tmp_path, left):
+def test_reopening_a_journal_cuts_off_a_torn_entry(tmp_path, left):
     path = tmp_path / "launcher.log"
     for word in ("first", "second"):
         journal = Journal(path)
@@ -50,7 +50,7 @@ def test_whoever_goes_on_with_a_journal_cuts_off_what_was_torn(tmp_path, left):
     assert list(LogReader(path)) == [["first", 1.0], ["second", 1.0]]
 
 
-def test_what_a_disk_takes_in_parts_is_written_to_the_end(tmp_path, monkeypatch):
+def test_partial_writes_are_continued_until_the_entry_is_complete(tmp_path, monkeypatch):
     disk = Disk(monkeypatch)
     monkeypatch.setattr("os.write", lambda file, data: disk.write(file, data[:5]))
     journal = Journal(tmp_path / "1-0-0.log")

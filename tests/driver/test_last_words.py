@@ -1,4 +1,5 @@
-"""A store that is asked by a thread of its own hears the last words of a process that ends well."""
+"""Tests that a store client with its own thread delivers the last requests of a process that exits
+cleanly."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ torch = pytest.importorskip("torch")
 STEPS = 4
 
 
-def test_the_last_checkpoint_counts_and_the_lease_is_given_up(tmp_path):
+def test_a_clean_exit_records_the_last_checkpoint_and_releases_the_lease(tmp_path):
     served = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     where = Where((Endpoint("127.0.0.1", served.port),), "tcp")
     alone = {"replicas": 1, "ranks_per_replica": 1, "checkpoint_every": STEPS}

@@ -22,7 +22,7 @@ TRAIN = "from tests.driver.launched_rank import main; main()"
 UNTIL = ["--until=2", "--checkpoint-every=1"]
 
 
-def test_a_script_that_is_not_there_is_named_and_nothing_is_begun(tmp_path, capsys):
+def test_a_missing_script_is_named_and_nothing_is_started(tmp_path, capsys):
     folder = tmp_path / "run"
     assert main(["--folder", str(folder), "--", "examples/nofile.py"]) == 2
     assert capsys.readouterr().err == (
@@ -32,7 +32,7 @@ def test_a_script_that_is_not_there_is_named_and_nothing_is_begun(tmp_path, caps
 
 
 @pytest.mark.slow
-def test_a_script_that_fails_at_once_in_every_life_is_given_up_with_its_last_error(tmp_path):
+def test_a_script_that_fails_at_every_start_is_given_up_with_its_last_error(tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import sys\nprint('reading', file=sys.stderr)\nraise ValueError('there is no data')\n")
     command = [sys.executable, "-m", "ftruntime.launch", "--folder", str(tmp_path / "run"), "--replicas", "2"]
@@ -69,7 +69,7 @@ def test_a_script_that_never_joins_or_always_exits_is_reported(tmp_path, code, s
 
 
 @pytest.mark.slow
-def test_nobody_need_read_what_the_launcher_says(tmp_path):
+def test_the_launcher_works_when_its_output_is_not_read(tmp_path):
     command = _launch(tmp_path, f"print('training', file=sys.stderr); {TRAIN}")
     read, write = os.pipe()
     os.close(read)
@@ -78,9 +78,7 @@ def test_nobody_need_read_what_the_launcher_says(tmp_path):
     assert done.returncode == 0
 
 
-def test_a_replica_that_has_trained_for_a_while_is_not_given_up_for_trouble_that_may_pass(
-    tmp_path, monkeypatch
-):
+def test_a_replica_that_has_trained_is_not_given_up_for_transient_failures(tmp_path, monkeypatch):
     monkeypatch.setattr(supervisor, "QUICK_S", 3600)
     monkeypatch.setattr(Launcher, "incarnation", lambda self, replica: 1)
     loop, where = Loop(), Where((Endpoint("127.0.0.1", 1),))
@@ -112,7 +110,7 @@ def _launched(folder, script, *more):
 
 
 @pytest.mark.slow
-def test_all_processes_end_with_a_launcher_that_is_killed_and_it_can_be_started_again(tmp_path):
+def test_killing_the_launcher_ends_all_processes_and_the_job_can_be_restarted(tmp_path):
     """Else there would be two stores with one log, and two jobs with one folder."""
     script, folder, here = tmp_path / "train.py", tmp_path / "run", tmp_path / "here"
     script.write_text(
@@ -185,9 +183,7 @@ def test_a_replica_that_cannot_be_started_is_tried_again_and_disturbs_no_other(t
         made.close()
 
 
-def test_a_process_that_does_not_die_keeps_its_own_replica_waiting_and_no_other(
-    tmp_path, monkeypatch, capsys
-):
+def test_an_unkillable_process_delays_only_its_own_replica(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(launcher, "KILL_S", 0.05)
     loop, stuck = Loop(), []
 
@@ -260,7 +256,7 @@ raise OSError("no such folder")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sums, step, error", [("ring", 2, "such folder"), ("__main__:broken", 0, "card")])
-def test_an_error_outside_the_loops_body_is_given_up(tmp_path, sums, step, error):
+def test_a_repeated_error_outside_the_loop_body_makes_the_launcher_give_up(tmp_path, sums, step, error):
     done = launched(tmp_path, FAILING_EXPORT, FTHSDP_SUMS=sums)
     last = done.stderr.splitlines()[-1]
     assert done.returncode == 1 and f"2 lives that failed at step {step}" in last and error in last, (

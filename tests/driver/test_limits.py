@@ -96,7 +96,7 @@ def test_a_rank_that_cannot_join_gives_up(monkeypatch, capfd):
     assert "connection refused; given up after 0.1 s (FTHSDP_HANG_SECONDS)" in capfd.readouterr().err
 
 
-def test_a_wait_is_in_the_status_the_log_and_on_standard_error(store, monkeypatch, tmp_path, capfd):
+def test_a_long_wait_is_reported_in_status_log_and_standard_error(store, monkeypatch, tmp_path, capfd):
     monkeypatch.setattr(preflight, "LEAVING_S", 0.0)
     log, cause = tmp_path / "log", "cannot join yet, not started: rank 1/1"
     with leader(monkeypatch, store, replica=1, observe=Observe(log=str(log), publish_s=0.01)):
@@ -153,7 +153,7 @@ def size_of(folder):
     return sum(file.stat().st_size for file in folder.iterdir() if file.is_file())
 
 
-def test_a_journal_keeps_its_newest_entries_and_is_no_longer_judged(tmp_path):
+def test_a_rotated_journal_keeps_its_newest_entries_and_is_no_longer_checked(tmp_path):
     (folder := tmp_path / "journals").mkdir()
     with contextlib.closing(journal.Journal(folder / "a.log", 1000)) as write:
         for number in range(500):

@@ -1,4 +1,5 @@
-"""Connections of ranks: a death is told as a loss, a reset as a transient, and nothing twice."""
+"""Tests connections between ranks: a death is reported as a loss, a reset as a transient error, and neither
+twice."""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ def reset(rank, peer):
     connection.sock.shutdown(socket.SHUT_RDWR)
 
 
-def test_messages_come_in_order():
+def test_messages_arrive_in_order():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)
@@ -100,7 +101,7 @@ def test_a_queue_that_overflows_during_the_dial_is_a_loss_and_the_link_returns(m
     assert [peer for peer, *_ in a.lost] == [b.address] and not b.heard
 
 
-def test_a_process_that_died_is_lost_under_its_own_name():
+def test_a_dead_process_is_reported_lost_with_its_own_incarnation():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1, incarnation=5)
     meet(a, b)
@@ -111,7 +112,7 @@ def test_a_process_that_died_is_lost_under_its_own_name():
     assert a.mended == []
 
 
-def test_a_connection_that_was_reset_is_mended():
+def test_a_reset_connection_is_reestablished():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)
@@ -142,7 +143,7 @@ def test_late_bytes_of_an_earlier_connection_overwrite_nothing():
     assert memory == b"2" * len(memory) and len(b.heard) == 1 and b.lost == []
 
 
-def test_a_fresh_connection_can_be_asked_for():
+def test_a_new_connection_can_be_requested():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)
@@ -151,7 +152,7 @@ def test_a_fresh_connection_can_be_asked_for():
     assert a.links.up(b.address) and a.lost == []
 
 
-def test_a_later_life_takes_the_place_of_an_earlier_one():
+def test_a_later_incarnation_replaces_an_earlier_one():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)
@@ -165,7 +166,7 @@ def test_a_later_life_takes_the_place_of_an_earlier_one():
     assert b.heard == []
 
 
-def test_the_name_is_learned_after_the_connection():
+def test_a_peers_incarnation_may_be_learned_after_connecting():
     loop = Loop()
     a, joiner = Rank(loop, 0), Rank(loop, 1, incarnation=0)
     meet(a, joiner)
@@ -177,7 +178,7 @@ def test_the_name_is_learned_after_the_connection():
     assert a.lost[0][:2] == ((1, 0), 3)
 
 
-def test_what_is_sent_to_nobody_is_refused_once():
+def test_sending_to_a_dead_peer_reports_one_loss():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     b.links.close()
@@ -191,7 +192,7 @@ def test_what_is_sent_to_nobody_is_refused_once():
     assert len(a.lost) == 1
 
 
-def test_a_mate_that_ends_is_lost_at_once_whoever_owns_the_connection():
+def test_a_rank_of_the_same_replica_that_exits_is_reported_lost_at_once():
     loop = Loop()
     leader, mate = Rank(loop, 0), Rank(loop, 0, position=1)
     leader.links.update_endpoints([mate.seat])
@@ -202,7 +203,7 @@ def test_a_mate_that_ends_is_lost_at_once_whoever_owns_the_connection():
     assert mate.lost[0][0] == (0, 0)
 
 
-def test_strangers_are_not_let_in():
+def test_unauthenticated_peers_are_refused():
     """Neither a rank of another position, nor a mate of another life."""
     loop = Loop()
     a = Rank(loop, 0)
@@ -215,7 +216,7 @@ def test_strangers_are_not_let_in():
 
 
 @pytest.mark.parametrize("room", [1 << 20, 4 << 20])
-def test_as_much_may_wait_for_a_peer_as_there_is_room_for(room):
+def test_a_peers_send_queue_may_use_all_of_its_allowed_space(room):
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     a.links.room = room
@@ -225,7 +226,7 @@ def test_as_much_may_wait_for_a_peer_as_there_is_room_for(room):
     assert connection.open == (room > 2 << 20)
 
 
-def test_withdrawn_frames_do_not_leave():
+def test_withdrawn_frames_are_not_sent():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     a.links.update_endpoints([b.seat])
@@ -236,7 +237,7 @@ def test_withdrawn_frames_do_not_leave():
     assert [message.count for _, message in b.heard] == [2]
 
 
-def test_each_round_that_is_planned_with_a_dead_neighbour_hears_of_the_loss():
+def test_each_round_planned_with_a_dead_neighbour_is_told_of_the_loss():
     loop = Loop()
     a, b = Rank(loop, 0), Rank(loop, 1)
     meet(a, b)

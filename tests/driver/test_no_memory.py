@@ -42,7 +42,7 @@ def store(tmp_path):
     made.close()
 
 
-def test_a_checkpoint_that_finds_no_memory_is_skipped_and_named(store, tmp_path, capfd):
+def test_a_checkpoint_is_skipped_and_reported_when_its_copy_finds_no_memory(store, tmp_path, capfd):
     """The initial state and the first checkpoint: later ones are written."""
     alone = {"replicas": 1, "ranks_per_replica": 1, "checkpoint_every": 2}
     config, toy = msgspec.structs.replace(CONFIG, **alone), Toy(0)

@@ -106,7 +106,7 @@ def site(tmp_path, monkeypatch):
         yield made
 
 
-def test_the_node_of_a_failed_rank_changes_places_with_the_spare_for_any_replica(site):
+def test_the_node_of_a_failed_rank_is_swapped_with_a_spare_in_any_replica(site):
     site.ranks_on("a")[1].kill()
     site.expect("bbee", "ccdd")
     site.ranks_on("d")[0].kill()
@@ -146,7 +146,7 @@ def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatc
     assert "failed first" not in capsys.readouterr().err
 
 
-def test_ranks_that_survive_a_kill_keep_their_node_and_not_their_replica(site):
+def test_a_node_whose_rank_cannot_be_killed_is_replaced_in_its_replica(site):
     stuck = site.ranks_on("b")[0]
     stuck.kill = lambda: None
     site.ranks_on("a")[0].kill()
@@ -204,6 +204,6 @@ def test_a_node_with_another_token_is_refused(site):
         ("node 127.0.0.1:1 -- x.py", "FTHSDP_TOKEN is not set"),
     ],
 )
-def test_bad_input_is_one_line(arguments, message):
+def test_bad_input_gives_a_one_line_error(arguments, message):
     result = CliRunner().invoke(main, arguments.split(), env={"FTHSDP_TOKEN": None})
     assert result.exit_code == 2 and message in result.stderr and result.stderr.count("\n") == 1

@@ -15,7 +15,7 @@ def config():
     return msgspec.structs.replace(CONFIG, not_finite="exclude")
 
 
-def test_its_source_is_named_and_left_out_and_its_samples_wait_for_it(cluster):
+def test_the_replica_with_an_infinite_gradient_is_excluded_and_its_samples_are_kept(cluster):
     cluster.everyone(3)
     cluster.fault("inf_gradient", 1, 1)
     cluster.heads.clear()

@@ -57,7 +57,7 @@ def _steps(folder):
 
 
 @pytest.mark.slow
-def test_a_job_that_is_given_notice_saves_its_last_step_and_listens_at_this_machine_alone(tmp_path):
+def test_a_job_under_notice_saves_its_last_step_and_listens_only_on_loopback(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     job = _start(tmp_path)
     try:
@@ -73,7 +73,7 @@ def test_a_job_that_is_given_notice_saves_its_last_step_and_listens_at_this_mach
 
 
 @pytest.mark.parametrize("given", ["soon", "-1", "nan"])
-def test_seconds_that_are_none_are_refused(given):
+def test_an_invalid_notice_time_is_refused(given):
     with pytest.raises(ConfigError, match="FTHSDP_NOTICE_SECONDS is"):
         notice_seconds({"FTHSDP_NOTICE_SECONDS": given})
     assert notice_seconds({}) == 25.0

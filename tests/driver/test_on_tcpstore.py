@@ -18,7 +18,7 @@ from .hosts import TcpHost
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
-def test_members_fill_the_store_that_takes_the_place_of_a_dead_one(tmp_path):
+def test_replicas_refill_the_tcpstore_that_replaces_a_dead_one(tmp_path):
     """No step is lost: the head that all of them knew is the one that stands again, in a later epoch."""
     more = {"observe": Observe(publish_s=0.1)}
     small = msgspec.structs.replace(CONFIG, replicas=2, ranks_per_replica=1)  # each imports torch

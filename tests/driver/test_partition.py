@@ -1,4 +1,5 @@
-"""Real processes whose network is cut: the others train on, and who was cut off comes back, still alive."""
+"""Cuts the network of real processes. The others must train on, and the isolated replica must return without
+a restart."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from .namespace import STORE, address, namespace
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
-def test_a_replica_is_cut_off_from_its_peers_from_the_store_and_from_both(tmp_path):
+def test_a_replica_returns_after_being_cut_off_from_its_peers_the_store_or_both(tmp_path):
     with namespace() as network:
         cluster = Cluster(tmp_path, more=lambda replica: {"interface": address(replica)})
         try:

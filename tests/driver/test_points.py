@@ -43,21 +43,21 @@ def game(tmp_path):
     made.cluster.close()
 
 
-def test_each_role_dies_at_its_points_and_costs_nobody_else(game):
+def test_killing_each_role_at_its_protocol_points_costs_no_other_replica(game):
     for cases in DEATHS:
         game.turn(cases)
     assert not game.missed, "every point was reached"
     game.cluster.well()
 
 
-def test_who_stops_at_a_point_past_its_lease_costs_its_replica_at_most(game):
+def test_a_rank_stopped_past_its_lease_costs_at_most_its_own_replica(game):
     for role in (("leader", 0, "store.taken"), ("member", 1, "ring.ack")):
         game.turn([Case(*role, signal.SIGSTOP)])
     assert not game.missed
     game.cluster.well()
 
 
-def test_the_matrix_deals_every_case_once():
+def test_the_kill_matrix_assigns_every_case_once():
     cases = [*every_death(), *every_stop()]
     elsewhere = " ".join(ELSEWHERE).split()
     assert len(cases) > 140

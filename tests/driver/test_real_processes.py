@@ -12,7 +12,7 @@ from ftruntime.launch import ProcessState
 pytestmark = pytest.mark.real_time
 
 
-def test_a_rank_that_is_killed_costs_its_replica_and_nobody_else(cluster):
+def test_a_killed_rank_restarts_only_its_own_replica(cluster):
     cluster.everyone(3)
     for replica, position in ((0, 0), (1, 1), (2, 0)):
         cluster.kill(replica, position, signal.SIGKILL)
@@ -24,7 +24,7 @@ def test_a_rank_that_is_killed_costs_its_replica_and_nobody_else(cluster):
 
 
 @pytest.mark.slow
-def test_a_joiner_that_dies_while_it_joins_stalls_nobody(cluster):
+def test_a_replica_that_dies_while_joining_stalls_no_other(cluster):
     cluster.everyone(3)
     cluster.kill(2, 0, signal.SIGKILL)
     cluster.until(lambda: cluster.launcher.life(2) == 1 and cluster.launcher.state(2) is ProcessState.RUNNING)
@@ -48,7 +48,7 @@ def test_two_replicas_die_and_fetch_from_the_one_that_is_left(cluster):
 
 
 @pytest.mark.slow
-def test_a_replica_that_stops_past_its_lease_comes_back_as_the_same_life(cluster):
+def test_a_replica_stopped_past_its_lease_returns_as_the_same_incarnation(cluster):
     cluster.everyone(3)
     cluster.fault("pause", 1)
     for position in range(2):
@@ -64,7 +64,7 @@ def test_a_replica_that_stops_past_its_lease_comes_back_as_the_same_life(cluster
 
 
 @pytest.mark.slow
-def test_the_store_is_killed_and_comes_back(cluster):
+def test_training_continues_after_the_store_is_killed_and_restarted(cluster):
     cluster.everyone(3)
     cluster.restart_store(1.0)
     cluster.everyone(5)

@@ -20,7 +20,7 @@ def config():
     return msgspec.structs.replace(CONFIG, ranks_per_replica=1, duplicate_every=1, **more)
 
 
-def test_it_exits_before_it_does_harm_and_returns_by_sums_that_were_kept_for_it(cluster):
+def test_a_rank_with_wrong_gradients_exits_before_a_commit_and_rejoins(cluster):
     cluster.fault("faulty_gpu", 1, 0)
     (cluster.folder / "miscompute-1-0").touch()
     said = cluster.folder / "1-0-0.err"

@@ -22,7 +22,7 @@ def config():
     return msgspec.structs.replace(CONFIG, replicas=2, ranks_per_replica=4, fan_out=2)  # 0 - 1, 2; 1 - 3
 
 
-def test_ranks_find_each_other_through_the_first_of_their_replica(cluster):
+def test_ranks_learn_each_others_addresses_through_their_replicas_first_rank(cluster):
     cluster.everyone(3)
     places = [(replica, position) for replica in range(2) for position in range(4)]
     cluster.until(lambda: [p for p in places if asks_the_store(cluster, *p)] == [(0, 0), (1, 0)])

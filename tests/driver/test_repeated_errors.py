@@ -15,7 +15,7 @@ def record(step, sample, error="OSError: no such folder"):
 @pytest.mark.parametrize(
     ("again", "place"), [((40, 9), "at step 40"), ((77, 8), "from sample 8 of stream 1")]
 )
-def test_a_replica_is_given_up_for_one_step_or_the_same_samples(again, place):
+def test_a_replica_is_given_up_after_repeated_errors_at_one_step_or_the_same_samples(again, place):
     errors = RepeatedErrors(tries=2)
     assert not errors.failed(1, record(40, 8)) and not errors.failed(0, record(40, 8))
     assert not errors.failed(1, None)
@@ -26,7 +26,7 @@ def test_a_replica_is_given_up_for_one_step_or_the_same_samples(again, place):
     assert not errors.fatal
 
 
-def test_the_same_error_at_other_places_is_not_the_scripts():
+def test_the_same_error_at_different_steps_never_gives_a_replica_up():
     errors = RepeatedErrors(tries=2)
     assert not any(errors.failed(1, record(n, n, "RuntimeError: ECC error")) for n in range(5000))
 
@@ -40,7 +40,7 @@ def test_a_sample_that_two_replicas_cannot_read_ends_the_job(tries):
     assert ("sample 24 is truncated" in errors.fatal) == bool(tries)
 
 
-def test_failures_at_the_start_count_only_in_a_row():
+def test_start_up_failures_count_only_if_consecutive():
     errors = RepeatedErrors(tries=2)
     broken = FailureRecord(0, "OSError", "OSError: no network card")
     assert not any(errors.failed(1, each) for each in (broken, None, broken))

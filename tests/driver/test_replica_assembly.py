@@ -15,7 +15,7 @@ from ftruntime.wire import Endpoint, Loop, PeerIdentity
 HERE = Endpoint("127.0.0.1", 1)
 
 
-def test_a_leader_waits_for_the_ranks_of_its_own_life(monkeypatch):
+def test_a_leader_waits_for_the_ranks_of_its_own_start(monkeypatch):
     monkeypatch.setattr("ftruntime.driver.peers.replica_assembly.REPORT_S", 0.01)
     loop, begun, reported = Loop(), [], []
     muster = ReplicaAssembly(
@@ -33,7 +33,7 @@ def test_a_leader_waits_for_the_ranks_of_its_own_life(monkeypatch):
     assert begun == [True] and muster.over
 
 
-def test_a_life_that_comes_after_a_later_one_waits_for_nobody():
+def test_a_leader_whose_start_count_was_reset_does_not_wait_for_its_ranks():
     """A fresh torchrun counts from 0 again. Its ranks were never seated, and the leader waited for ever."""
     loop, begun = Loop(), []
     muster = ReplicaAssembly(loop, 1, 0, (1, 2), lambda: begun.append(True), lambda *_: None)
@@ -42,7 +42,7 @@ def test_a_life_that_comes_after_a_later_one_waits_for_nobody():
     assert begun == [True]
 
 
-def test_who_leads_alone_waits_for_nobody():
+def test_a_leader_without_other_ranks_does_not_wait():
     loop, begun = Loop(), []
     ReplicaAssembly(loop, 1, 0, (), lambda: begun.append(True), lambda *_: None)
     loop.turn()
@@ -50,7 +50,7 @@ def test_who_leads_alone_waits_for_nobody():
 
 
 @pytest.mark.parametrize(("position", "parent"), [(1, 0), (3, 1)])
-def test_who_does_not_lead_misses_its_parent_alone(position, parent, monkeypatch):
+def test_a_non_leader_waits_only_for_its_parent(position, parent, monkeypatch):
     """Ranks further down the tree never hear where the first one listens, and said that it was missing."""
     callbacks = []
     monkeypatch.setattr(

@@ -38,7 +38,7 @@ def rollback(cluster):
     return cluster.head.rollback
 
 
-def test_all_replicas_die_and_the_newest_sound_checkpoint_is_what_they_go_on_from(cluster, tmp_path):
+def test_a_job_resumes_from_the_newest_intact_checkpoint_after_all_replicas_die(cluster, tmp_path):
     cluster.until(lambda: len(recorded(cluster)) == 2 and cluster.step % EVERY == 2)
     (folder,) = (tmp_path / "kept").iterdir()
     (tmp_path / "hold-life-1").touch()

@@ -119,12 +119,12 @@ def test_bfloat16_is_summed_in_float32_and_rounded():
     assert torch.equal(torch.from_numpy(ends[1].sums[0].copy()).view(torch.bfloat16), tensors[0] + tensors[1])
 
 
-def test_other_types_are_refused():
+def test_unsupported_dtypes_are_refused():
     with pytest.raises(ConfigError, match="int8 cannot be summed; choose one of float32"):
         adder("int8")
 
 
-def test_a_learner_ends_with_what_it_taps():
+def test_a_tapping_catcher_ends_with_the_rings_sums():
     shape = geometry((400, 36), 3, 64, 4)
     ends = reduce_all(draw_grads(3, [100, 9], 3), shape)
     held = HeldBytes(Pool(), shape, 1)
@@ -133,7 +133,7 @@ def test_a_learner_ends_with_what_it_taps():
     assert [bytes(block) for block in held.sums] == [bytes(block) for block in ends[0].sums]
 
 
-def test_who_sends_zeros_adds_nothing():
+def test_a_member_that_sends_zeros_does_not_change_the_sum():
     grads = draw_grads(3, [30], 4)
     shape = geometry((120,), 3, 64, 4)
     with_zeros = reduce_all([*grads[:2], None], shape)
@@ -141,13 +141,13 @@ def test_who_sends_zeros_adds_nothing():
     assert bytes(with_zeros[2].sums[0]) == bytes(reduce_all([*grads[:2], zeros], shape)[0].sums[0])
 
 
-def test_the_norm_is_of_all_buckets():
+def test_the_norm_covers_all_buckets():
     blocks = [np.array([3, 0], np.float32).view(np.uint8), np.array([4], np.float32).view(np.uint8)]
     assert square_norm(blocks, "float32") == 25.0
     assert as_lists(blocks, "float32") == [[3.0, 0.0], [4.0]]
 
 
-def test_memory_is_used_again_only_when_nobody_looks_at_it():
+def test_pooled_memory_is_reused_only_when_no_view_of_it_is_left():
     pool = Pool()
     first = pool.take(1000)
     first.fill(7)
@@ -164,7 +164,7 @@ def test_memory_is_used_again_only_when_nobody_looks_at_it():
     assert (pool.used, pool.most) == (2000, 2000)
 
 
-def test_the_pool_keeps_no_more_than_was_ever_in_use():
+def test_the_pool_keeps_no_more_memory_than_its_peak_use():
     pool = Pool()
     kept = [pool.take(100) for _ in range(5)]
     del kept
@@ -176,7 +176,7 @@ def test_the_pool_keeps_no_more_than_was_ever_in_use():
     assert pool.free <= pool.most
 
 
-def test_empty_chunks_are_summed_in_any_type():
+def test_empty_chunks_can_be_summed_in_any_dtype():
     """A bucket of fewer bytes than there are members has empty chunks."""
     for dtype, item in ITEM.items():
         grads = [[np.full(item, 0, np.uint8), np.zeros(0, np.uint8)] for _ in range(3)]
@@ -184,7 +184,7 @@ def test_empty_chunks_are_summed_in_any_type():
         assert [len(block) for block in ends[0].sums] == [item, 0]
 
 
-def test_what_arrives_last_is_summed_where_it_lands():
+def test_the_last_chunks_are_summed_in_place_where_they_arrive():
     """Between two members no byte needs memory beside the gradients and the sums."""
     shape, pool = geometry((4096,), 2, 1024, 4), Pool()
     end = RingBytes(pool, shape, 0, [np.ones(1024, np.float32).view(np.uint8)], adder("float32"))

@@ -16,7 +16,7 @@ def config():
     return msgspec.structs.replace(CONFIG, checksum_every=1)
 
 
-def test_the_odd_one_is_named_and_comes_back_with_the_state_of_the_others(cluster):
+def test_a_replica_with_a_flipped_bit_is_named_and_returns_with_the_others_state(cluster):
     cluster.everyone(3)
     cluster.fault("corrupt_parameter", 1, 1)
     (cluster.folder / "flip-1-1").touch()

@@ -88,7 +88,7 @@ def test_workers_whose_host_name_means_loopback_meet_on_one_interface(monkeypatc
             wire._store(second, opened)
 
 
-def test_ucx_keeps_its_rdma_ports_and_a_users_choice_stays(tmp_path, monkeypatch):
+def test_ucx_keeps_its_rdma_ports_and_the_users_own_setting(tmp_path, monkeypatch):
     (tmp_path / "infiniband/mlx5_0/ports/1").mkdir(parents=True)
     (tmp_path / "net/lo").mkdir(parents=True)
     with monkeypatch.context() as patch:

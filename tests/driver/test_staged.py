@@ -1,4 +1,4 @@
-"""Ranges of a state, as a rank receives them: from several donors, now and then the same one twice."""
+"""Tests how a rank receives the ranges of a state from several donors, sometimes the same range twice."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_the_reserve_leaves_room_in_the_pool_for_gradients(device):
     assert device.state.memory.pool.take_free(64) is not None
 
 
-def test_a_state_that_is_fetched_no_more_is_copied_no_further(device, monkeypatch):
+def test_copying_stops_when_its_fetch_is_abandoned(device, monkeypatch):
     """The next copy is behind it on the same thread, and the step is behind that one."""
     monkeypatch.setattr(copying, "PIECE", 8)
     begun, released = threading.Event(), threading.Event()
@@ -95,7 +95,7 @@ def test_a_state_that_is_fetched_no_more_is_copied_no_further(device, monkeypatc
     assert copy.result(20) is None
 
 
-def test_a_copy_does_not_wait_for_ranges_on_their_way(device, monkeypatch):
+def test_a_copy_does_not_wait_for_ranges_in_flight(device, monkeypatch):
     copied, seen = threading.Event(), queue.SimpleQueue()
 
     def checksum(*_):

@@ -1,4 +1,4 @@
-"""A death that a back end does not notice by itself ends its round, and only as long as it is believed."""
+"""Tests that a reported death ends the round of an all-reduce back end that cannot detect it itself."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class BackEnd:
 
 
 @pytest.mark.parametrize("here", [frozenset(), frozenset({PEER})])
-def test_who_was_taken_for_lost_and_is_there_is_summed_with(here):
+def test_a_peer_wrongly_reported_lost_takes_part_in_later_sums(here):
     loop, ended = Loop(), []
     callbacks = SumCallbacks(
         lambda: None, lambda summed: (ended.append(summed), loop.stop()), lambda report: loop.stop()

@@ -1,4 +1,4 @@
-"""What only an operator can know, told to the leaders of real processes: ``fthsdp tell``."""
+"""Tests ``fthsdp tell``, the operator's commands to the leaders of real processes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def reported(cluster, *words):
 
 
 @pytest.mark.slow
-def test_a_replica_that_is_to_leave_costs_no_round_and_comes_back(cluster):
+def test_a_replica_told_to_leave_fails_no_round_and_comes_back(cluster):
     cluster.everyone(3)
     assert reported(cluster, "rebuild").exit_code == 1, "no store has lost anything"
     answer = reported(cluster, "leave", "--replica", "1")
@@ -44,7 +44,7 @@ def test_a_replica_that_is_to_leave_costs_no_round_and_comes_back(cluster):
 
 
 @pytest.mark.slow
-def test_an_empty_store_is_filled_without_a_replica_that_says_nothing(cluster, tmp_path):
+def test_rebuild_refills_an_empty_store_without_a_silent_replica(cluster, tmp_path):
     """All must say what they know; one that hangs never does, and only an operator can give it up."""
     cluster.everyone(3)
     before = cluster.head
@@ -75,6 +75,6 @@ def test_an_empty_store_is_filled_without_a_replica_that_says_nothing(cluster, t
         (["leave", "--replica", "-1"], "-1 is not in the range x>=0"),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_one_line(words, line):
+def test_invalid_tell_commands_are_refused_in_one_line(words, line):
     answer = CliRunner().invoke(tell, ["127.0.0.1:9", *words], env={"FTHSDP_TOKEN": TOKEN})
     assert answer.exit_code == 2 and line in answer.output

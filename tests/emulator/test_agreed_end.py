@@ -1,4 +1,4 @@
-"""Emulated jobs that end as real ones do: by a final head, whatever fails on the way there."""
+"""Tests emulated jobs that end as real ones do, with a final head, also when faults strike near the end."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def ended(**changes):
     return ran, {tuple(entry[2:5:2]) for entry in over}
 
 
-def test_all_ranks_end_well():
+def test_all_ranks_exit_cleanly_after_the_final_commit():
     _, over = ended()
     assert over == {(replica, position) for replica in range(3) for position in range(2)}
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_whatever_fails(seed):
+def test_a_job_under_drawn_faults_still_reaches_its_final_state(seed):
     ran, over = ended(seed=seed, faults="table", mtbf_minutes=1.0, replicas=4, checkpoint_every=5)
     assert ran.emulation.settings.faults == "table" and ran.of("fault")
     assert {replica for replica, _ in over}, "somebody has the result"
 
 
-def test_without_it_the_trace_ends_with_the_last_commit():
+def test_without_an_agreed_end_the_trace_has_no_final_entry():
     assert run().of("final") == []

@@ -1,4 +1,5 @@
-"""Positions that follow, positions that each run, and lanes instant by instant: one trace."""
+"""Tests that the emulator's shortcuts (lanes that run ahead, and rings in lockstep) leave the trace
+unchanged."""
 
 from __future__ import annotations
 
@@ -65,7 +66,7 @@ FAULTY = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CLEAN)
-def test_the_trace_is_the_same_whoever_runs_ahead(name: str) -> None:
+def test_the_trace_is_the_same_with_and_without_lanes_running_ahead(name: str) -> None:
     settings = RunSettings(**CLEAN[name])
     expected, _ = run(settings, careful)
     assert run(settings, each)[0] == expected
@@ -110,7 +111,7 @@ def test_the_trace_is_the_same_when_a_fault_cuts_lanes_short(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_positions_with_other_links_do_not_follow() -> None:
+def test_positions_with_different_links_do_not_run_in_lockstep() -> None:
     """While nothing is under way their rings look alike; a rack ends between them."""
     settings = RunSettings(
         steps=15, replicas=3, ranks_per_replica=11, buildings=1, slots=5, catch_up="zeros", restart_seconds=60
@@ -121,7 +122,7 @@ def test_positions_with_other_links_do_not_follow() -> None:
 
 
 @pytest.mark.slow
-def test_a_zombie_in_a_ring_is_no_pattern() -> None:
+def test_a_zombie_in_a_ring_leaves_the_lockstep_trace_unchanged() -> None:
     """Its neighbours go on sending to it, though its replica has other processes."""
     settings = RunSettings(steps=2, replicas=8, ranks_per_replica=8)
     late = '{"kind": "slow", "replica": 1, "factor": 1.005, "at": 0.5, "duration": 30}'
@@ -152,7 +153,7 @@ AFAR = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AFAR)
-def test_the_trace_is_the_same_when_no_lane_runs_on_past_the_store(name: str, monkeypatch) -> None:
+def test_the_trace_is_the_same_when_lanes_stop_at_each_store_event(name: str, monkeypatch) -> None:
     """What a rank of the hub's process does in its lane must not look at what the store is yet to do."""
     settings = RunSettings(checkpoint_every=1, **AFAR[name])
     found, _ = run(settings, alike)
@@ -163,7 +164,7 @@ def test_the_trace_is_the_same_when_no_lane_runs_on_past_the_store(name: str, mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
-def test_the_trace_is_the_same_when_even_the_shortest_stretch_is_put_off(name: str, monkeypatch) -> None:
+def test_the_trace_is_the_same_when_even_the_shortest_lane_work_is_deferred(name: str, monkeypatch) -> None:
     """Lanes that stand alike are brought there when something touches them, be it long after."""
     settings = RunSettings(steps=4, replicas=5, ranks_per_replica=16)
     schedule = loads(f'{{"schema": 1, "faults": [{FAULTS[name]}]}}', settings.shape())
@@ -179,7 +180,7 @@ def test_the_trace_is_the_same_when_even_the_shortest_stretch_is_put_off(name: s
 
 
 @pytest.mark.slow
-def test_the_trace_is_the_same_when_ranks_are_late_one_below_the_other() -> None:
+def test_the_trace_is_the_same_when_a_parent_and_its_child_are_both_slow() -> None:
     """A rank with children whose own yes is the last one, and below it another of that kind."""
     settings = RunSettings(steps=4, replicas=4, ranks_per_replica=20, fan_out=2)
     late = '{{"kind": "slow", "rank": [1, {}], "factor": {}, "at": 15, "duration": 50}}'
@@ -191,7 +192,7 @@ def test_the_trace_is_the_same_when_ranks_are_late_one_below_the_other() -> None
 
 
 @pytest.mark.slow
-def test_positions_do_follow_where_nothing_makes_them_differ() -> None:
+def test_identical_positions_do_run_in_lockstep() -> None:
     """All but the leader's position and one of each kind of standing; or this saves nothing."""
     _, job = run(RunSettings(steps=4, ranks_per_replica=40), alike)
     assert job.alike.folded > 4 * 40 // 2

@@ -1,4 +1,4 @@
-"""Processes of a pool end with the one that started them, however it ends."""
+"""Tests that the processes of a pool end with their parent, however it ends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_pool_whose_parent_was_killed_ends(tmp_path, end):
     assert children and not alive
 
 
-def test_ctrl_c_is_left_to_the_parent(tmp_path):
+def test_pool_processes_leave_ctrl_c_to_their_parent(tmp_path):
     (tmp_path / "pool.py").write_text(POOL)
     parent = subprocess.Popen([sys.executable, tmp_path / "pool.py"], stdout=subprocess.PIPE, text=True)
     assert parent.stdout.readline() == "up\n"

@@ -1,4 +1,4 @@
-"""The fingerprint data plane: sums are exact, and no misplaced chunk goes unseen."""
+"""Tests the fingerprint data plane: sums are exact, and every misplaced chunk is detected."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _sums(grads):
 
 
 @given(st.integers(0, MASK))
-def test_mixing_loses_nothing(x):
+def test_mix_and_unmix_are_inverses(x):
     assert unmix(mix(x)) == x and mix(unmix(x)) == x
 
 
@@ -49,7 +49,7 @@ def test_every_member_and_learner_gets_the_exact_sum(members, buckets, slots, se
 
 @settings(max_examples=20, deadline=None)
 @given(st.integers(2, 6), st.lists(st.integers(0, 400), min_size=1, max_size=3), st.integers(1, 6))
-def test_what_is_worked_out_is_as_if_chunk_by_chunk(members, buckets, slots):
+def test_computing_a_sum_directly_equals_summing_chunk_by_chunk(members, buckets, slots):
     shape = geometry(tuple(buckets), members, 16, slots)
     grads = _grads(members, len(buckets))
     one_by_one, worked_out = ([Exchange(shape, i, own) for i, own in enumerate(grads)] for _ in range(2))
@@ -103,7 +103,7 @@ _MISTAKES = [
 
 
 @pytest.mark.parametrize(("how", "at"), _MISTAKES)
-def test_a_chunk_gone_wrong_changes_the_sum(how, at):
+def test_a_wrong_chunk_changes_the_sum(how, at):
     grads = _grads(3, 2)
     exchanges = [_Wrong(how, at, 0, grads[0]), *(Exchange(GEOMETRY, i, grads[i]) for i in (1, 2))]
     run_ring(exchanges, GEOMETRY)

@@ -32,7 +32,7 @@ def emulate(*args):
     return run("emulate", *ARGS, *args)
 
 
-def test_a_good_run_exits_with_0_and_leaves_every_file(fake, tmp_path):
+def test_a_successful_run_exits_with_0_and_writes_all_its_files(fake, tmp_path):
     result = emulate("--run-dir", tmp_path / "mine")
     assert result.exit_code == 0, result.output
     assert sorted(p.name for p in (tmp_path / "mine").iterdir()) == [
@@ -45,7 +45,7 @@ def test_a_good_run_exits_with_0_and_leaves_every_file(fake, tmp_path):
     assert found["stall_seconds"]["detect"] > 0 and 0 < found["effective_training_time"] < 1
 
 
-def test_json_is_one_object_on_standard_output_and_nothing_else(fake, tmp_path):
+def test_the_json_option_prints_one_object_and_nothing_else(fake, tmp_path):
     result = emulate("--json", "--run-dir", "mine")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
@@ -61,7 +61,7 @@ def test_without_a_folder_a_new_one_is_made_in_runs(fake, tmp_path):
     assert (tmp_path / found["run_dir"] / "summary.json").is_file()
 
 
-def test_quiet_tells_no_progress(fake):
+def test_the_quiet_option_prints_no_progress(fake):
     assert "building" not in emulate("--quiet").stderr
 
 
@@ -71,7 +71,7 @@ def test_the_trace_has_spans_and_instants(fake, tmp_path):
     assert {"compute", "crash", "rollback"} <= {e["name"] for e in events}
 
 
-def test_faults_that_happened_are_a_schedule(fake, tmp_path):
+def test_the_injected_faults_are_saved_as_a_schedule(fake, tmp_path):
     result = emulate("--faults", "table", "--mtbf-minutes", 5, "--json", "--run-dir", "mine")
     happened = load(tmp_path / "mine" / "schedule.json").faults
     assert len(happened) == json.loads(result.stdout)["faults_injected"] >= 2
@@ -79,7 +79,7 @@ def test_faults_that_happened_are_a_schedule(fake, tmp_path):
     assert json.loads(again.stdout)["trace_hash"] == json.loads(result.stdout)["trace_hash"]
 
 
-def test_the_schedule_may_lie_in_the_folder_that_is_replaced(fake, tmp_path):
+def test_the_schedule_may_be_read_from_the_folder_that_the_run_replaces(fake, tmp_path):
     emulate("--faults", "table", "--run-dir", "mine")
     before = load(tmp_path / "mine" / "schedule.json")
     schedule, settings = tmp_path / "mine" / "schedule.json", tmp_path / "mine" / "settings.json"
@@ -111,7 +111,7 @@ def test_an_invariant_that_should_have_been_checked_and_was_not_is_a_failure(fak
     assert "NEVER CHECKED" in result.stdout
 
 
-def test_ctrl_c_writes_what_there_is_and_exits_with_130(fake, tmp_path):
+def test_ctrl_c_saves_the_partial_run_and_exits_with_130(fake, tmp_path):
     fake.interrupted_at = 200
     result = emulate("--faults", "table", "--json", "--run-dir", "mine")
     assert result.exit_code == 130
@@ -122,7 +122,7 @@ def test_ctrl_c_writes_what_there_is_and_exits_with_130(fake, tmp_path):
     assert "interrupted at step" in result.stderr and "never checked" not in result.stderr
 
 
-def test_ctrl_c_during_the_check_keeps_what_was_found(fake, monkeypatch):
+def test_ctrl_c_during_the_check_keeps_its_findings(fake, monkeypatch):
     def stop(self, entry):
         if entry[0] == "crash":
             raise KeyboardInterrupt
@@ -133,7 +133,7 @@ def test_ctrl_c_during_the_check_keeps_what_was_found(fake, monkeypatch):
     assert json.loads(result.stdout)["invariants"]["agreement"]["checked"] > 0
 
 
-def test_a_failure_of_the_emulation_is_one_line_and_a_file_and_exits_with_1(fake, tmp_path):
+def test_an_emulator_error_prints_one_line_writes_a_file_and_exits_with_1(fake, tmp_path):
     fake.fails_at = 100
     result = emulate("--run-dir", "mine")
     assert result.exit_code == 1
@@ -143,7 +143,7 @@ def test_a_failure_of_the_emulation_is_one_line_and_a_file_and_exits_with_1(fake
     assert (tmp_path / "mine" / "schedule.json").is_file()
 
 
-def test_faults_that_make_no_schedule_do_not_lose_the_run(fake, tmp_path):
+def test_the_run_is_saved_even_if_its_faults_make_no_valid_schedule(fake, tmp_path):
     def bad(self, on_progress=None):
         FakeEmulation.run(self, on_progress)
         self.faults_injected = [Crash(rank=(99, 0), at=1.0)]
@@ -173,7 +173,7 @@ def test_a_run_that_stops_early_says_so(fake):
     assert result.stderr.splitlines()[-1] == "stopped at step 29 of 500 after 44 virtual seconds"
 
 
-def test_a_run_that_no_fault_fell_into_says_how_to_get_some(fake):
+def test_a_run_without_any_fault_says_how_to_get_some(fake):
     fake._faults = staticmethod(lambda faults: [])
     result = emulate("--faults", "table", "--mtbf-minutes", 90)
     assert result.stderr.splitlines()[-1] == (
@@ -181,7 +181,7 @@ def test_a_run_that_no_fault_fell_into_says_how_to_get_some(fake):
     )
 
 
-def test_a_full_disk_is_one_line(fake):
+def test_a_full_disk_gives_a_one_line_error(fake):
     def full(self, on_progress=None):
         self.log._block.append(b"x")
 
@@ -216,7 +216,7 @@ def test_corpus_paths_are_kept_so_that_a_replay_finds_them(fake, tmp_path):
     assert RunDir.open(tmp_path / "mine").settings().corpus == (str(tmp_path / "text.txt"),)
 
 
-def test_options_win_over_the_file(fake, tmp_path):
+def test_options_override_the_settings_file(fake, tmp_path):
     (tmp_path / "job.toml").write_text("replicas = 5\nsteps = 3\n[timeouts]\nround = 50\n")
     result = run("emulate", "--config", "job.toml", *ARGS, "--run-dir", "mine")
     assert result.exit_code == 0, result.output

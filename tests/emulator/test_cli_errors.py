@@ -79,7 +79,7 @@ def nothing_runs(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(("args", "words"), BAD, ids=[" ".join(args)[:40] for args, _ in BAD])
-def test_bad_input_is_one_line_and_2(args, words, tmp_path):
+def test_bad_input_prints_one_line_and_exits_with_2(args, words, tmp_path):
     result = CliRunner().invoke(main, ["emulate", *args])
     assert result.exit_code == 2, result.output
     assert result.stdout == "" and result.stderr.count("\n") == 1
@@ -87,7 +87,7 @@ def test_bad_input_is_one_line_and_2(args, words, tmp_path):
     assert {p.name for p in tmp_path.iterdir()} == set(MALFORMED), "something was left behind"
 
 
-def test_unknown_commands_name_those_that_there_are():
+def test_an_unknown_command_lists_the_existing_ones():
     result = CliRunner().invoke(main, ["emulat"])
     assert (result.exit_code, result.stderr) == (
         2,
@@ -108,7 +108,7 @@ def test_help_has_examples(command):
     assert all(f"  fthsdp {name}" in result.stdout for name in command or COMMANDS)
 
 
-def test_help_of_emulate_tells_every_option_and_its_default():
+def test_the_help_of_emulate_lists_every_option_with_its_default():
     text = " ".join(CliRunner().invoke(main, ["emulate", "--help"]).stdout.split())
     for option in (
         "--replicas", "--ranks-per-replica", "--steps", "--seed", "--faults", "--mtbf-minutes", "--fidelity",
@@ -119,13 +119,13 @@ def test_help_of_emulate_tells_every_option_and_its_default():
         assert default in text
 
 
-def test_every_command_of_the_table_is_there():
+def test_every_command_in_the_table_can_be_loaded():
     context = main.make_context("fthsdp", ["--", "emulate"])
     for name in COMMANDS:
         assert main.get_command(context, name).name == name
 
 
-def test_without_a_command_there_is_help_and_2():
+def test_no_command_prints_the_help_and_exits_with_2():
     result = CliRunner().invoke(main, [])
     assert result.exit_code == 2 and "emulate" in result.stderr and "Traceback" not in result.output
 
@@ -170,7 +170,7 @@ def test_help_of_the_group_imports_none_of_the_commands():
     assert not heavy & set(loaded), done.stderr
 
 
-def test_bad_input_is_told_without_importing_torch():
+def test_bad_input_is_reported_without_importing_torch():
     program = (
         "import sys; from emulator.cli import main\n"
         "try: main(['emulate', '--replicas', '0'])\n"
@@ -179,7 +179,7 @@ def test_bad_input_is_told_without_importing_torch():
     assert _python(program).stdout.strip() == "False"
 
 
-def test_whoever_reads_the_output_may_go_away():
+def test_a_closed_output_pipe_causes_no_traceback():
     program = (
         "import os, sys; from emulator.cli import main\n"
         "read, write = os.pipe(); os.close(read); os.dup2(write, 1)\n"

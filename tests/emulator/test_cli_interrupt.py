@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM as a process gets them: signals, in the middle of a run."""
+"""Sends real SIGINT and SIGTERM signals to a process in the middle of a run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ main(["emulate", *sys.argv[1:]])
 
 
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_loses_nothing_nor_does_a_batch_system(tmp_path, sent):
+def test_sigint_and_sigterm_both_save_the_partial_run(tmp_path, sent):
     command = [sys.executable, "-c", PROGRAM, *ARGS, "--faults", "table", "--run-dir", "mine"]
     environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin", "TERM": "dumb"}
     process = subprocess.Popen(

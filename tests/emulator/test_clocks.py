@@ -41,7 +41,7 @@ def find(logs, kind, number=3):
 
 
 @pytest.mark.parametrize("site", SITES)
-def test_offsets_and_drift_change_no_verdict(log, site):
+def test_clock_offsets_and_drift_change_no_verdict(log, site):
     plain, caveats = judged(split(log), log[0][2])
     assert plain.ok and not caveats
     for seed in range(10):
@@ -110,7 +110,7 @@ def stall(logs, by_s):
     return journal, i
 
 
-def test_an_update_that_no_offset_puts_after_its_commit_is_found(log):
+def test_an_update_that_precedes_its_commit_under_every_clock_offset_is_found(log):
     logs = split(log)
     journal, i = stall(logs, 30.0)
     journal[i][1] -= 30.0
@@ -118,7 +118,7 @@ def test_an_update_that_no_offset_puts_after_its_commit_is_found(log):
     assert not result.ok and f"0.1 rank 1: its 'applied' of round {journal[i][5]} came too" in caveats[1]
 
 
-def test_a_stall_is_found_or_said_to_be_unjudged(log):
+def test_a_stall_is_found_or_reported_as_not_judged(log):
     for site, found in (("cluster", True), ("etcd", False)):
         stall(logs := split(log), 10_000.0)
         result, caveats = judged(skewed(logs, site, 0), log[0][2])
@@ -146,7 +146,7 @@ def test_the_store_may_move_to_another_machine_while_ranks_run(log, jump_s):
     assert result.ok and "the store's clock changed" in caveats[0], result.failures
 
 
-def test_a_journal_that_lost_its_end_fails_with_the_likely_reason(log):
+def test_a_truncated_journal_fails_the_check_with_the_likely_reason(log):
     logs = skewed(split(log), "cluster", 0)
     journal, i = find(logs, "applied", -3)
     del journal[i:]
@@ -161,7 +161,7 @@ def test_a_fault_noted_on_another_clock_is_refused(log):
         merge(logs)
 
 
-def test_a_journal_records_its_clock_and_that_older_entries_have_none(tmp_path):
+def test_a_journal_records_its_clock_and_marks_older_entries_as_unknown(tmp_path):
     (tmp_path / "launcher.log").touch()
     for name in ("launcher.log", "0-0-0.log", "0-0-0.log"):
         Journal(tmp_path / name).close()

@@ -1,4 +1,4 @@
-"""Whole jobs with a constant batch: what is trained, what it costs, and what the checker notices."""
+"""Runs whole jobs with a constant batch, and tests their samples, their cost and the checker's findings."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def test_every_step_has_the_samples_of_an_undisturbed_run(crashed):
     assert len(crashed.plans[-1]["contributors"]) == 3
 
 
-def test_only_the_microbatches_of_the_dead_are_trained_again(crashed):
+def test_only_the_dead_replicas_microbatches_are_trained_again(crashed):
     assert len(added(crashed.entries)) == 4
     assert {e[8][0][0] % 3 for e in added(crashed.entries)} == {1}
 
 
-def test_longer_steps_are_the_cost_of_the_missing_replica_and_no_stall(crashed):
+def test_longer_steps_count_as_the_missing_replicas_cost_and_not_as_a_stall(crashed):
     stalls = attribute(crashed.entries, 12)
     assert stalls.expected == pytest.approx(20.2, abs=0.1) and sum(stalls.lost.values()) < 1
     assert crashed.emulation.now > run().emulation.now + 25
@@ -58,7 +58,7 @@ def test_one_replica_may_take_longer_than_the_timeout_of_a_round():
 
 
 @pytest.mark.parametrize("broken", ["gradient", "exactly_once", "constant_batch"])
-def test_the_checker_notices(crashed, broken):
+def test_the_checker_detects_violations_of_a_constant_batch(crashed, broken):
     entries = copy.deepcopy(crashed.entries)
     if broken == "gradient":
         added(entries)[0][10][0] ^= 1
@@ -70,13 +70,13 @@ def test_the_checker_notices(crashed, broken):
 
 
 @pytest.mark.slow
-def test_every_order_around_a_crash():
+def test_a_constant_batch_survives_a_crash_in_every_event_order():
     report = explore(Bounds(batch="constant", rounds=1, crashes=1, lost_answers=0, timers=0))
     assert report.complete and report.violation is None
 
 
 @pytest.mark.slow
-def test_drawn_faults_with_eased_stragglers_recomputation_and_served_sums():
+def test_invariants_hold_under_drawn_faults_with_stragglers_and_recomputation():
     more = {"served_rounds": 2, "catch_up": {"tap_chunks": 1}}
     job = {"batch": "constant", "stragglers": "ease", "recompute_every": 3, "overrides": more}
     for case in (draw_case(7, number) for number in range(12)):

@@ -42,7 +42,9 @@ def test_without_the_fault_in_the_log_the_same_gradient_is_a_violation(log: list
 
 
 @pytest.mark.parametrize("rank", [[1, 1], [0, 2]])
-def test_a_corruption_of_another_rank_explains_nothing(log: list[list[object]], rank: list[int]) -> None:
+def test_an_injected_corruption_of_another_rank_does_not_excuse_a_wrong_gradient(
+    log: list[list[object]], rank: list[int]
+) -> None:
     changed = [
         [kind, t, {"kind": "corrupt_gradient", "rank": rank}] if kind == "fault" else [kind, t, *rest]
         for kind, t, *rest in log
@@ -57,7 +59,7 @@ STATE = [v.CorruptParameter, v.CorruptOptimizer]
 
 @pytest.mark.parametrize("kind", STATE)
 @pytest.mark.parametrize("fidelity", ["fingerprint", "tensor"])
-def test_a_state_that_went_wrong_is_seen_and_explained(kind: Any, fidelity: str) -> None:
+def test_a_corrupt_state_is_detected_and_explained_by_its_fault(kind: Any, fidelity: str) -> None:
     ran = run([kind(rank=(1, 1), at=50.0)], steps=8, fidelity=fidelity)
     assert ran.result.ok, ran.result.failures
     assert ran.result.corruptions_seen == 1
@@ -80,7 +82,7 @@ def test_a_corrupt_state_is_counted_whichever_replica_logs_that_step_first(repli
     assert found.corruptions_seen == 1 and not found.invariants["equality"].violated
 
 
-def test_a_corrupt_state_spreads_to_who_fetches_it() -> None:
+def test_a_corrupt_state_spreads_to_the_replica_that_fetches_it() -> None:
     """The replica that comes back has some ranges from a donor that is well, and some from the other."""
     faults = [v.CorruptParameter(rank=(1, 1), at=50.0), v.Crash(rank=(2, 0), at=80.0)]
     ran = run(faults, steps=14)
@@ -88,7 +90,7 @@ def test_a_corrupt_state_spreads_to_who_fetches_it() -> None:
     assert ran.result.corruptions_seen == 2
 
 
-def test_a_restart_mends_a_corrupt_state() -> None:
+def test_a_restart_repairs_a_corrupt_state() -> None:
     faults = [v.CorruptParameter(rank=(1, 1), at=50.0), v.Crash(rank=(1, 0), at=80.0)]
     ran = run(faults, replicas=2, min_replicas=1, steps=16)
     assert ran.result.ok and ran.result.corruptions_seen == 1
@@ -96,7 +98,7 @@ def test_a_restart_mends_a_corrupt_state() -> None:
     assert len(states) == 1, "it installed what the other has"
 
 
-def test_an_infinite_gradient_leaves_the_update_out_at_all_replicas_alike() -> None:
+def test_an_infinite_gradient_skips_the_update_at_all_replicas() -> None:
     ran = run([v.InfGradient(rank=(1, 1), at=50.0)], steps=6, fidelity="tensor")
     assert ran.result.ok, ran.result.failures
     skipped = [entry for entry in ran.of("applied") if entry[10] == [math.inf]]
@@ -108,20 +110,22 @@ CHUNK = v.CorruptChunk(rank=(1, 1), step=2, phase="ftar", count=2)
 
 
 @pytest.mark.slow
-def test_a_chunk_that_is_spoilt_on_its_way_is_never_used() -> None:
+def test_a_chunk_corrupted_in_transit_is_never_used() -> None:
     ran = run([CHUNK])
     assert ran.result.ok and ran.result.corruptions_seen == 0
     clean = run([])
     assert ran.emulation.messages > clean.emulation.messages, "it was sent again"
 
 
-def test_if_nobody_looked_at_checksums_the_checker_would_see_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_detects_a_corrupt_chunk_if_checksums_are_ignored(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("emulator.devices.fingerprint.FingerprintDevice.chunk_sum", lambda self, data: 0)
     assert run([CHUNK]).result.invariants["gradient"].violated
 
 
 @pytest.mark.slow
-def test_a_damaged_checkpoint_is_passed_over() -> None:
+def test_a_damaged_checkpoint_is_skipped() -> None:
     """Everybody dies: back to the checkpoint before, or to the beginning."""
     dead = [v.Crash(replica=r, at=160.0) for r in range(3)]
     job = {"checkpoint_every": 2, "steps": 10, "min_replicas": 2}
@@ -141,7 +145,7 @@ COMPARED = {"overrides": {"checksum_every": 1}, "steps": 12}
 
 
 @pytest.mark.parametrize("fidelity", ["fingerprint", "tensor"])
-def test_replicas_that_compare_their_states_find_the_odd_one(fidelity: str) -> None:
+def test_comparing_states_identifies_the_corrupt_replica(fidelity: str) -> None:
     ran = run([v.CorruptParameter(rank=(1, 1), at=50.0)], fidelity=fidelity, **COMPARED)
     assert ran.result.ok, ran.result.failures
     left = [entry for entry in ran.of("exit") if entry[2] == 1]
@@ -152,7 +156,7 @@ def test_replicas_that_compare_their_states_find_the_odd_one(fidelity: str) -> N
 
 
 @pytest.mark.slow
-def test_comparing_changes_nothing_where_all_are_alike() -> None:
+def test_comparing_equal_states_changes_nothing() -> None:
     plain, compared = (
         run([], ranks_per_replica=6),
         run([], ranks_per_replica=6, overrides={"checksum_every": 1}),
@@ -166,7 +170,7 @@ def test_comparing_changes_nothing_where_all_are_alike() -> None:
 
 
 @pytest.mark.parametrize("kind", [v.InfGradient, v.NanGradient])
-def test_the_step_is_tried_again_without_the_only_one_whose_gradient_is_not_finite(kind: Any) -> None:
+def test_a_step_is_retried_without_the_one_replica_whose_gradient_is_not_finite(kind: Any) -> None:
     ran = run([kind(rank=(1, 1), at=50.0)], overrides={"not_finite": "exclude"}, steps=8)
     assert ran.result.ok, ran.result.failures
     assert not ran.of("exit"), "nobody has left"
@@ -178,7 +182,7 @@ def test_the_step_is_tried_again_without_the_only_one_whose_gradient_is_not_fini
     assert any("rank 1/1 is not finite" in note[4] for note in ran.notes if note[2] == "sealing")
 
 
-def test_a_job_that_learns_nothing_for_long_enough_stops_for_good() -> None:
+def test_a_job_stops_without_restart_after_too_many_skipped_updates() -> None:
     faults = [v.InfGradient(rank=(r, 0), at=50.0 + 20.0 * n) for n in range(3) for r in range(3)]
     ran = run(faults, overrides={"max_skipped": 2}, fidelity="tensor", steps=40, max_virtual_hours=0.2)
     reasons = {entry[4] for entry in ran.of("exit")}

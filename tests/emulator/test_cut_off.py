@@ -1,4 +1,5 @@
-"""Replicas that reach the store and not each other: those who can talk go on, and as many as can."""
+"""Tests replicas that reach the store but not each other. The largest group that can communicate trains
+on."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from .whole_job import run
 
 @pytest.mark.slow
 @pytest.mark.parametrize("group", [(0,), (0, 1, 2), (3, 4)], ids=str)
-def test_the_larger_group_trains_on_after_a_few_rounds(group):
+def test_the_larger_side_of_a_partition_trains_on_after_a_few_rounds(group):
     """One that was cut off alone once had its neighbours left out, one after the other, for ten minutes; two
     groups stood still until they could talk again."""
     rest = tuple(replica for replica in range(8) if replica not in group)

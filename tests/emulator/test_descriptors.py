@@ -1,4 +1,4 @@
-"""Whether a run may open the files that it will is known before it begins."""
+"""Tests the check, before a run begins, that it may open enough file descriptors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MEASURED = {  # files that the first process and another had open without the ga
 
 
 @pytest.mark.parametrize(("clock", "workers"), MEASURED)
-def test_at_least_what_was_measured_is_asked_for(clock, workers):
+def test_the_estimate_of_descriptors_covers_the_measured_need(clock, workers):
     settings = RunSettings(replicas=8, ranks_per_replica=8, clock=clock, workers=workers)
     first, other = MEASURED[clock, workers]
     first += 4 + 2 * (workers - 1) * (workers if clock == "wall" else 1)  # the gate, and two for a client
@@ -24,7 +24,7 @@ def test_at_least_what_was_measured_is_asked_for(clock, workers):
     assert other <= needed(settings, first=False) <= needed(settings)
 
 
-def test_nothing_stays_open():
+def test_the_descriptor_check_leaves_no_file_open():
     settings = RunSettings(replicas=4, ranks_per_replica=2)
     assert [check_descriptors(settings) for _ in range(2_000)] == [""] * 2_000
 
@@ -37,9 +37,9 @@ def test_nothing_stays_open():
         RuntimeError("[enforce fail at listener.cc:63] false. accept: Too many open files"),
     ],
 )
-def test_every_way_in_which_it_is_said_is_understood(error):
+def test_every_form_of_a_too_many_open_files_error_gets_the_ulimit_advice(error):
     assert "raise it (ulimit -n 1024)" in too_few(error)
 
 
-def test_another_error_is_another_matter():
+def test_other_os_errors_get_no_ulimit_advice():
     assert too_few(OSError(errno.ENOSPC, "No space left on device")) == ""

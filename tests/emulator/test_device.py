@@ -47,12 +47,12 @@ def _pair(tapped=False, **changes):
     return devices
 
 
-def test_it_is_a_device():
+def test_a_new_device_starts_at_step_zero_with_the_root_lineage():
     device: Device = _device()
     assert (device.step, device.lineage) == (0, ROOT)
 
 
-def test_gradients_and_states_are_those_of_the_definition():
+def test_gradients_and_states_match_the_reference_definition():
     devices = _pair()
     state = _mix(7 * 0x9E3779B97F4A7C15 + 5 + 1)
     assert all(d.digest() == state for d in devices)
@@ -75,7 +75,7 @@ def test_gradients_and_states_are_those_of_the_definition():
         assert (device.digest(), device.step, device.lineage) == (after, 1, "one")
 
 
-def test_a_learner_applies_to_the_same_bits():
+def test_a_catcher_that_applies_held_sums_gets_the_same_bits():
     devices = _pair(tapped=True)
     learner = _device(2)
     run_tap(devices[1].buffer(1), learner.hold(1, GEOMETRY, 1), GEOMETRY)
@@ -87,14 +87,14 @@ def test_a_learner_applies_to_the_same_bits():
 
 
 @pytest.mark.parametrize(("divisor", "lr", "scalars"), [(3, 1.0, (1.0,)), (2, 0.5, (1.0,)), (2, 1.0, (2.0,))])
-def test_every_number_of_the_update_matters(divisor, lr, scalars):
+def test_divisor_learning_rate_and_scalars_each_change_the_update(divisor, lr, scalars):
     one, other = _pair()
     one.apply(1, "one", 2, 1.0, (1.0,), 0.0)
     other.apply(1, "one", divisor, lr, scalars, 0.0)
     assert one.digest() != other.digest()
 
 
-def test_buckets_come_spread_over_the_backward_pass():
+def test_buckets_become_ready_spread_over_the_backward_pass():
     assert _device().launch(RANGES, corpus(), False, 10.0).ready == (12.0, 13.0)
 
 
@@ -109,7 +109,7 @@ def test_a_retry_reuses_gradients_of_equal_base_and_ranges_only():
     assert not device.launch(other, corpus(digest=5), True, 20.0).reused
 
 
-def test_without_retention_nothing_is_reused_and_with_host_it_is_fetched():
+def test_retention_none_reuses_nothing_and_retention_host_fetches_the_gradients_back():
     device = _pair(retention="none")[0]
     device.drop(1)
     assert not device.can_reuse(RANGES) and device.hbm.used == _device().hbm.used
@@ -127,7 +127,7 @@ def test_gradients_that_were_aborted_are_not_retained():
 
 
 @pytest.mark.parametrize("retention", ["device", "host", "none"])
-def test_what_is_taken_is_what_a_buffer_has_and_all_comes_back(retention):
+def test_buffers_allocate_their_size_and_free_all_of_it(retention):
     device = _device(retention=retention)
     empty, state = device.hbm.used, MEMORY.state
     retained = GRADS * (retention == "host")
@@ -180,7 +180,7 @@ def test_a_state_too_large_for_the_device_is_refused_at_the_start():
         _device(memory=msgspec.structs.replace(MEMORY, hbm=250))
 
 
-def test_memory_remembers_its_peak():
+def test_memory_accounting_records_its_peak():
     memory = Memory("hbm", 10)
     memory.take("a", 7)
     memory.give(7)
@@ -189,7 +189,7 @@ def test_memory_remembers_its_peak():
         memory.give(1)
 
 
-def test_a_state_travels_in_ranges():
+def test_a_state_is_transferred_in_ranges():
     donor, catcher = _pair()[0], _device(2, seed=8)
     donor.freeze(ROOT, 0.0)
     donor.apply(1, "one", 2, 1.0, (1.0,), 0.0)
@@ -204,7 +204,7 @@ def test_a_state_travels_in_ranges():
     assert donor.range_data(ROOT, 0) is None
 
 
-def test_a_range_that_was_damaged_or_put_elsewhere_is_not_intact():
+def test_a_damaged_or_misplaced_range_is_not_intact():
     donor = _device()
     donor.freeze(ROOT, 0.0)
     content, checksum = donor.range_data(ROOT, 0)
@@ -212,7 +212,7 @@ def test_a_range_that_was_damaged_or_put_elsewhere_is_not_intact():
     assert not donor.intact(1, (content, checksum))
 
 
-def test_ranges_of_two_states_make_a_state_that_nobody_has():
+def test_ranges_mixed_from_two_states_match_neither():
     first, second, catcher = _device(0), _device(0, seed=8), _device(2)
     for device in (first, second):
         device.freeze(ROOT, 0.0)
@@ -243,7 +243,7 @@ def test_streams_run_in_order_and_wait_for_events():
     assert other.enqueue(0.0, 1.0) == 11.0
 
 
-def test_an_update_waits_for_the_copy_of_what_it_changes():
+def test_an_update_waits_for_a_running_copy_of_the_state():
     device = _pair()[0]
     copied = device.freeze(ROOT, 10.0)
     assert copied == 10.0 + 300 / 100.0
@@ -256,7 +256,7 @@ def test_a_copy_waits_for_the_update_before_it():
     assert device.freeze("one", 10.0) == applied + 300 / 100.0
 
 
-def test_a_slow_device_takes_longer_until_it_is_mended():
+def test_a_slow_device_takes_longer_until_the_fault_ends():
     device = _device()
     device.slow_down(3.0)
     assert device.launch(RANGES, corpus(), False, 0.0).ready == (6.0, 9.0)
@@ -265,7 +265,7 @@ def test_a_slow_device_takes_longer_until_it_is_mended():
     assert device.warm_up(10.0) == 19.0
 
 
-def test_a_flipped_bit_spoils_one_gradient_silently():
+def test_a_flipped_bit_silently_corrupts_one_gradient():
     device = _device()
     device.launch(RANGES, corpus(), False, 0.0)
     good = device.grads_for_log()
@@ -276,13 +276,13 @@ def test_a_flipped_bit_spoils_one_gradient_silently():
     assert device.grads_for_log() == good
 
 
-def test_a_gradient_that_is_not_a_number_is_seen_once():
+def test_an_injected_nan_affects_one_gradient_only():
     device = _device()
     device.poison()
     assert [device.launch(RANGES, corpus(), False, 0.0).finite for _ in range(2)] == [False, True]
 
 
-def test_jitter_is_drawn_by_seed_replica_and_step_within_its_share():
+def test_jitter_is_bounded_and_depends_on_seed_replica_and_step():
     model = ComputeModel(ComputeConfig(jitter=0.1), 1, 3)
     times = {(r, s): model.ready(r, s, 0.0, 1.0)[0] for r in range(6) for s in range(6)}
     assert len(set(times.values())) == 36
@@ -299,6 +299,6 @@ def test_jitter_is_drawn_by_seed_replica_and_step_within_its_share():
         (MemoryConfig(params=0), "memory.params is 0"),
     ],
 )
-def test_configurations_that_cannot_be_are_refused(config, named):
+def test_invalid_device_configurations_are_refused(config, named):
     with pytest.raises(ConfigError, match=named):
         config.check()

@@ -1,4 +1,4 @@
-"""Tensor fidelity: the same device, with real numbers, alone and in a team."""
+"""Tests the emulated device with real tensors, alone and in a ring."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_all_members_and_learners_get_the_same_bits(make, config, members):
     assert before != learner.digest()
 
 
-def test_adamw_is_that_of_torch(make):
+def test_the_devices_adamw_matches_torchs(make):
     device = make()
     params = _params(device)
     mine = torch.optim.AdamW([params], lr=0.01, weight_decay=0.01)
@@ -84,7 +84,7 @@ def test_adamw_is_that_of_torch(make):
     assert torch.equal(_params(device), params)
 
 
-def test_it_learns(make):
+def test_training_on_the_tensor_device_lowers_the_loss(make):
     device = make(config=TensorConfig(lr=0.05, weight_decay=0.0))
 
     def loss():
@@ -111,7 +111,7 @@ def test_clipping_bounds_the_gradient(make):
 
 
 @pytest.mark.parametrize("config", CONFIGS)
-def test_a_state_travels_in_ranges(make, config):
+def test_a_tensor_state_is_transferred_in_ranges(make, config):
     donor, catcher = make(0, config), make(1, config, seed=8)
     old = donor.digest()
     donor.freeze(ROOT, 0.0)
@@ -125,7 +125,7 @@ def test_a_state_travels_in_ranges(make, config):
     assert catcher.digest() == old != donor.digest()
 
 
-def test_a_missing_chunk_is_not_a_number_and_skips_the_update(make):
+def test_a_missing_chunk_gives_nan_and_skips_the_update(make):
     device, shape = make(), geometry(BUCKETS, 2, 16, 2)
     other = make(1)
     for each in (device, other):
@@ -142,7 +142,7 @@ def test_a_missing_chunk_is_not_a_number_and_skips_the_update(make):
     assert device.digest() == before
 
 
-def test_faults_of_gradients_are_in_the_numbers(make):
+def test_gradient_faults_change_the_tensor_values(make):
     device = make()
     device.launch(RANGES, corpus(), False, 0.0)
     good = device.grads_for_log()

@@ -1,4 +1,4 @@
-"""Whole jobs from start to end: each kind of trouble once, and the log says that it went as designed."""
+"""Runs whole emulated jobs with each kind of failure, and checks in the log that they recover as designed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_clean_run_commits_every_step_at_every_rank():
     assert not ran.of("fault") and not ran.of("dropped") and not ran.of("reused")
 
 
-def test_a_run_of_one_step_is_a_good_one():
+def test_a_run_of_one_step_passes_the_checks():
     """It ends with its commit, before anyone applies it; with an agreed end, when all have."""
     ran = run(steps=1)
     assert ran.emulation.steps_committed == 1 and ran.result.failures == []
@@ -86,7 +86,7 @@ def test_the_trace_does_not_depend_on_the_process(tmp_path):
 # -- a replica is lost -------------------------------------------------------------------------------
 
 
-def test_a_step_is_tried_again_without_recomputing():
+def test_a_failed_step_is_retried_without_recomputing_gradients():
     ran = run([v.Crash(rank=(1, 0), step=3, phase=Phase.FTAR)])
     assert ran.result.failures == []
     (closed,) = [head[7]["round"] for head in ran.of("head")[1:] if head[7]["outcome"] == "closed"][1:]
@@ -95,7 +95,7 @@ def test_a_step_is_tried_again_without_recomputing():
     assert not [e for e in ran.of("computed") if e[5] == closed + 1]
 
 
-def test_without_retention_it_is_recomputed():
+def test_a_retry_recomputes_gradients_without_retention():
     ran = run([v.Crash(rank=(1, 0), step=3, phase=Phase.FTAR)], gradient_retention="none")
     assert ran.result.failures == [] and not ran.of("reused")
 
@@ -113,7 +113,7 @@ def test_a_replica_that_comes_back_catches_up_while_the_others_train(mode):
 
 
 @pytest.mark.slow
-def test_a_zombie_changes_nothing():
+def test_a_zombie_process_changes_no_committed_state():
     ran = run([v.Zombie(replica=0, delay=70.0, step=2, phase=Phase.VOTE)], steps=LONG)
     assert ran.result.failures == []
     (old,) = [e for e in ran.of("exit") if e[2] == 0]
@@ -153,7 +153,7 @@ def test_all_replicas_are_lost_and_the_job_goes_on_from_a_checkpoint():
 # -- the store ---------------------------------------------------------------------------------------
 
 
-def test_while_the_store_is_away_commits_wait():
+def test_commits_wait_while_the_store_is_away():
     ran = run([v.StoreAway(duration=200.0, at=50.0)])
     assert ran.result.failures == [] and ran.emulation.steps_committed == STEPS
     heads = [head[1] for head in ran.of("head")]
@@ -186,13 +186,13 @@ def test_states_of_tensors_are_equal_bit_by_bit():
     assert (2, 2) in {(e[2], e[3]) for e in ran.of("applied") if e[6]}, "the one that came back contributes"
 
 
-def test_what_is_left_of_a_life_that_has_a_successor_is_ended():
+def test_leftover_processes_of_a_replaced_incarnation_are_ended():
     """Its launcher started the next one before it saw that the leader had died."""
     early = [v.Crash(rank=(1, 0), at=45.0), v.LauncherEarly(replica=1, at=45.02)]
     assert set(run(early, steps=6).emulation.hosts.teams) == {(0, 0), (1, 1), (2, 0)}
 
 
-def test_what_is_left_of_a_life_that_never_registered_is_ended():
+def test_leftover_processes_of_a_start_that_never_registered_are_ended():
     """Its launcher started the next one while the store was away, before it saw that a rank had died."""
     early = [
         v.StoreAway(at=40.0, duration=600.0),

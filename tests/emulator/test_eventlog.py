@@ -40,7 +40,7 @@ def _log(entries, path=None, keep=0):
     return log
 
 
-def test_what_is_written_is_what_was_logged(tmp_path):
+def test_the_log_file_contains_exactly_the_logged_entries(tmp_path):
     path = tmp_path / "events.log"
     log = _log(ENTRIES, path)
     assert _blocks(path) == [ENTRIES]
@@ -86,19 +86,19 @@ def test_the_hash_depends_on_every_entry(at):
     )
 
 
-def test_sums_tell_which_replica_differs():
+def test_per_replica_hashes_show_which_replica_differs():
     changed = [*ENTRIES[:2], [*ENTRIES[2][:-1], 1], *ENTRIES[3:]]
     before, after = _log(ENTRIES).sums(), _log(changed).sums()
     assert [replica for replica in before if before[replica] != after[replica]] == [1]
 
 
-def test_a_folder_that_is_not_there_is_one_line():
+def test_a_missing_folder_gives_a_one_line_error():
     with pytest.raises(LogError, match=r"cannot create the event log .*no/such.*another run directory"):
         EventLog(Path("no/such/folder/events.log"))
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full, a disk that is always full")
-def test_a_full_disk_is_one_line(monkeypatch):
+def test_a_full_disk_gives_a_one_line_error(monkeypatch):
     monkeypatch.setattr(eventlog, "BLOCK_ENTRIES", 2)
     with pytest.raises(
         LogError, match=r"cannot write the event log /dev/full: No space left .*0 bytes"
@@ -107,7 +107,7 @@ def test_a_full_disk_is_one_line(monkeypatch):
     assert "\n" not in str(caught.value)
 
 
-def test_what_was_flushed_is_read_though_the_writer_goes_on_and_is_killed_in_a_block(tmp_path):
+def test_flushed_entries_are_readable_after_the_writer_is_killed_within_a_block(tmp_path):
     path = tmp_path / "events.log"
     log = EventLog(path)
     log(["meta", 0.0, {}])

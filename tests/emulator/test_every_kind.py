@@ -1,4 +1,5 @@
-"""Each kind of fault by itself: every invariant holds, and whoever runs ahead or is folded, one trace."""
+"""Injects each kind of fault alone. Every invariant must hold, and no shortcut of the emulator may change the
+trace."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def drawn(kind, seed):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_invariant_holds_and_the_trace_is_one(kind):
+def test_each_fault_kind_keeps_every_invariant_and_gives_one_trace_with_all_shortcuts(kind):
     faults = drawn(kind, 0)
     fast = run(faults, **JOB)
     assert fast.result.failures == [], faults
@@ -50,11 +51,11 @@ def test_every_invariant_holds_and_the_trace_is_one(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_folding_changes_nothing(kind):
+def test_folding_changes_no_decision_under_each_fault_kind(kind):
     both(drawn(kind, 2), **JOB)
 
 
-def test_every_field_can_be_drawn():
+def test_the_fuzzer_can_draw_every_field_of_every_fault_kind():
     onset = {"at", "step", "phase", "point", "cause", "groups"}
     fields = {name for cls in KINDS.values() for name in cls.__struct_fields__}
     assert fields - onset <= DRAW.keys()

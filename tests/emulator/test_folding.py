@@ -1,4 +1,4 @@
-"""Whatever happens, a folded run decides what the unfolded one decides, at the same time."""
+"""Tests that a folded run makes the same decisions as an unfolded one, at the same times."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def jobs_with_faults(draw):
 @pytest.mark.slow
 @settings(max_examples=8, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(jobs_with_faults(), st.integers(1, 3))
-def test_folding_changes_nothing_whatever_is_drawn(drawn, window):
+def test_folding_changes_no_decision_under_drawn_faults(drawn, window):
     job, faults = drawn
     note(f"{job}\n{faults}")
     both(faults, window, **job)
@@ -134,7 +134,7 @@ TABLE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
-def test_it_folds_again_after_recovery_and_changes_nothing(name: str) -> None:
+def test_ranks_fold_again_after_recovery_without_changing_decisions(name: str) -> None:
     job = {"replicas": 3, "ranks_per_replica": 24, "fan_out": 2, "steps": 60, **TABLE[name]}
     folded, unfolded = both("table", **job)
     report = folded.emulation.folded
@@ -150,7 +150,7 @@ def test_it_folds_again_after_recovery_and_changes_nothing(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_faults_that_come_too_densely_begin_the_run_anew() -> None:
+def test_faults_that_come_too_densely_restart_the_folded_run() -> None:
     """The third fault comes before the job has recovered from the first: one fault ahead is not enough."""
     crashes = [Crash(at=100.0 + n, rank=(n, rank)) for n, rank in enumerate((5, 9, 14))]
     folded, _ = both(crashes, window=1, replicas=4, min_replicas=1, ranks_per_replica=20, fan_out=2, steps=30)
@@ -169,7 +169,7 @@ def test_a_rollback_to_a_checkpoint_reaches_positions_that_were_folded_when_it_w
 
 
 @pytest.mark.slow
-def test_a_fault_that_waits_for_a_phase_is_expected_by_its_step() -> None:
+def test_a_fault_that_waits_for_a_phase_unfolds_its_rank_in_time() -> None:
     crash = Crash(rank=(1, 13), step=6, phase=Phase.FTAR)
     folded, _ = both([crash], window=1, replicas=3, ranks_per_replica=20, fan_out=2, steps=20)
     assert folded.emulation.faults_injected == [crash]
@@ -196,15 +196,15 @@ def tampered(log: list[list[Any]], place: int, value: Any) -> set[str]:
     return {name for name, found in check(entries).invariants.items() if found.violated}
 
 
-def test_a_state_that_is_not_the_same_in_all_replicas_is_seen(log: list[list[Any]]) -> None:
+def test_the_checker_detects_differing_states_in_a_folded_log(log: list[list[Any]]) -> None:
     assert "equality" in tampered(log, 4, lambda fresh: [[p, digest ^ 1] for p, digest in fresh])
 
 
-def test_a_state_that_was_never_committed_is_seen(log: list[list[Any]]) -> None:
+def test_the_checker_detects_an_uncommitted_state_in_a_folded_log(log: list[list[Any]]) -> None:
     assert "single_lineage" in tampered(log, 3, lambda lineage: "0" * len(lineage))
 
 
-def test_a_rank_that_is_run_without_a_word_is_seen(log: list[list[Any]]) -> None:
+def test_the_checker_detects_an_unfolded_rank_without_a_logged_state(log: list[list[Any]]) -> None:
     assert "atomicity" in tampered(log, 4, lambda fresh: fresh[1:])
 
 

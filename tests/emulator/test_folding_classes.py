@@ -1,4 +1,4 @@
-"""Which positions are alike, against a search by brute force on small trees."""
+"""Compares the classes of equivalent positions with a brute-force search on small trees."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_classes_are_those_of_colour_refinement(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_who_is_run_hears_what_each_of_its_class_would(seed: int) -> None:
+def test_a_representative_gets_the_messages_of_every_position_in_its_class(seed: int) -> None:
     """Each message of the unfolded tree has one place in the folded one: nothing twice, nothing missing."""
     colours, fan_out = drawn(seed)
     found = classes(colours, fan_out)
@@ -67,14 +67,14 @@ def test_who_is_run_hears_what_each_of_its_class_would(seed: int) -> None:
             assert seating.stands_in[speaker] == position
 
 
-def test_the_preferred_stay_where_there_is_a_choice() -> None:
+def test_preferred_positions_are_chosen_as_representatives() -> None:
     seating = Seating([0, 1, 1, 1, 2, 2], 2, preferred=(3, 5))
     assert seating.positions == (0, 3, 5)
     assert seating.counts == {0: 1, 3: 3, 5: 2}
     assert seating.alone(0) and not seating.alone(1)
 
 
-def test_a_fault_unfolds_the_way_to_the_root_and_no_more() -> None:
+def test_a_fault_unfolds_only_the_path_to_the_root() -> None:
     topology = Topology(12, 8192, NetworkConfig())
     links = link_colours(topology, 32)
     usual = len(set(classes(links, 32)))
@@ -84,7 +84,7 @@ def test_a_fault_unfolds_the_way_to_the_root_and_no_more() -> None:
     assert touched.count(touched[5000]) == 1
 
 
-def test_replicas_of_one_building_make_places_differ() -> None:
+def test_replicas_that_share_a_building_make_more_classes_of_positions() -> None:
     """Where two replicas share racks, equal positions in them are not equally near everywhere."""
     near = link_colours(Topology(14, 20, NetworkConfig()), 2)
     far = link_colours(Topology(12, 20, NetworkConfig()), 2)

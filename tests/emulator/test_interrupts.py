@@ -1,4 +1,4 @@
-"""Ctrl-C is heeded, wherever it strikes."""
+"""Tests that Ctrl-C stops a run wherever it arrives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from emulator.results.interrupts import heeding
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_an_interrupt_that_python_forgets_is_heeded_all_the_same():
+def test_a_keyboard_interrupt_that_python_swallows_still_stops_the_run():
     def callback(phase, info):
         if phase == "start" and not struck:
             struck.append(True)

@@ -31,7 +31,7 @@ def test_events_run_by_time_then_by_order_of_scheduling(times):
     assert (kernel.events, kernel.pending, kernel.next_time) == (len(times), 0, math.inf)
 
 
-def test_what_is_scheduled_for_the_same_time_runs_after_all_that_was_there():
+def test_an_event_scheduled_for_the_current_time_runs_after_the_existing_ones():
     kernel, seen = Kernel(), []
     record = _recorder(kernel, seen)
 
@@ -46,7 +46,7 @@ def test_what_is_scheduled_for_the_same_time_runs_after_all_that_was_there():
     assert seen == [(1.0, "a"), (1.0, "b"), (1.0, "a'"), (1.0, "b'"), (2.0, "c")]
 
 
-def test_a_run_until_leaves_what_is_due_then_and_can_go_on():
+def test_run_until_leaves_events_due_at_that_time_and_can_be_resumed():
     kernel, seen = Kernel(), []
     for time in (1.0, 2.0, 3.0):
         kernel.at(time, _recorder(kernel, seen), None)
@@ -68,7 +68,7 @@ def test_a_run_can_be_cut_short_while_it_runs():
     assert len(seen) == 3
 
 
-def test_what_comes_in_order_comes_last_and_by_key():
+def test_ordered_events_run_last_in_their_instant_sorted_by_key():
     kernel, seen = Kernel(), []
     record = _recorder(kernel, seen)
     for key in (3, 1, 2, 1):
@@ -81,7 +81,7 @@ def test_what_comes_in_order_comes_last_and_by_key():
     assert seen[3][1] == "1, the last" and kernel.pending == 0
 
 
-def test_lanes_run_on_past_what_nothing_comes_of_yet():
+def test_lanes_run_ahead_of_remote_events_that_cannot_affect_them_yet():
     """What is due afar touches them ``horizon`` later; of one instant, it comes last and by key."""
     kernel, seen = Kernel(), []
     kernel.horizon = 1.0
@@ -106,14 +106,14 @@ def test_lanes_run_on_past_what_nothing_comes_of_yet():
 
 
 @pytest.mark.parametrize("time", [0.5, -1.0, math.nan])
-def test_the_past_is_refused_with_both_times(time):
+def test_scheduling_in_the_past_is_refused_with_both_times(time):
     kernel = Kernel()
     kernel.at(1.0, lambda event, now: kernel.at(time, _recorder(kernel, []), None), None)
     with pytest.raises(KernelError, match=rf"{time!r} s.*1\.0 s"):
         kernel.run()
 
 
-def test_what_never_comes_is_not_pending():
+def test_an_event_at_infinity_is_not_pending():
     kernel = Kernel()
     kernel.at(math.inf, _recorder(kernel, []), None)
     assert kernel.pending == 0
@@ -132,7 +132,7 @@ def test_an_instant_that_never_ends_is_an_error():
         kernel.run()
 
 
-def test_the_collector_is_as_before_after_a_run():
+def test_the_garbage_collector_is_restored_after_a_run():
     frozen = []
     gc.freeze()
     existing, before = [], gc.get_threshold()
@@ -143,7 +143,7 @@ def test_the_collector_is_as_before_after_a_run():
     assert not any(found is frozen for found in gc.get_objects())
 
 
-def test_what_was_due_while_a_process_stood_still_happens_in_its_order_when_it_goes_on():
+def test_events_due_during_a_pause_run_in_order_when_the_process_resumes():
     kernel, seen = Kernel(lookahead=1.0), []
     record = _recorder(kernel, seen)
     lane = kernel.lane(0)

@@ -1,4 +1,4 @@
-"""Faults that the hub and the hosts carry out between them: the same trace in one process and in two."""
+"""Tests that faults carried out jointly by hub and hosts give the same trace in one process and in two."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FAULTS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
-def test_the_trace_does_not_depend_on_who_runs_what(fault: Any) -> None:
+def test_each_fault_kind_gives_the_same_trace_with_one_or_two_workers(fault: Any) -> None:
     settings, schedule, log = settings_of(**JOB), Schedule(faults=(fault,)), EventLog(None)
     job = Emulation(settings, schedule, log)
     job.run()
@@ -37,7 +37,7 @@ def test_the_trace_does_not_depend_on_who_runs_what(fault: Any) -> None:
     assert run_in(settings, lambda: schedule, 2)[0] == alone
 
 
-def test_faults_at_points_are_for_one_process(tmp_path: Any) -> None:
+def test_faults_at_points_are_refused_with_several_workers(tmp_path: Any) -> None:
     path = tmp_path / "schedule.json"
     dump(Schedule(faults=(v.Crash(rank=(0, 0), point="vote.yes"),)), path)
     assert RunSettings(faults=str(path)).load_faults() is not None

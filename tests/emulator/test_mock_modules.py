@@ -70,7 +70,7 @@ def record(model, names):
     return said
 
 
-def test_hooks_fire_in_the_order_of_the_real_model_also_those_that_come_later():
+def test_hooks_fire_in_the_real_models_order_even_if_registered_later():
     real, mock = make(), mock_modules(make())
     train(mock)
     names = ["1", "1.up", "2.down", "3"]
@@ -101,7 +101,7 @@ def test_real_tensors_that_appear_within_a_model_are_mocked_too():
         out.sum().backward()
 
 
-def test_what_a_gpu_would_hold_is_what_the_real_model_keeps():
+def test_the_memory_footprint_matches_the_tensors_that_the_real_model_keeps():
     real, mock = make(), mock_modules(make())
     weights = {p.untyped_storage().data_ptr() for p in real.parameters()}
     kept = {}

@@ -1,4 +1,4 @@
-"""The network: places, times, order on a link, and faults."""
+"""Tests the emulated network: placement, timing, order on a link, and faults."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ def _network(replicas=4, ranks=16, config=SMALL):
         ((0, 15), (2, 0), Tier.BUILDING),
     ],
 )
-def test_tiers(a, b, tier):
+def test_pairs_of_ranks_get_the_expected_network_tier(a, b, tier):
     assert _network().topology.tier(a, b) is tier
     assert _network().topology.tier(b, a) is tier
 
 
-def test_latency_and_oversubscription_are_those_of_the_facts():
+def test_latency_and_oversubscription_match_the_published_figures():
     network = _network(config=NetworkConfig(buildings=2))
     rack, region = network.link((0, 0), (0, 1)), network.link((0, 0), (1, 0))
     assert region[0] == pytest.approx(30 * rack[0]) == pytest.approx(60e-6)
     assert region[1] == pytest.approx(2.8 * 2.8 * rack[1]) == pytest.approx(2.8 * 2.8 * 8 / 400e9)
 
 
-def test_a_nic_sends_one_thing_after_the_other():
+def test_a_nic_sends_messages_one_after_another():
     network = _network()
     latency, byte = network.link((0, 0), (1, 0))
     first = network.arrival((0, 0), (1, 0), MB8, 1.0)
@@ -54,7 +54,7 @@ def test_a_nic_sends_one_thing_after_the_other():
     assert network.arrival((0, 1), (1, 1), MB8, 1.0) == first, "another rank has a NIC of its own"
 
 
-def test_the_tree_does_not_wait_for_chunks():
+def test_control_messages_within_a_replica_do_not_wait_for_chunks():
     network = _network()
     network.arrival((0, 0), (1, 0), 1 << 30, 0.0)
     assert network.arrival((0, 0), (0, 1), CONTROL_BYTES, 0.0) < 1e-4
@@ -79,7 +79,7 @@ _FAULTS = st.lists(
 
 
 @given(_SENDS, _FAULTS)
-def test_links_are_fifo_and_nothing_is_faster_than_light(sends, faults):
+def test_links_are_fifo_and_respect_the_minimum_latency(sends, faults):
     network = _network()
     for fault in faults:
         network.add(fault)
@@ -93,7 +93,7 @@ def test_links_are_fifo_and_nothing_is_faster_than_light(sends, faults):
         last[link] = arrival
 
 
-def test_a_partition_holds_what_is_sent_until_it_heals_one_way():
+def test_a_one_way_partition_holds_messages_until_it_heals():
     network = _network()
     network.add(LinkFault(LinkFaultKind.DOWN, 0.0, 10.0, Group(replicas=frozenset({0}))))
     latency, byte = network.link((0, 0), (1, 0))
@@ -132,7 +132,7 @@ def test_bandwidth_faults_slow_large_messages_only():
     )
 
 
-def test_a_lossy_link_breaks_connections_the_same_way_every_time():
+def test_a_lossy_link_breaks_connections_deterministically():
     def run(seed):
         network, lost = _network(), []
         network.add(LinkFault(LinkFaultKind.LOSSY, 0.0, 1e3, amount=0.3, seed=seed))
@@ -146,7 +146,7 @@ def test_a_lossy_link_breaks_connections_the_same_way_every_time():
     assert 30 < len(run(1)) < 90
 
 
-def test_the_slow_path_ends_with_the_faults():
+def test_the_network_returns_to_its_fast_path_when_its_faults_have_ended():
     network, plain = _network(), _network()
     network.add(LinkFault(LinkFaultKind.DOWN, 1.0, 2.0))
     network.arrival((0, 0), (1, 0), MB8, 1.5)
@@ -159,7 +159,7 @@ def test_the_slow_path_ends_with_the_faults():
     assert not network.faulty
 
 
-def test_only_positions_that_a_fault_is_about_are_touched():
+def test_only_the_positions_that_a_fault_targets_are_affected():
     network = _network()
     assert network.touched_positions() == frozenset()
     network.add(LinkFault(LinkFaultKind.LOSSY, 1.0, 2.0, Group(frozenset({0}), frozenset(), frozenset({1}))))
@@ -180,7 +180,7 @@ def test_only_positions_that_a_fault_is_about_are_touched():
         ({"latency_factors": (1.0, 0.5, 1.0, 1.0)}, "network.latency_factors"),
     ],
 )
-def test_a_network_that_cannot_be_is_refused(values, named):
+def test_an_invalid_network_configuration_is_refused(values, named):
     with pytest.raises(ConfigError, match=named):
         Network(2, 4, NetworkConfig(**values))
 
@@ -193,6 +193,6 @@ def test_a_network_that_cannot_be_is_refused(values, named):
         LinkFault(LinkFaultKind.BANDWIDTH, 0.0, 1.0, amount=0.0),
     ],
 )
-def test_a_fault_that_cannot_be_is_refused(fault):
+def test_an_invalid_link_fault_is_refused(fault):
     with pytest.raises(ConfigError, match=str(fault.kind)):
         _network().add(fault)

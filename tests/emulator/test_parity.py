@@ -24,7 +24,7 @@ def run(*words):
 
 
 @pytest.mark.slow
-def test_real_processes_decide_what_the_emulator_decides():
+def test_real_processes_make_the_same_decisions_as_the_emulator():
     ran = run("--on", "emulator", "--on", "processes", "--json", DEATHS)
     told = json.loads(ran.stdout)
     assert (ran.exit_code, told["same"], told["violated"], told["folder"]) == (0, True, [], None), told
@@ -36,7 +36,7 @@ def test_real_processes_decide_what_the_emulator_decides():
 
 
 @pytest.mark.slow
-def test_a_driver_that_decides_otherwise_is_seen_at_its_first_other_decision(tmp_path, monkeypatch):
+def test_parity_reports_the_first_decision_in_which_a_driver_differs(tmp_path, monkeypatch):
     def loses_nobody(schedule, steps, folder):
         fewer = msgspec.structs.replace(schedule, faults=())
         return drivers.emulator(fewer, steps, folder)
@@ -68,7 +68,7 @@ CRASH = {"kind": "crash", "step": 2, "phase": "backward", "rank": [1, 0]}
         (JOB | {"replicas": 1, "min_replicas": 1}, [CRASH | {"rank": [0, 0]}], "nobody would be left"),
     ],
 )  # fmt: skip
-def test_what_time_would_decide_is_refused(tmp_path, job, faults, told):
+def test_a_schedule_whose_outcome_depends_on_timing_is_refused(tmp_path, job, faults, told):
     path = tmp_path / "schedule.json"
     path.write_text(json.dumps({"schema": 1, "job": job, "faults": faults}))
     ran = run(path)
@@ -76,7 +76,7 @@ def test_what_time_would_decide_is_refused(tmp_path, job, faults, told):
     assert told in ran.stderr and str(path) in ran.stderr
 
 
-def test_bad_options_are_one_line(tmp_path):
+def test_bad_options_give_a_one_line_error(tmp_path):
     assert tuple(drivers.DRIVERS) == NAMES
     for words, told in (
         (["--on", "emulator", DEATHS], "one driver has nothing to be compared with"),

@@ -78,7 +78,7 @@ def test_slices_of_one_lane_never_overlap(tmp_path):
         assert all(before[1] <= after[0] + 0.01 for before, after in itertools.pairwise(slices))
 
 
-def test_more_overlaps_than_lanes_share_the_last(tmp_path):
+def test_slices_beyond_the_number_of_lanes_share_the_last_lane(tmp_path):
     path = tmp_path / "trace.json"
     with TraceWriter(path, 1) as trace:
         for _ in range(MOST_LANES + 5):

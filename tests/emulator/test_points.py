@@ -1,4 +1,4 @@
-"""Fault points: counted for nothing, and faults strike where they are told to."""
+"""Tests fault points: counting them changes nothing, and faults strike at the points that they name."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ STRIKES = [
 ]
 
 
-def test_there_are_many_points_each_said_in_a_line():
+def test_every_fault_point_has_a_one_line_description():
     assert len(POINTS) >= 40
     for point in POINTS.values():
         assert point.where in ("leader", "rank", "driver") and point.what.isprintable()
 
 
-def test_every_point_is_recognised_somewhere():
+def test_every_fault_point_is_recognised_by_the_emulator():
     """By the strings of the source: a name that nothing gives would never be reached."""
     sources = [recognise.__file__, launcher.__file__, shrinking_launcher.__file__]
     text = "".join(Path(path).read_text(encoding="utf-8") for path in sources)
@@ -46,7 +46,7 @@ def test_every_point_is_recognised_somewhere():
     assert {name for name in POINTS if name.startswith("timer.")} == recognise.TIMERS
 
 
-def test_counting_changes_nothing():
+def test_counting_fault_points_does_not_change_the_trace():
     faults = [Crash(rank=(1, 3), at=50.0), LinkFlap(rank=(0, 2), at=100.0, duration=5.0)]
     plain = run(faults, **JOB)
     entries = []
@@ -58,7 +58,7 @@ def test_counting_changes_nothing():
 
 
 @pytest.mark.parametrize("fault", STRIKES, ids=lambda fault: f"{type(fault).__name__} {fault.point}")
-def test_a_fault_strikes_at_its_point_whoever_runs_ahead(fault):
+def test_a_fault_strikes_at_its_point_with_and_without_lanes_running_ahead(fault):
     beside = [Crash(rank=(0, 2), at=35.0)] if fault.point == "store.close" else []
     ran = run([*beside, fault], **JOB)
     assert fault in ran.emulation.faults_injected, "it was reached"
@@ -67,7 +67,7 @@ def test_a_fault_strikes_at_its_point_whoever_runs_ahead(fault):
     both([*beside, fault], **JOB)
 
 
-def test_a_crash_at_a_vote_leaves_it_unsaid():
+def test_a_crash_at_the_vote_point_prevents_that_vote():
     """Before the effect: the replica's leader never has a yes from all."""
     ran = run([Crash(rank=(1, 3), point="vote.yes", step=2)], **JOB)
     (fault,) = ran.of("fault")
@@ -75,7 +75,7 @@ def test_a_crash_at_a_vote_leaves_it_unsaid():
     assert not told or told[0][0] > fault[1] + 60.0, "not before it has come back"
 
 
-def test_the_list_says_what_the_last_campaign_reached(tmp_path):
+def test_faults_list_shows_the_points_that_the_last_campaign_reached(tmp_path):
     (tmp_path / "report.json").write_text(json.dumps({"points": {"vote.yes": 1234}}))
     told = CliRunner().invoke(main, ["faults", "list", "--campaign", str(tmp_path)])
     assert told.exit_code == 0 and "1,234" in told.stdout
@@ -92,12 +92,12 @@ def test_the_list_says_what_the_last_campaign_reached(tmp_path):
     assert broken.exit_code == 2 and broken.stderr.count("\n") == 1
 
 
-def test_kinds_are_listed():
+def test_faults_kinds_lists_the_fault_kinds():
     found = json.loads(CliRunner().invoke(main, ["faults", "kinds", "--json"]).stdout)
     assert list(found["kinds"]) == list(KINDS) and all(found["kinds"].values())
 
 
-def test_schedules_are_drawn_and_bad_options_are_one_line(tmp_path):
+def test_faults_draw_writes_schedules_and_refuses_bad_options_in_one_line(tmp_path):
     draw = ["faults", "draw", "--hours", "2", "--mtbf-minutes", "5", "--bursts", "0.2", "--offenders", "2"]
     told = CliRunner().invoke(main, [*draw, "--out", str(tmp_path / "drawn.json")])
     assert told.exit_code == 0, told.output
@@ -107,7 +107,7 @@ def test_schedules_are_drawn_and_bad_options_are_one_line(tmp_path):
     assert wrong.exit_code == 2 and "bursts: 2 does not fit; give a share, 0 to 1" in wrong.stderr
 
 
-def test_a_long_campaign_must_have_reached_everything():
+def test_only_a_long_campaign_reports_unreached_points_and_undrawn_kinds():
     short, long = tally.Tally(), tally.Tally()
     for count, found in ((tally.WHOLE - 1, short), (tally.WHOLE, long)):
         for number in range(count):

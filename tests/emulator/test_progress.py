@@ -1,4 +1,4 @@
-"""What is told while a run goes on."""
+"""Tests the progress output of a running emulation."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _run(**values):
     return SimpleNamespace(**{**known, **values})
 
 
-def test_a_line_has_everything():
+def test_a_progress_line_has_all_its_fields():
     line = one_line(_run(), 200, 30.0)
     assert line == (
         "step 50 of 200 (about 0:01:30 left) | virtual time 1:02:05 | "
@@ -37,17 +37,17 @@ def test_a_line_has_everything():
 
 
 @pytest.mark.parametrize("done", [0, 200])
-def test_no_guess_without_a_pace_or_a_rest(done):
+def test_no_remaining_time_is_shown_before_the_first_step_or_after_the_last(done):
     assert "left" not in one_line(_run(step_reached=done), 200, 30.0)
 
 
-def test_states_tell_up_always_and_others_when_there_are_any():
+def test_the_state_summary_always_counts_up_replicas_and_others_only_if_present():
     assert states(["up"] * 12) == "12 up"
     assert states(["down"]) == "0 up, 1 down"
     assert states(["up", "zombie"]) == "1 up, 1 zombie"
 
 
-def test_lines_come_now_and_then_and_not_each_time():
+def test_progress_lines_are_rate_limited():
     now, out = [0.0], io.StringIO()
     lines = Lines(200, out, clock=lambda: now[0])
     for _ in range(40):
@@ -58,7 +58,7 @@ def test_lines_come_now_and_then_and_not_each_time():
     assert out.getvalue().splitlines()[-1] == "checking the event log: 25% of 4 entries"
 
 
-def test_building_is_told_at_once():
+def test_the_building_phase_is_reported_at_once():
     out = io.StringIO()
     Lines(200, out).building(98_304)
     assert out.getvalue() == "building 98,304 ranks\n"
@@ -76,7 +76,7 @@ def test_a_terminal_sees_a_live_view_with_all_the_numbers():
         assert words in text, words
 
 
-def test_what_fits_the_stream_is_chosen():
+def test_the_progress_style_depends_on_the_stream_and_on_quiet():
     assert isinstance(progress(1, stream=io.StringIO()), Lines)
     quiet = progress(1, quiet=True, stream=Terminal())
     assert type(quiet) is Progress
@@ -86,7 +86,7 @@ def test_what_fits_the_stream_is_chosen():
         told.checking(0, 0)
 
 
-def test_nothing_is_told_on_standard_output(capsys):
+def test_no_progress_is_written_to_standard_output(capsys):
     with progress(200) as told:
         told.building(1)
     captured = capsys.readouterr()

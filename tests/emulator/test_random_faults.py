@@ -54,7 +54,7 @@ def jobs_with_faults(draw):
 
 @settings(max_examples=25, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(jobs_with_faults())
-def test_every_invariant_holds(drawn):
+def test_every_invariant_holds_under_random_schedules(drawn):
     job, faults = drawn
     note(f"{job}\n{faults}")
     ran = run(faults, **job)
@@ -87,7 +87,7 @@ def test_the_same_schedule_gives_the_same_trace(drawn):
     assert run(faults, **job).trace_hash == run(faults, careful=True, **job).trace_hash
 
 
-def test_the_schedules_are_of_every_kind():
+def test_the_random_schedules_cover_every_fault_kind():
     """A kind that is never drawn would never be tried."""
     seen = set()
     shape = JobShape(replicas=4, ranks_per_replica=2, min_replicas=1)

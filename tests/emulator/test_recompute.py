@@ -24,7 +24,7 @@ def tainted_steps(ran):
 
 
 @pytest.mark.parametrize("fidelity", ["fingerprint", pytest.param("tensor", marks=pytest.mark.slow)])
-def test_it_exits_before_a_wrong_gradient_is_committed(fidelity):
+def test_a_faulty_gpu_exits_before_its_wrong_gradient_is_committed(fidelity):
     job = {"batch": "constant", "restart_seconds": 30.0, "overrides": {"checksum_every": 1}}
     ran = run(FAULTY, recompute_every=1, fidelity=fidelity, **job)
     (exit,) = ran.of("exit")
@@ -33,7 +33,7 @@ def test_it_exits_before_a_wrong_gradient_is_committed(fidelity):
     assert [1, 2] in ran.plans[-1]["contributors"]
 
 
-def test_with_fewer_checks_it_says_since_when_updates_are_in_doubt():
+def test_with_rarer_checks_the_report_says_since_when_updates_are_in_doubt():
     ran = run(FAULTY, recompute_every=6)
     assert ran.result.failures == [] and tainted_steps(ran)[-1] == 5
     assert ran.of("exit")[0][4].endswith(
@@ -47,7 +47,7 @@ def test_two_replicas_report_the_difference_once_and_train_on():
     assert len(texts) == 2 and "deterministic" in texts[0] and not ran.of("exit")
 
 
-def test_it_costs_one_microbatch_and_a_retry_does_not_repeat_it():
+def test_recomputation_costs_one_microbatch_and_a_retry_does_not_repeat_it():
     crash = [Crash(rank=(1, 1), step=4, phase=Phase.FTAR)]
     with_it, without = (run(crash, recompute_every=every, steps=11).emulation.now for every in (4, 0))
     assert with_it - without == pytest.approx(3 * 20 / 8, abs=0.1)

@@ -1,4 +1,4 @@
-"""``fthsdp replay``: the same trace, a different one, and folders that are no run's."""
+"""Tests ``fthsdp replay`` with an equal trace, a different one, and folders that hold no run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _files(folder):
     return {p.name: p.read_bytes() for p in folder.iterdir()}
 
 
-def test_the_same_trace_is_0_and_the_folder_is_left_as_it_was(fake, tmp_path):
+def test_an_equal_trace_exits_with_0_and_leaves_the_folder_unchanged(fake, tmp_path):
     recorded = record()
     before = _files(tmp_path / "mine")
     result = run("replay", "mine")
@@ -40,13 +40,13 @@ def test_the_same_trace_is_0_and_the_folder_is_left_as_it_was(fake, tmp_path):
     assert _files(tmp_path / "mine") == before
 
 
-def test_json_says_the_same(fake):
+def test_the_json_output_reports_an_equal_trace(fake):
     recorded = record()
     found = json.loads(run("replay", "mine", "--json").stdout)
     assert found["same"] and found["recorded"] == found["replayed"] == recorded["trace_hash"]
 
 
-def test_it_runs_with_the_settings_and_the_faults_of_the_folder(fake, monkeypatch):
+def test_replay_uses_the_settings_and_the_faults_of_the_folder(fake, monkeypatch):
     record("--seed", "9")
     made = []
 
@@ -59,7 +59,7 @@ def test_it_runs_with_the_settings_and_the_faults_of_the_folder(fake, monkeypatc
     assert made == [(9, 2)]
 
 
-def test_a_different_trace_is_1_with_the_first_chain_and_event_that_differ(fake):
+def test_a_different_trace_exits_with_1_and_names_the_first_differing_event(fake):
     recorded = record()
     fake.entries = staticmethod(entries_with_a_wrong_sum)
     result = run("replay", "mine")
@@ -72,7 +72,7 @@ def test_a_different_trace_is_1_with_the_first_chain_and_event_that_differ(fake)
     assert not found["same"] and found["differing"] == ["0"]
 
 
-def test_a_shorter_trace_and_a_log_that_is_gone(fake, tmp_path):
+def test_a_shorter_trace_or_a_missing_log_exits_with_1(fake, tmp_path):
     record()
     whole = FakeEmulation.entries
     fake.entries = staticmethod(lambda: whole()[:-1])
@@ -92,14 +92,14 @@ def test_a_replay_that_fails_says_so(fake):
     assert "Traceback" not in result.output
 
 
-def test_a_replay_that_is_interrupted_compares_nothing(fake):
+def test_an_interrupted_replay_compares_nothing(fake):
     record()
     fake.interrupted_at = 100
     result = run("replay", "mine")
     assert (result.exit_code, result.stdout) == (130, "")
 
 
-def test_an_interrupted_run_has_no_whole_trace(fake):
+def test_an_interrupted_run_has_no_complete_trace_to_replay(fake):
     fake.interrupted_at = 100
     record()
     result = run("replay", "mine", "--quiet")
@@ -121,7 +121,7 @@ def test_an_interrupted_run_has_no_whole_trace(fake):
         (lambda d: (d / "settings.json").write_text('{"run_schema": 7}'), "run_schema 7 is newer than 1"),
     ],
 )
-def test_a_damaged_folder_is_one_line_and_2(fake, tmp_path, spoil, words):
+def test_a_damaged_folder_prints_one_line_and_exits_with_2(fake, tmp_path, spoil, words):
     record()
     spoil(tmp_path / "mine")
     result = run("replay", "mine", "--quiet")
@@ -129,7 +129,7 @@ def test_a_damaged_folder_is_one_line_and_2(fake, tmp_path, spoil, words):
     assert result.stderr.count("\n") == 1 and words in result.stderr and result.stdout == ""
 
 
-def test_what_is_no_folder(fake, tmp_path):
+def test_a_missing_folder_or_a_file_is_refused(fake, tmp_path):
     (tmp_path / "file").write_text("x")
     assert "no such folder" in run("replay", "absent").stderr
     assert "is a file; name the folder of a run" in run("replay", "file").stderr

@@ -20,7 +20,7 @@ def settings():
     return make_settings({"replicas": 3, "ranks_per_replica": 2, "seed": 7})
 
 
-def test_without_a_name_it_is_new_and_has_time_and_seed_in_it(settings, tmp_path, monkeypatch):
+def test_the_default_folder_is_new_and_named_by_time_and_seed(settings, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(rundir.time, "strftime", lambda form: "20260101-120000")
     paths = [RunDir.create(None, settings).path for _ in range(3)]
@@ -28,7 +28,7 @@ def test_without_a_name_it_is_new_and_has_time_and_seed_in_it(settings, tmp_path
     assert all(is_run(p) for p in paths)
 
 
-def test_a_new_folder_an_empty_one_and_an_earlier_run_are_taken(settings, tmp_path):
+def test_a_new_folder_an_empty_one_and_an_earlier_run_are_accepted(settings, tmp_path):
     new, empty = tmp_path / "a" / "b", tmp_path / "empty"
     empty.mkdir()
     for path in (new, empty, new):
@@ -66,7 +66,7 @@ def test_a_file_or_a_place_without_permission_is_refused(settings, tmp_path):
             RunDir.create(rundir.Path("/proc/fthsdp"), settings)
 
 
-def test_discarding_takes_away_what_was_made_and_no_more(settings, tmp_path):
+def test_discarding_a_run_removes_only_what_it_created(settings, tmp_path):
     RunDir.create(tmp_path / "run", settings).discard()
     assert not (tmp_path / "run").exists()
     (tmp_path / "notes.txt").write_text("mine")
@@ -78,7 +78,7 @@ def test_discarding_takes_away_what_was_made_and_no_more(settings, tmp_path):
     assert [p.name for p in (tmp_path / "b").iterdir()] == ["notes.txt"]
 
 
-def test_what_happened_is_a_schedule_that_can_be_run_again(settings, tmp_path):
+def test_the_injected_faults_are_saved_as_a_runnable_schedule(settings, tmp_path):
     shape = JobShape(replicas=3, ranks_per_replica=2)
     folder = RunDir.create(tmp_path, settings)
     faults = (Crash(rank=(2, 1), at=3.5, cause="HBM3 memory"), Crash(rank=(0, 0), step=4, phase="commit"))
@@ -88,7 +88,7 @@ def test_what_happened_is_a_schedule_that_can_be_run_again(settings, tmp_path):
     assert folder.schedule(shape).faults == ()
 
 
-def test_a_summary_comes_back_and_a_damaged_one_is_told(settings, tmp_path):
+def test_a_summary_is_read_back_and_a_damaged_one_is_reported(settings, tmp_path):
     folder = RunDir.create(tmp_path, settings)
     with pytest.raises(ConfigError, match=r"summary.json cannot be read .*: the run has not ended"):
         folder.summary()
@@ -100,7 +100,7 @@ def test_a_summary_comes_back_and_a_damaged_one_is_told(settings, tmp_path):
             folder.summary()
 
 
-def test_opening_what_is_no_run(tmp_path):
+def test_opening_a_path_that_holds_no_run_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="no such folder"):
         RunDir.open(tmp_path / "absent")
     (tmp_path / "file").write_text("x")
@@ -110,7 +110,7 @@ def test_opening_what_is_no_run(tmp_path):
         RunDir.open(tmp_path)
 
 
-def test_a_schedule_that_is_gone_is_told(settings, tmp_path):
+def test_a_missing_schedule_is_reported(settings, tmp_path):
     folder = RunDir.create(tmp_path, settings)
     with pytest.raises(ScheduleError, match=r"schedule\.json: no such file"):
         folder.schedule(JobShape(replicas=3, ranks_per_replica=2))

@@ -10,7 +10,7 @@ from .whole_job import run
 
 
 @pytest.mark.parametrize(("served", "away_s", "fetches"), [(0, 3.0, 2), (3, 3.0, 1), (1, 7.0, 2)])
-def test_a_short_pause_of_a_joiner(served, away_s, fetches):
+def test_a_briefly_paused_catcher_gets_the_missed_sums_and_keeps_its_fetch(served, away_s, fetches):
     faults = [Crash(rank=(1, 1), at=40.0), Pause(rank=(1, 1), at=60.0, duration=away_s)]
     job = {"step_seconds": 2.0, "restart_seconds": 10.0, "host_gbps": 2.5, "steps": 55, "fold": True}
     ran = run(faults, overrides={"served_rounds": served}, **job)

@@ -1,4 +1,4 @@
-"""Settings: defaults, precedence, files, and one clear line for everything that cannot work."""
+"""Tests the settings of an emulation: defaults, precedence, files, and one-line errors for invalid values."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _file(tmp_path, text, name="job.toml"):
     return path
 
 
-def test_defaults_are_the_main_job_and_can_work():
+def test_the_default_settings_are_valid_and_describe_the_main_job():
     settings = make_settings({})
     assert (settings.replicas, settings.ranks_per_replica, settings.steps, settings.seed) == (12, 64, 200, 0)
     assert (settings.faults, settings.fidelity, settings.catch_up) == ("none", "fingerprint", "tap")
@@ -29,7 +29,7 @@ def test_defaults_are_the_main_job_and_can_work():
     assert check(job) is job and job.ftar.buckets == (96 << 20,)
 
 
-def test_every_field_of_the_job_is_reached():
+def test_every_field_of_the_job_configuration_can_be_set():
     reached = {name for name in JobConfig.__struct_fields__ if name in RunSettings.__struct_fields__}
     assert {"replicas", "min_replicas", "streams", "divisor", "lr_scaling", "fan_out"} <= reached
     values = {"max_stream_lag": 7, "scalars": 2, "job": "x", "chain_limit": 999, "checkpoints_kept": 2}
@@ -42,7 +42,7 @@ def test_min_replicas_is_half_of_the_replicas(replicas, half):
     assert make_settings({"replicas": replicas}).shape().min_replicas == half
 
 
-def test_a_file_wins_over_defaults_and_the_command_line_over_both(tmp_path):
+def test_the_command_line_overrides_the_file_and_the_file_the_defaults(tmp_path):
     path = _file(
         tmp_path, "replicas = 4\nsteps = 9\n[timeouts]\nround = 40\n[ftar]\nslots = 3\nretries = 1\n"
     )
@@ -61,7 +61,7 @@ def test_catch_up_may_be_a_word_or_a_table(tmp_path):
     assert make_settings({"catch_up": "tap"}, table).job_config().catch_up.mode == "tap"
 
 
-def test_what_is_written_is_read_back_equal(tmp_path):
+def test_written_settings_are_read_back_equal(tmp_path):
     given = {
         "replicas": 3,
         "faults": "table",
@@ -74,7 +74,7 @@ def test_what_is_written_is_read_back_equal(tmp_path):
     assert make_settings({}, path) == settings
 
 
-def test_json_and_dashes_are_fine(tmp_path):
+def test_json_files_and_dashed_keys_are_accepted(tmp_path):
     path = _file(tmp_path, '{"ranks-per-replica": 3, "timeouts": {"round": 33}}', "job.json")
     settings = make_settings({}, path)
     assert (settings.ranks_per_replica, settings.job_config().timeouts.round) == (3, 33.0)
@@ -131,7 +131,7 @@ def test_json_and_dashes_are_fine(tmp_path):
         ),
     ],
 )
-def test_what_cannot_work_is_told_in_one_line_with_the_value(given, words):
+def test_an_invalid_setting_is_reported_in_one_line_with_its_value(given, words):
     with pytest.raises(ConfigError) as caught:
         make_settings(given)
     assert words in str(caught.value) and "\n" not in str(caught.value)
@@ -159,7 +159,7 @@ def test_what_cannot_work_is_told_in_one_line_with_the_value(given, words):
         ("overrides = 4", "overrides: 4 is no table"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_told_with_the_path_and_the_key(tmp_path, text, words):
+def test_a_file_error_is_reported_with_the_path_and_the_key(tmp_path, text, words):
     path = _file(tmp_path, text)
     with pytest.raises(ConfigError) as caught:
         make_settings({}, path)
@@ -168,13 +168,13 @@ def test_what_is_wrong_with_a_file_is_told_with_the_path_and_the_key(tmp_path, t
 
 
 @pytest.mark.parametrize("text", ["[1, 2]", "3", '"a"', "null"])
-def test_json_that_is_no_table_is_refused(tmp_path, text):
+def test_json_that_is_not_an_object_is_refused(tmp_path, text):
     path = _file(tmp_path, text, "job.json")
     with pytest.raises(ConfigError, match="no table of settings"):
         make_settings({}, path)
 
 
-def test_a_file_that_is_missing_a_directory_or_endless(tmp_path):
+def test_a_missing_file_a_directory_or_an_endless_file_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="no such file; check the path"):
         make_settings({}, tmp_path / "absent.toml")
     with pytest.raises(ConfigError, match="is a directory; name a TOML or JSON file"):
@@ -185,7 +185,7 @@ def test_a_file_that_is_missing_a_directory_or_endless(tmp_path):
         make_settings({}, big)
 
 
-def test_memory_is_what_is_left_of_the_container_too(monkeypatch, tmp_path):
+def test_available_memory_respects_the_containers_limit(monkeypatch, tmp_path):
     limit = tmp_path / "memory.max"
     monkeypatch.setattr(settings_module, "CGROUP_LIMIT", limit)
     limit.write_text("max\n")
@@ -203,7 +203,7 @@ def test_tensors_need_more_memory_than_fingerprints(monkeypatch):
         make_settings({"fidelity": "tensor"})
 
 
-def test_faults_come_from_nowhere_the_table_or_a_file(tmp_path):
+def test_faults_may_be_none_the_table_or_a_file(tmp_path):
     assert make_settings({}).load_faults() == Schedule(job=make_settings({}).shape())
     drawn = make_settings({"faults": "table", "mtbf_minutes": 5.0}).load_faults()
     first, second = next(drawn), next(drawn)
@@ -214,7 +214,7 @@ def test_faults_come_from_nowhere_the_table_or_a_file(tmp_path):
     assert make_settings({"faults": str(path)}).load_faults().faults[0].rank == (11, 63)
 
 
-def test_the_mtbf_is_as_given_or_scaled():
+def test_the_mtbf_is_taken_as_given_or_scaled_to_the_job():
     assert make_settings({"faults": "table", "mtbf_minutes": 5.0}).mtbf_seconds() == 300.0
     assert make_settings({"ranks_per_replica": 8192}).mtbf_seconds() == 18 * 60.0
 
@@ -227,18 +227,18 @@ def test_a_schedule_that_does_not_fit_the_job_is_refused(tmp_path):
         make_settings({"faults": "tabel"}).load_faults()
 
 
-def test_the_safety_stop_grows_with_the_run():
+def test_the_virtual_time_limit_grows_with_the_number_of_steps():
     assert make_settings({"max_virtual_hours": 2.0}).stop_seconds == 7200.0
     assert make_settings({"steps": 2000}).stop_seconds > 10 * 2000 * 20.0
 
 
-def test_against_real_time_answers_may_take_as_long_as_a_busy_machine_needs():
+def test_a_fast_wall_clock_run_lengthens_the_timeouts_for_answers():
     fast = make_settings({"clock": "wall", "speed": 40.0}).job_config().timeouts
     assert (fast.seal, fast.store, fast.range, fast.chunk) == (20.0, 20.0, 20.0, 20.0)
     assert make_settings({"clock": "wall"}).job_config() == make_settings({}).job_config()
 
 
-def test_settings_that_a_real_job_has_too_have_its_types_and_defaults():
+def test_settings_shared_with_a_real_job_have_its_types_and_defaults():
     """The default of ``min_replicas`` differs, and both defaults are released."""
     own, real = get_type_hints(RunSettings), get_type_hints(JobConfig)
     shared = [name for name in SAME_NAME if name != "min_replicas"]

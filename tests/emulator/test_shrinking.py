@@ -49,7 +49,7 @@ def grown():
     return run([BROKEN], **SHRINK)
 
 
-def test_a_replica_shrinks_and_grows_and_delays_nobody(grown):
+def test_a_replica_shrinks_and_grows_without_delaying_the_others(grown):
     assert shares(grown) == [8, 0, 6, 0, 8]
     assert failed_rounds(grown, after=31.0) == []
     stalls = attribute(grown.entries, 14)
@@ -77,7 +77,7 @@ def test_a_replica_shrinks_and_grows_and_delays_nobody(grown):
         ),
     ],
 )
-def test_shares_over_time(changes, faults, wanted):
+def test_a_replicas_share_of_samples_follows_its_gpu_losses_and_repairs(changes, faults, wanted):
     assert shares(run([BROKEN, *faults], **SHRINK, **changes)) == wanted
 
 
@@ -94,7 +94,7 @@ def test_replicas_that_all_want_to_grow_take_turns():
     assert failed_rounds(ran, after=30.0) == []
 
 
-def test_two_rings_share_the_owner_s_link():
+def test_the_two_rings_of_one_process_share_its_link():
     def exchange_s(faults):
         ran = run(faults, **{**SHRINK, "steps": 4}, bucket_mib=960, chunk_mib=40, slots=8)
         return attribute(ran.entries, 4).expected - 20.2
@@ -103,7 +103,7 @@ def test_two_rings_share_the_owner_s_link():
 
 
 @pytest.mark.slow
-def test_folds_and_workers_change_nothing():
+def test_folding_and_workers_do_not_change_a_shrinking_run():
     job = {**SHRINK, "ranks_per_replica": 8, "fan_out": 2}
     both([BROKEN], **job)
     alone = run([BROKEN], **job).trace_hash
@@ -146,7 +146,7 @@ def pool(**changes):
         ("gpu", 8, 0.0, [3, 4, 70], 9, 7 / 8 * 71 / 72),
     ],
 )
-def test_layouts(by, size, power, gpus, missing, speed):
+def test_lost_gpus_give_the_expected_layout_and_speed(by, size, power, gpus, missing, speed):
     found = pool(shrink_by=by, domain_gpus=size, extra_power=power)
     found.fail(0, gpus, 100.0, 0.0)
     layout = found.layout(0, 1.0)
@@ -154,7 +154,7 @@ def test_layouts(by, size, power, gpus, missing, speed):
     assert found.layout(0, 100.0) == WHOLE
 
 
-def test_spares_run_out_and_come_back():
+def test_spare_hosts_run_out_and_return_after_repair():
     found = pool(spare_hosts=1, on_gpu_loss="restart")
     for replica in range(3):
         found.fail(replica, [3], 100.0 + replica, replica)
@@ -163,7 +163,7 @@ def test_spares_run_out_and_come_back():
     assert [found.layout(r, 100.0) for r in range(3)] == [WHOLE, None, WHOLE]
 
 
-def test_growing_must_gain_what_the_restart_costs():
+def test_a_replica_grows_only_if_the_gain_exceeds_the_cost_of_the_restart():
     paper = RunSettings(ranks_per_replica=8192, restart_seconds=600.0)
     assert break_even_gain(paper) == pytest.approx(600 / (12 * 18 * 60), rel=1e-4)
 
@@ -179,6 +179,6 @@ def test_growing_must_gain_what_the_restart_costs():
         ({"on_gpu_loss": "restart", "domain_gpus": 2}, "does nothing"),
     ],
 )
-def test_settings_that_are_refused(changes, said):
+def test_invalid_shrink_settings_are_refused(changes, said):
     with pytest.raises(ConfigError, match=said):
         settings_of(**{**SHRINK, **changes})

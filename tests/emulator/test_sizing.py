@@ -1,4 +1,4 @@
-"""The model by which FTAR's sizes are chosen, held against the emulated network with all its messages."""
+"""Compares the model that chooses FTAR's chunk and slot sizes with the emulated network."""
 
 from functools import cache
 
@@ -32,7 +32,7 @@ def modelled(bucket, chunk, slots):
 
 
 @pytest.mark.parametrize(("bucket", "chunk", "slots"), [(96, 8, 8), (96, 8, 2), (96, 2, 4), (500, 8, 8)])
-def test_a_ring_takes_as_long_as_the_model_says(bucket, chunk, slots):
+def test_an_emulated_ring_takes_as_long_as_the_sizing_model_predicts(bucket, chunk, slots):
     """What is not FTAR (compute, vote, commit) is taken from a job with one small bucket. An emulated ack
     waits behind the chunks of its nic, which the model leaves out: hence the tenth."""
     rest = emulated(1, 1, 8) - modelled(1, 1, 8)

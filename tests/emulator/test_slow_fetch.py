@@ -1,4 +1,4 @@
-"""A state that takes longer than a window of steps to fetch gets there all the same."""
+"""Tests that a replica rejoins even if its fetch takes longer than the catch-up window."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .whole_job import run
 SLOW = {"catch_up": {"window": 4, "ranges": 64}, "timeouts": {"range": 30.0}}
 
 
-def test_a_fetch_of_three_windows_ends_in_a_join():
+def test_a_replica_whose_fetch_lasts_three_windows_still_rejoins():
     """It was outrun again and again. Now the others wait a little longer each time, and for no longer than a
     step that nothing disturbs may take: the checker looks."""
     ran = run(

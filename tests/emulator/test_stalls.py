@@ -1,4 +1,4 @@
-"""Lost time, from logs made by hand with a step of 10 s."""
+"""Tests the accounting of lost time on constructed logs with a step of 10 s."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def lost(log, **kw):
     return {phase: seconds for phase, seconds in log.stalls(**kw).lost.items() if seconds > 1e-9}
 
 
-def test_an_empty_log_and_one_without_commits():
+def test_empty_logs_and_logs_without_commits_are_handled():
     assert attribute([]).expected == 0.0
     log = Log()
     log.head([A])
@@ -87,7 +87,7 @@ def test_a_clean_run_loses_nothing_and_its_start_is_no_stall():
     assert found.effective == pytest.approx(50.0 / 150.0)
 
 
-def test_a_little_jitter_is_no_loss():
+def test_small_jitter_counts_as_no_lost_time():
     log = clean()
     for extra in (0.3, -0.3, 0.9):
         log.work()
@@ -95,7 +95,7 @@ def test_a_little_jitter_is_no_loss():
     assert lost(log) == {}
 
 
-def test_a_crash_is_detected_then_planned_around_then_trained_again():
+def test_a_crash_costs_detection_reconfiguration_and_retry_time():
     log = clean()
     log.work()
     log.t += 3.5  # 4 s into the step
@@ -123,7 +123,7 @@ def test_retained_gradients_make_the_retry_short():
     assert lost(log) == pytest.approx({"detect": 20.5, "reconfigure": 1.0, "retry": 1.5})
 
 
-def test_a_no_ends_detection_before_the_head_does():
+def test_detection_ends_at_the_first_dropped_round_before_the_head_closes_it():
     log = clean()
     log.work()
     log.put("crash", 1, 1, 0, "hbm")
@@ -137,7 +137,7 @@ def test_a_no_ends_detection_before_the_head_does():
     assert lost(log) == pytest.approx({"detect": 6.0, "reconfigure": 5.0, "retry": 9.0})
 
 
-def test_what_a_catcher_drops_is_no_close():
+def test_a_catcher_dropping_a_round_does_not_end_detection():
     log = clean()
     log.work()
     log.put("crash", 1, 1, 0, "hbm")
@@ -151,7 +151,7 @@ def test_what_a_catcher_drops_is_no_close():
     assert lost(log)["detect"] == pytest.approx(10.5)
 
 
-def test_a_crash_at_the_end_of_a_step_is_felt_in_the_next():
+def test_a_crash_at_the_end_of_a_step_is_charged_to_the_next():
     log = clean()
     log.work()
     log.t += 9.4
@@ -190,7 +190,7 @@ def test_a_slow_step_without_a_close_is_neither_detection_nor_retry():
     assert lost(log) == pytest.approx({"other": 35.5})
 
 
-def test_a_round_that_waits_for_a_newcomer_is_joining():
+def test_a_round_that_waits_for_a_new_contributor_counts_as_join_time():
     log = clean(who=(A, B))
     log.work()
     log.commit([A, B, (2, 2)])
@@ -200,7 +200,7 @@ def test_a_round_that_waits_for_a_newcomer_is_joining():
     assert lost(log) == pytest.approx({"join": 20.0})
 
 
-def test_a_round_refused_for_a_newcomer_is_joining_and_counts_once_more_when_it_comes():
+def test_a_failed_join_and_the_later_successful_one_both_count_as_join_time():
     log = clean(who=(A, B))
     log.work()
     log.commit([A, B, (2, 2)])
@@ -214,7 +214,7 @@ def test_a_round_refused_for_a_newcomer_is_joining_and_counts_once_more_when_it_
     assert lost(log) == pytest.approx({"join": 15.0 + 5.0})
 
 
-def test_a_fault_while_a_newcomer_joins_is_a_fault():
+def test_a_crash_during_a_join_counts_as_a_fault_and_not_as_join_time():
     log = clean(who=(A, B))
     log.work()
     log.commit([A, B, (2, 2)])
@@ -227,7 +227,7 @@ def test_a_fault_while_a_newcomer_joins_is_a_fault():
     assert lost(log) == pytest.approx({"detect": 20.0, "reconfigure": 0.5, "retry": 9.5})
 
 
-def test_steps_that_were_rolled_back_are_trained_again_and_were_not_effective():
+def test_rolled_back_steps_do_not_count_as_effective_time():
     log = clean(8)
     log.work()
     log.put("crash", 1, 1, 0, "hbm")
@@ -268,14 +268,14 @@ def test_time_without_a_commit_at_the_end_is_lost_unless_the_run_was_done():
     assert lost(log, steps=6) == pytest.approx({"other": 30.0})
 
 
-def test_the_time_of_the_last_fault_turns_no_clock_back():
+def test_a_last_fault_entry_does_not_change_the_effective_time():
     log = clean()
     whole = log.stalls().effective
     log.entries.append(["last_fault", 3.0])
     assert log.stalls().effective == whole
 
 
-def test_the_parts_add_up_to_the_time_that_is_lost():
+def test_the_stall_categories_add_up_to_the_lost_time():
     log = good_log()
     found = attribute(log)
     begin = next(e[1] for e in log if e[0] == "head")
@@ -287,7 +287,7 @@ def test_the_parts_add_up_to_the_time_that_is_lost():
     assert sum(found.lost.values()) == pytest.approx(end - begin - useful - tail)
 
 
-def test_the_expected_step_is_of_steps_that_nothing_disturbed():
+def test_the_expected_step_time_comes_from_undisturbed_steps():
     log = clean(3)
     for _ in range(6):  # more disturbed ones than clean ones
         log.work()

@@ -1,4 +1,4 @@
-"""The emulated store: what it answers, fences, tells, logs, and how it fails."""
+"""Tests the emulated store: its answers, fencing, notifications, log entries and faults."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from ftruntime.protocol.store import (
     Renewed,
     View,
 )
-from ftruntime.seams import ConsensusStore
 
 JOB = JobConfig(replicas=3, ranks_per_replica=1)
 A1, A2, B1 = MemberId(0, 1), MemberId(0, 2), MemberId(1, 1)
@@ -85,11 +84,6 @@ def _next(head, **changes):
     return successor(head, **changes)
 
 
-def test_it_is_a_consensus_store():
-    store: ConsensusStore = World().store
-    store.unwatch(0)
-
-
 def test_a_new_store_is_empty_and_answers_after_a_round_trip():
     world = World()
     world.ask(0, Read(True), 1.0)
@@ -97,7 +91,7 @@ def test_a_new_store_is_empty_and_answers_after_a_round_trip():
     assert world.said == [(1.0 + 2 * LATENCY, 0, View(None, (), ()))]
 
 
-def test_compare_and_set_takes_one_of_two():
+def test_only_one_of_two_competing_compare_and_sets_succeeds():
     world = World()
     head = world.start()
     one, other = _next(head, closes=1), _next(head, closes=2)
@@ -108,7 +102,7 @@ def test_compare_and_set_takes_one_of_two():
     assert [(r, a.taken, a.head.closes) for _, r, a in world.said] == [(1, True, 1), (2, False, 1)]
 
 
-def test_requests_of_one_time_are_served_in_the_order_of_replicas_whoever_ran_first():
+def test_simultaneous_requests_are_served_in_replica_order():
     def run(order):
         world = World()
         world.start()
@@ -123,14 +117,14 @@ def test_requests_of_one_time_are_served_in_the_order_of_replicas_whoever_ran_fi
     assert [r for _, r, _ in run([2, 1, 0])] == [0, 0, 1, 1, 2, 2]
 
 
-def test_a_head_must_go_forward():
+def test_a_head_that_does_not_advance_is_refused():
     world = World()
     head = world.start()
     with pytest.raises(AssertionError, match="increments the version"):
         world.now_ask(0, Cas(*head.order, head))
 
 
-def test_records_and_leases_are_shown_and_leases_end():
+def test_reads_show_records_and_leases_and_leases_expire():
     world = World()
     world.start(0, 1)
     heard = world.watch(2)
@@ -167,7 +161,7 @@ def test_the_launcher_ends_a_lease_at_once():
     assert [c for _, c in heard] == [LeaseChanged(A1, True), LeaseChanged(A1, False)]
 
 
-def test_a_registration_fences_the_life_before():
+def test_a_registration_fences_the_previous_incarnation():
     world = World()
     head = world.start(0)
     world.now_ask(0, Put(_record(A1)))
@@ -181,7 +175,7 @@ def test_a_registration_fences_the_life_before():
     assert world.log[0][2:] == [0, 2] and world.log[1][2:] == [0, 1]
 
 
-def test_a_later_life_that_has_written_fences_too_and_takes_the_place_of_the_record():
+def test_a_record_from_a_later_incarnation_fences_and_replaces_the_earlier_one():
     world = World()
     world.start()
     assert world.now_ask(0, Put(_record(A1))) == PutDone(False)
@@ -190,7 +184,7 @@ def test_a_later_life_that_has_written_fences_too_and_takes_the_place_of_the_rec
     assert world.now_ask(0, Read(True)).records == (_record(A2),)
 
 
-def test_a_process_without_a_life_may_leave_word():
+def test_an_unregistered_process_may_write_a_record():
     world = World()
     world.start(0)
     world.now_ask(0, Put(_record(A1)))
@@ -234,7 +228,7 @@ def test_heads_are_logged_when_a_round_or_the_chain_changes():
     assert len(world.log) == count
 
 
-def test_a_rollback_is_logged_with_the_records_that_it_was_made_of():
+def test_a_rollback_is_logged_with_the_records_that_it_was_based_on():
     world = World()
     head = world.start(0, 1)
     chain = (*head.chain, Commit(1, "one", 1, (A1, B1)))
@@ -259,7 +253,7 @@ def test_a_rollback_is_logged_with_the_records_that_it_was_made_of():
 # -- faults ---------------------------------------------------------------------------------------------
 
 
-def test_a_lost_answer_was_carried_out():
+def test_a_request_whose_answer_is_lost_is_still_executed():
     world = World()
     head = world.start()
     world.store.lose_answers(1, lambda request: isinstance(request, Cas))
@@ -268,7 +262,7 @@ def test_a_lost_answer_was_carried_out():
     assert world.now_ask(1, Cas(*head.order, _next(head))) == CasDone(False, world.store.head)
 
 
-def test_what_an_unavailable_store_is_asked_is_neither_done_nor_answered():
+def test_an_unavailable_store_neither_executes_nor_answers_requests():
     world = World()
     world.start(0)
     world.now_ask(0, Renew(A1, 12.0))
@@ -329,7 +323,7 @@ def test_a_store_can_come_back_empty_or_older():
 
 
 @pytest.mark.parametrize(("requests", "answers"), [(True, True), (True, False), (False, True)])
-def test_a_cut_is_one_way_or_both_and_the_watch_catches_up(requests, answers):
+def test_a_cut_may_be_one_way_or_two_way_and_the_watch_catches_up_after_it(requests, answers):
     world = World()
     head = world.start(0, 1)
     heard = world.watch(0)
@@ -348,7 +342,7 @@ def test_a_cut_is_one_way_or_both_and_the_watch_catches_up(requests, answers):
     assert world.now_ask(0, Read(True)) is not None
 
 
-def test_a_replica_that_is_gone_is_told_nothing():
+def test_a_replica_that_is_gone_gets_no_notifications():
     world = World()
     heard = world.watch(0)
     world.store.unwatch(0)

@@ -1,4 +1,4 @@
-"""The object of summary.json, and the tables."""
+"""Tests the content of summary.json and of the printed tables."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _summary(steps=200, invariants=None, faults="none", mtbf_minutes=None, **mea
     )
 
 
-def test_it_has_every_key_that_was_promised_and_is_json():
+def test_the_summary_has_every_documented_key_and_is_json():
     found = json.loads(json.dumps(_summary()))
     assert set(found) >= KEYS
     assert (found["ranks"], found["replicas"], found["ranks_per_replica"]) == (768, 12, 64)
@@ -70,14 +70,14 @@ def test_faults_are_split_up_by_kind_and_cause():
     assert found["causes"] == {"HBM3 memory": 2, "NCCL time-out": 1}
 
 
-def test_a_run_with_drawn_faults_tells_of_every_cause_and_the_mtbf():
+def test_a_run_with_drawn_faults_reports_every_cause_and_the_mtbf():
     assert _summary()["mtbf_seconds"] is None
     found = _summary(faults="table", mtbf_minutes=5.0)
     assert set(found["causes"]) == {cause.name for cause in CAUSES} and found["causes"]["kernel"] == 0
     assert found["mtbf_seconds"] == 300.0
 
 
-def test_it_says_whether_the_run_is_whole():
+def test_the_summary_says_whether_the_run_is_complete():
     assert (_summary()["complete"], _summary()["interrupted"], _summary()["error"]) == (True, False, "")
     assert not _summary(steps=201)["complete"]
     assert _summary(interrupted=True)["interrupted"]
@@ -93,12 +93,12 @@ def test_it_says_whether_the_run_is_whole():
         (0, 0, False, "not exercised"),
     ],
 )
-def test_verdicts(checked, violated, expected, word):
+def test_each_invariant_gets_the_verdict_that_its_counts_imply(checked, violated, expected, word):
     found = {"checked": checked, "violated": violated}
     assert verdict("fencing", found, frozenset({"fencing"} if expected else ())) == word
 
 
-def test_the_tables_show_what_a_person_wants_to_know():
+def test_the_tables_show_the_main_figures_of_the_run():
     invariants = {
         "agreement": {"checked": 9_876, "violated": 0},
         "fencing": {"checked": 0, "violated": 0},
@@ -123,7 +123,7 @@ def test_the_tables_show_what_a_person_wants_to_know():
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0:00:00"), (3_725.9, "1:02:05"), (90_061, "1 d 1:01:01")])
-def test_clock(seconds, text):
+def test_clock_formats_seconds_as_a_duration(seconds, text):
     assert clock(seconds) == text
 
 

@@ -1,4 +1,5 @@
-"""The ranks of a replica in one call, and each by itself: one trace, and one torch call where it can be."""
+"""Tests that computing a replica's ranks in one batched torch call gives the same trace as computing each
+alone."""
 
 from __future__ import annotations
 
@@ -70,7 +71,7 @@ RETRY = v.Crash(rank=(1, 0), step=3, phase=Phase.FTAR)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("mode", "seed"), [("tap", 1), ("zeros", 2)])
-def test_one_that_comes_back(mode, seed):
+def test_pooled_ranks_give_the_same_trace_when_a_replica_returns(mode, seed):
     wide = {"ranks_per_replica": 5, "buckets": 2, "jitter": 0.1}
     _, log = compare([CRASH], catch_up=mode, steps=30, seed=seed, **wide)
     assert "installed" in kinds(log)
@@ -79,23 +80,23 @@ def test_one_that_comes_back(mode, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("retention", ["device", "host", "none"])
-def test_a_round_that_is_tried_again(retention):
+def test_pooled_ranks_give_the_same_trace_when_a_round_is_retried(retention):
     _, log = compare([RETRY], gradient_retention=retention, ranks_per_replica=4)
     assert ("reused" in kinds(log)) == (retention != "none")
 
 
-def test_a_job_that_goes_back_to_a_checkpoint():
+def test_pooled_ranks_give_the_same_trace_after_a_rollback_to_a_checkpoint():
     crashes = [v.Crash(host=(replica, 0), at=170.0) for replica in range(3)]
     _, log = compare(crashes, checkpoint_every=3, steps=15)
     assert [e for e in log if e[0] == "installed" and e[8] == "checkpoint"]
 
 
-def test_a_gradient_that_is_not_a_number():
+def test_pooled_ranks_give_the_same_trace_with_a_nan_gradient():
     _, log = compare([v.NanGradient(rank=(1, 2), at=30.0)], ranks_per_replica=4, steps=8)
     assert [e for e in log if e[0] == "crash" and "not a number" in e[5]]
 
 
-def test_a_gradient_with_one_wrong_bit():
+def test_pooled_ranks_give_the_same_trace_with_a_flipped_gradient_bit():
     fault = v.CorruptGradient(rank=(1, 2), at=30.0)
     _, log = compare([fault], ranks_per_replica=4, steps=8)
     _, clean = run(pooled, ranks_per_replica=4, steps=8)
@@ -105,7 +106,7 @@ def test_a_gradient_with_one_wrong_bit():
     assert spoilt, "the sums of that position are others from then on"
 
 
-def test_a_zombie():
+def test_pooled_ranks_give_the_same_trace_with_a_zombie():
     compare([v.Zombie(replica=0, delay=70.0, step=2, phase=Phase.VOTE)], steps=30)
 
 
@@ -119,7 +120,7 @@ def test_a_zombie():
         {"seed": 4, "gradient_retention": "none", "divisor": "replicas", "slots": 1},
     ],
 )
-def test_faults_out_of_the_table(changes):
+def test_pooled_ranks_give_the_same_trace_under_drawn_faults(changes):
     job, _ = compare("table", replicas=4, ranks_per_replica=5, steps=25, **changes)
     assert job.faults_injected, "a run without a fault shows nothing here"
 
@@ -132,7 +133,7 @@ def test_all_ranks_of_a_replica_are_computed_by_one_call():
 
 
 @pytest.mark.slow
-def test_an_ended_life_leaves_no_states():
+def test_an_ended_incarnation_leaves_no_states_in_the_pool():
     made = []
 
     def watched(job):
@@ -163,7 +164,7 @@ def _blocks():
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("name", ["adamw", "sgd"])
 @pytest.mark.parametrize(("ranks", "elements"), [(1, 1), (3, 7), (64, 64), (5, 65), (9, 4099)])
-def test_each_row_goes_as_in_torch_optim(name, dtype, ranks, elements):
+def test_each_row_of_the_pool_is_updated_as_by_torch_optim(name, dtype, ranks, elements):
     """Bit by bit, in whatever place of a vector register an element comes to lie."""
     config = TensorConfig(optimizer=name, weight_decay=0.02)
     kind = {"adamw": torch.optim.AdamW, "sgd": torch.optim.SGD}[name]
@@ -203,7 +204,7 @@ def _apply(device, round, lineage, text):
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_ranks_that_part_and_meet_again(dtype):
+def test_pooled_ranks_that_diverge_and_converge_keep_their_own_states(dtype):
     """One reads other samples, one is a step behind, one steps alone: each has its own numbers."""
 
     def digests(kind):
@@ -217,7 +218,7 @@ def test_ranks_that_part_and_meet_again(dtype):
     assert digests(PooledDevice) == digests(TensorDevice)
 
 
-def test_rows_with_unequal_steps_of_the_optimizer_are_not_mixed():
+def test_rows_with_different_optimizer_steps_are_not_batched_together():
     """A rank whose update was skipped is of the same lineage, and its bias is corrected for less."""
 
     def digests(kind):
@@ -237,7 +238,7 @@ def test_rows_with_unequal_steps_of_the_optimizer_are_not_mixed():
     assert digests(PooledDevice) == digests(TensorDevice)
 
 
-def test_a_fault_of_one_rank_spoils_no_other():
+def test_a_fault_of_one_pooled_rank_corrupts_no_other():
     def gradients(kind):
         a, b, c = _life(kind)
         a.flip_bit(50)
@@ -250,7 +251,7 @@ def test_a_fault_of_one_rank_spoils_no_other():
 
 
 @pytest.mark.parametrize("members", [2, 3, 5])
-def test_what_is_worked_out_is_as_if_chunk_by_chunk(members):
+def test_computing_tensor_sums_directly_equals_summing_chunk_by_chunk(members):
     """Floating point: the order of the ring matters to the last bit, and is kept."""
     shape = geometry(BUCKETS, members, 16, 2)
     grads = [torch.randn(64 * len(BUCKETS), dtype=torch.float64) for _ in range(members)]

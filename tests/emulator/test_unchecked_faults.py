@@ -12,12 +12,12 @@ OTHERS = [{"step": 3, "phase": "voting"}, {"at": float("nan")}, {"at": 1.0, "ran
 
 
 @pytest.mark.parametrize("fields", ONSETS + OTHERS, ids=str)
-def test_an_emulation_refuses_it(fields):
+def test_an_emulation_refuses_a_fault_that_could_never_strike(fields):
     with pytest.raises(ScheduleError, match=r"faults\[0\]"):
         run([Crash(**{"rank": (0, 0), **fields})])
 
 
 @pytest.mark.parametrize("fields", ONSETS, ids=str)
-def test_an_agenda_refuses_it(fields):
+def test_an_agenda_refuses_a_fault_that_could_never_strike(fields):
     with pytest.raises(ScheduleError, match=r"faults\[0\]"):
         Agenda(Schedule(faults=(Crash(rank=(0, 0), **fields),)))

@@ -1,4 +1,4 @@
-"""Runs against real time, of workers that are really killed and stopped: all invariants hold."""
+"""Runs emulations in real time whose workers are really killed and stopped. All invariants must hold."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEASE_S = 90.0
 MANY = 5_000  # steps: more than any of these runs makes
 
 
-def test_ctrl_c_waits_until_a_turn_is_done() -> None:
+def test_ctrl_c_is_deferred_until_the_current_turn_is_done() -> None:
     """In the middle of one it left things half done: what came of that hid the Ctrl-C, and the run failed."""
     side, done = SimpleNamespace(interrupted=False), []
     with pytest.raises(KeyboardInterrupt), HostCrew.gently(SimpleNamespace(crossing=side)):  # type: ignore[arg-type]
@@ -36,7 +36,7 @@ def test_ctrl_c_waits_until_a_turn_is_done() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_in_which_nothing_happens(tmp_path: Path) -> None:
+def test_a_real_time_run_without_faults_passes_the_checks(tmp_path: Path) -> None:
     with RealRun(tmp_path / "run", 5) as run:
         found = run.end()
     assert found["steps_committed"] == 5
@@ -46,7 +46,7 @@ def test_a_run_in_which_nothing_happens(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_find_their_run_dead_when_they_begin_end(tmp_path: Path) -> None:
+def test_workers_exit_if_their_run_was_killed_while_they_started(tmp_path: Path) -> None:
     """They were still being started when it was killed, and waited for it for ever."""
     with RealRun(tmp_path / "run", MANY) as run:
         run.until(lambda: len(run.workers()) == 3)
@@ -57,7 +57,7 @@ def test_workers_that_find_their_run_dead_when_they_begin_end(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_worker_that_stands_still_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) -> None:
+def test_a_worker_stopped_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) -> None:
     with RealRun(tmp_path / "run", MANY) as run:
         run.until(lambda: run.steps >= 3)
         stopped = set(run.workers()[2]["replicas"])
@@ -92,7 +92,7 @@ def test_workers_that_are_killed_are_started_again_and_catch_up(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_all_workers_are_killed_at_once(tmp_path: Path) -> None:
+def test_a_run_survives_the_killing_of_all_workers_at_once(tmp_path: Path) -> None:
     with RealRun(tmp_path / "run", MANY) as run:
         run.until(lambda: run.steps >= 2)
         for worker in (1, 2, 3):
@@ -112,7 +112,7 @@ def test_a_replay_of_real_time_is_refused_in_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_hub_that_is_killed_leaves_nobody_behind(tmp_path: Path) -> None:
+def test_a_killed_hub_leaves_no_process_behind(tmp_path: Path) -> None:
     with RealRun(tmp_path / "run", MANY) as run:
         run.until(lambda: run.steps >= 2)
         run.process.kill()
@@ -120,7 +120,7 @@ def test_a_hub_that_is_killed_leaves_nobody_behind(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
+def test_a_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -131,7 +131,7 @@ def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
     assert f"port 127.0.0.1:{port} cannot be had" in err and "Traceback" not in err
 
 
-def test_more_workers_than_replicas_is_one_line(tmp_path: Path) -> None:
+def test_more_workers_than_replicas_give_a_one_line_error(tmp_path: Path) -> None:
     ran = CliRunner().invoke(
         main,
         [
@@ -151,7 +151,7 @@ def test_more_workers_than_replicas_is_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_that_fails_before_it_has_met_the_others_is_one_line(tmp_path: Path) -> None:
+def test_a_worker_that_fails_before_the_rendezvous_gives_a_one_line_error(tmp_path: Path) -> None:
     """With its reason: what it wrote of that goes with the run directory, for nothing was run."""
     (tmp_path / "sitecustomize.py").write_text(
         "import resource, sys\n"

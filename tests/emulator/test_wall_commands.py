@@ -28,7 +28,7 @@ def carried(envelope, field):
     return set(get_args(get_type_hints(envelope)[field]))
 
 
-def test_no_command_or_message_is_missing():
+def test_every_command_and_message_type_can_be_encoded():
     commands, reports = carried(w.HubCommand, "command"), carried(w.HostReport, "report")
     assert (commands, reports) == (set(hosts.HEAR), set(launcher.HEAR))
     assert commands | reports == kinds(c, c.HubMessage) == set(get_args(packets.AnyHubMessage))

@@ -1,4 +1,4 @@
-"""A worker that stands still until too much waits for it is replaced: it knows nothing of that."""
+"""Tests that a stalled worker is replaced when too many messages are queued for it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def packed(side: Any, other: int, monkeypatch: pytest.MonkeyPatch) -> None:
     side._hear(link, None)
 
 
-def test_a_worker_tells_the_hub_and_does_not_wait_for_the_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_reports_a_stuck_peer_to_the_hub_instead_of_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     side, connected = WorkerSide(1, 0, 1.0, 2, None), []
     side.job, side.where = SimpleNamespace(processes={}), {3: 2}  # type: ignore[assignment]
     monkeypatch.setattr(side, "connect", lambda *which: connected.append(which))
@@ -32,7 +32,7 @@ def test_a_worker_tells_the_hub_and_does_not_wait_for_the_other_one(monkeypatch:
     assert side._out == {0: [w.Stuck(0.0, 2)]} and not connected
 
 
-def test_the_hub_puts_another_worker_in_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hub_replaces_a_stuck_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[tuple[int, tuple[int, ...]]] = []
     buried: list[int] = []
 

@@ -12,7 +12,7 @@ from faultinject.vocabulary import Crash, Partition, StoreAway
 SHAPE = JobShape(replicas=3, ranks_per_replica=2)
 
 
-def test_faults_by_time_come_in_order_and_once():
+def test_timed_faults_fall_due_in_order_and_once():
     late, early = Crash(rank=(0, 0), at=9.0), Crash(rank=(1, 0), at=2.0)
     same = Crash(rank=(2, 0), at=2.0)
     agenda = Agenda(Schedule(faults=(late, early, same)))
@@ -42,7 +42,7 @@ def test_a_replica_that_was_away_in_that_step_is_hit_in_a_later_one():
     assert Agenda(Schedule(faults=(fault,))).at_phase(1, 7, Phase.JOIN) == (fault,)
 
 
-def test_a_fault_without_a_replica_waits_for_any():
+def test_a_fault_without_a_replica_strikes_the_first_that_reaches_its_phase():
     away = StoreAway(duration=1.0, step=3, phase=Phase.COMMIT)
     split = Partition(groups=((0,), (1,)), duration=1.0, step=3, phase=Phase.COMMIT)
     agenda = Agenda(Schedule(faults=(away, split)))

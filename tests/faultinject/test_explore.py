@@ -1,4 +1,4 @@
-"""Exhaustive exploration of small jobs, and whether it finds what was planted."""
+"""Explores small jobs exhaustively, and tests that planted bugs are found."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_lost_answer_at_any_moment_is_clean():
     assert report.complete
 
 
-def test_a_returning_replica_is_clean_as_far_as_looked():
+def test_a_returning_replica_has_no_violation_within_the_explored_bound():
     report = explore(
         Bounds(start="returning", rounds=1, crashes=0, lost_answers=0, timers=0, max_states=10_000)
     )
@@ -59,7 +59,7 @@ def test_a_returning_replica_is_clean_as_far_as_looked():
 @pytest.mark.parametrize(
     "shape", [{"replicas": 3}, {"ranks": 2}, {"mode": "zeros", "start": "returning"}], ids=str
 )
-def test_other_shapes_are_clean_as_far_as_looked(shape):
+def test_other_job_shapes_have_no_violation_within_the_explored_bound(shape):
     report = explore(Bounds(**shape, rounds=1, crashes=1, lost_answers=0, timers=1, max_states=5000))
     assert report.violation is None, report.text()
     assert report.states >= 5000
@@ -97,7 +97,7 @@ def _quiet_answer(world, job):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_rows_go_where_worlds_go(seed):
+def test_the_compact_row_encoding_follows_the_same_moves_as_full_worlds(seed):
     rng, bounds = random.Random(seed), Bounds(rounds=1, timers=1000)
     job, world = Job(bounds), start_world(bounds)
     row = job.row(world)
@@ -118,7 +118,7 @@ def test_rows_go_where_worlds_go(seed):
         assert under_way == sum(len(queue) for queue in world.links.values())
 
 
-def test_what_is_remembered_is_never_modified():
+def test_interned_states_are_never_modified():
     search = Search(Bounds(crashes=1, timers=1, max_states=3000))
     search.run(None)
     nodes = search.job.nodes
@@ -129,14 +129,14 @@ def test_what_is_remembered_is_never_modified():
 # -- keys --------------------------------------------------------------------------------------------
 
 
-def test_reasons_are_for_people_alone():
+def test_state_keys_ignore_the_text_of_error_reasons():
     votes = [m.Vote(2, False, (), ErrorReport(ErrorClass.PEER_LOST, text, (1,))) for text in ("lost", "late")]
     assert key(votes[0]) == key(votes[1])
     assert key(votes[0]) != key(m.Vote(2, False, (), ErrorReport(ErrorClass.PEER_LOST, "lost", (0,))))
     assert key(votes[0]) != key(m.Vote(2, False, (), None))
 
 
-def test_keys_tell_kinds_of_things_apart():
+def test_state_keys_distinguish_message_types_with_equal_fields():
     assert key(m.Ack(2, 1, 1)) != key(m.Join(2, 1, 1))
     assert key(s.PutDone(True)) != key(s.Renewed(True))
 
@@ -273,12 +273,12 @@ def test_the_command_has_help():
         (["--start", "returning", "--min-replicas", "2"], "leave out --min-replicas 2, or take another"),
     ],
 )
-def test_bad_bounds_are_one_line(arguments, told):
+def test_bad_bounds_give_a_one_line_error(arguments, told):
     done = _command(*arguments)
     assert done.exit_code == 2 and told in done.stderr and done.stderr.count("\n") == 1
 
 
-def test_ctrl_c_leaves_what_was_seen(monkeypatch):
+def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
     def stop(depth, states, layer):
         if states > 20:
             raise KeyboardInterrupt

@@ -36,7 +36,7 @@ def test_an_early_close_in_every_order_is_clean():
     ],
     ids=str,
 )
-def test_every_kind_of_move_is_clean_as_far_as_looked(more):
+def test_every_kind_of_move_has_no_violation_within_the_explored_bound(more):
     report = explore(bounds(**more, max_states=1500))
     assert report.violation is None, report.text()
     assert report.states >= 1500
@@ -67,7 +67,7 @@ def test_one_seed_gives_the_same_orders():
 # -- what they found -----------------------------------------------------------------------------------
 
 
-def test_a_change_made_for_a_head_that_is_lost_is_not_taken(monkeypatch):
+def test_exploration_catches_a_store_that_accepts_a_cas_for_a_lost_head(monkeypatch):
     """Taken by its number alone, it would write into a store that was suspended."""
     job = bounds(losses=1, older=2, rounds=1, max_states=2000)
     monkeypatch.setattr(register, "follows", lambda head, stands: True)
@@ -75,7 +75,7 @@ def test_a_change_made_for_a_head_that_is_lost_is_not_taken(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_read_that_the_watch_overtook_is_believed_of_all_else(monkeypatch):
+def test_exploration_catches_a_client_that_discards_a_read_overtaken_by_the_watch(monkeypatch):
     """Thrown away, it would leave a leader that begins while others write without what it has not seen."""
     job = bounds(crashes=1, restarts=1, lapses=1, partitions=1, timers=1, rounds=3, max_states=4000)
     take = StoreClient._take

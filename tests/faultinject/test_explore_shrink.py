@@ -14,7 +14,7 @@ CYCLE = Bounds(shrinks=1, pace="quickest-first", rounds=6, crashes=0, lost_answe
 
 
 @pytest.mark.slow
-def test_the_explored_rounds_cover_commits_of_the_shrunk_life_and_of_the_next():
+def test_the_exploration_covers_commits_of_the_shrunk_incarnation_and_the_next():
     search = Search(CYCLE)
     assert search.run(None), search.violation.text()
     heads = (search.job.registers.table[number].head for number in range(1, len(search.job.registers.table)))
@@ -25,7 +25,7 @@ def test_the_explored_rounds_cover_commits_of_the_shrunk_life_and_of_the_next():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", ["elastic", "constant"])
-def test_shrinking_among_other_faults_in_any_order(batch):
+def test_shrinking_among_other_faults_is_safe_in_any_event_order(batch):
     report = walk(Bounds(ranks=2, shrinks=2, rounds=12, restarts=1, batch=batch), 15, 0)
     assert report.complete, report.text()
 
@@ -39,6 +39,6 @@ def test_shrinking_among_other_faults_in_any_order(batch):
         (Leader, "_may_grow", lambda self, head: self._grow_after is not None, "exits to grow, but round"),
     ],
 )
-def test_a_rule_that_is_removed_is_found(monkeypatch, owner, name, mutant, violated):
+def test_removing_a_shrink_rule_causes_a_violation(monkeypatch, owner, name, mutant, violated):
     monkeypatch.setattr(owner, name, mutant)
     assert violated in explore(msgspec.structs.replace(CYCLE, liveness_every=100)).violation.invariant

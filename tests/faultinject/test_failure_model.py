@@ -39,7 +39,7 @@ MANY = draw(SHAPE, horizon_seconds=6_000_000, mtbf_seconds=300, seed=7)  # about
 NAMED = [fault for fault in MANY.faults if fault.cause]
 
 
-def test_the_table_is_whole():
+def test_the_table_of_failure_causes_is_complete():
     assert sum(cause.percent for cause in CAUSES) == pytest.approx(100.0)
     assert len({cause.name for cause in CAUSES}) == 11
     for cause in CAUSES:
@@ -55,11 +55,11 @@ def test_causes_come_as_often_as_published():
         assert share == pytest.approx(cause.percent, rel=0.1), cause.name
 
 
-def test_a_count_has_every_cause_even_if_unseen():
+def test_cause_counts_include_causes_that_never_occurred():
     assert set(causes_seen([]).values()) == {0}
 
 
-def test_what_causes_do():
+def test_each_cause_produces_its_expected_fault_kinds():
     kinds = {cause.name: Counter[str]() for cause in CAUSES}
     for fault in NAMED:
         kinds[fault.cause][kind_of(fault)] += 1
@@ -106,7 +106,7 @@ def test_a_weibull_shape_changes_the_spread_and_not_the_mean():
     assert pstdev(gaps) == pytest.approx(0.5227 * 300, rel=0.05)
 
 
-def test_every_replica_is_hit_alike():
+def test_every_replica_is_hit_equally_often():
     hits = Counter(replica_of(fault) for fault in NAMED)
     assert sorted(hits) == list(range(12))
     assert all(count == pytest.approx(len(NAMED) / 12, rel=0.1) for count in hits.values())
@@ -123,13 +123,13 @@ def test_the_default_mtbf_is_scaled_and_has_a_floor():
     assert draw(big, horizon_seconds=1e6, seed=1) == draw(big, horizon_seconds=1e6, seed=1, mtbf_seconds=1080)
 
 
-def test_a_longer_horizon_only_adds_and_a_seed_decides():
+def test_a_longer_horizon_only_appends_faults_for_the_same_seed():
     short = draw(SHAPE, horizon_seconds=10_000, mtbf_seconds=300, seed=7).faults
     assert short and short == MANY.faults[: len(short)]
     assert draw(SHAPE, horizon_seconds=10_000, mtbf_seconds=300, seed=8).faults != short
 
 
-def test_what_is_drawn_is_a_valid_schedule():
+def test_drawn_faults_form_a_valid_schedule():
     drawn = draw(JobShape(replicas=2, ranks_per_replica=3), horizon_seconds=1e6, mtbf_seconds=500, seed=3)
     assert len(drawn.faults) > 1000
     assert loads(dumps(drawn)) == drawn
@@ -159,13 +159,13 @@ def test_what_is_drawn_is_a_valid_schedule():
         ),
     ],
 )
-def test_arguments_that_make_no_sense_are_refused(arguments, line):
+def test_invalid_arguments_are_refused(arguments, line):
     with pytest.raises(ScheduleError) as caught:
         draw(SHAPE, **{"horizon_seconds": 1000, "seed": 0, **arguments})
     assert str(caught.value) == line
 
 
-def test_the_seed_alone_decides_whatever_the_hash_seed():
+def test_drawn_faults_do_not_depend_on_the_hash_seed():
     code = (
         "from faultinject import *; s = JobShape(replicas=12, ranks_per_replica=64);"
         "print(dumps(draw(s, horizon_seconds=50000, mtbf_seconds=300, seed=5)));"
@@ -195,7 +195,7 @@ def test_the_seed_alone_decides_whatever_the_hash_seed():
         (131_072, 300.0),
     ],
 )
-def test_communicator_init_goes_through_the_published_sizes(ranks, seconds):
+def test_communicator_init_times_match_the_published_sizes(ranks, seconds):
     assert communicator_init_seconds(ranks) == pytest.approx(seconds)
 
 
@@ -224,7 +224,7 @@ def _share_below(gaps, seconds):
 
 
 @pytest.mark.parametrize("weibull_shape", [0.5, 1.0, 3.0])
-def test_gaps_are_distributed_as_they_should_be(weibull_shape):
+def test_gaps_between_failures_follow_the_requested_distribution(weibull_shape):
     """At five quantiles: seeded, so these bounds (some five standard errors) hold for ever or never."""
     patterns = Patterns(weibull_shape=weibull_shape)
     gaps = _gaps(draw(SHAPE, horizon_seconds=3e6, mtbf_seconds=300, seed=11, patterns=patterns).faults)
@@ -234,7 +234,7 @@ def test_gaps_are_distributed_as_they_should_be(weibull_shape):
         assert _share_below(gaps, at) == pytest.approx(quantile, abs=0.025)
 
 
-def test_components_fail_by_themselves_at_the_published_shares():
+def test_components_fail_independently_at_the_published_shares():
     """Units that are renewed begin new together, so shapes below 1 give more failures at first."""
     plain = Patterns(per_component=True, weibull_shape=1.0)
     faults = draw(SHAPE, horizon_seconds=6e6, mtbf_seconds=300, seed=7, patterns=plain).faults
@@ -275,7 +275,7 @@ def test_a_share_of_bursts_takes_racks_and_buildings():
     assert len(ranks_of(buildings[0], shape)) == 3 * 64 and len(ranks_of(racks[0], shape)) == 16
 
 
-def test_repeat_offenders_are_a_few_hosts_that_have_their_share():
+def test_a_few_repeat_offenders_get_their_share_of_failures():
     patterns = Patterns(offenders=3, offender_share=0.5)
     faults = draw(SHAPE, horizon_seconds=3e6, mtbf_seconds=300, seed=7, patterns=patterns).faults
     hosts = Counter(host_of(rank) for f in faults if f.cause for rank in ranks_of(f, SHAPE)[:1])

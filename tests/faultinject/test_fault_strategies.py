@@ -1,4 +1,5 @@
-"""What the strategies draw is valid, covers the vocabulary, and leaves a healthy core."""
+"""Tests that Hypothesis strategies draw valid schedules, cover every fault kind, and leave enough replicas
+healthy."""
 
 from __future__ import annotations
 
@@ -117,5 +118,5 @@ BUDGET = [  # 4 replicas of which 2 must stay
 
 
 @pytest.mark.parametrize(("name", "some", "fits"), BUDGET, ids=[row[0] for row in BUDGET])
-def test_the_budget(name, some, fits):
+def test_fits_budget_accepts_only_faults_that_leave_enough_replicas(name, some, fits):
     assert fits_budget(some, SHAPE) is fits

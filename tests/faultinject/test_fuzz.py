@@ -1,4 +1,4 @@
-"""Drawing the cases of a campaign, and making one small: what must hold before anything is run."""
+"""Tests how the cases of a fuzz campaign are drawn and shrunk, without running them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_case_is_a_function_of_seed_and_number(cases):
     assert draw_case(12, 0) != cases[0] and cases[0].faults != cases[1].faults
 
 
-def test_every_case_is_valid_and_promised(cases):
+def test_every_drawn_case_is_valid_and_covered_by_the_guarantees(cases):
     for case in cases:
         check(case.schedule, case.shape)
         assert case.faults and is_promised(case.faults, case.shape), case
@@ -53,7 +53,7 @@ def test_every_kind_phase_and_choice_is_drawn(cases):
     assert {case.job["catch_up"] for case in cases} == {"tap", "zeros"}
 
 
-def test_a_case_has_only_some_kinds(cases):
+def test_a_case_uses_only_a_subset_of_the_fault_kinds(cases):
     """Swarm: some cases have many faults of one kind or two; of an even mixture less than one would."""
     longest = [case for case in cases if len(case.faults) >= 4]
     assert sum(len({kind_of(fault) for fault in case.faults}) <= 2 for case in longest) >= 5
@@ -92,12 +92,12 @@ PROMISED = {
 
 
 @pytest.mark.parametrize("why", NOT_PROMISED)
-def test_what_is_not_promised_is_refused(why):
+def test_schedules_outside_the_guarantees_are_rejected(why):
     assert not is_promised(NOT_PROMISED[why], THREE)
 
 
 @pytest.mark.parametrize("why", PROMISED)
-def test_what_is_promised_is_taken(why):
+def test_schedules_within_the_guarantees_are_accepted(why):
     assert is_promised(PROMISED[why], THREE)
 
 
@@ -108,7 +108,7 @@ def a_case(faults):
 ROOMY = {**draw_case(0, 0).job, "replicas": 4, "ranks_per_replica": 5, "min_replicas": 3, "steps": 20}
 
 
-def test_shrinking_leaves_what_the_failure_needs():
+def test_shrinking_keeps_the_faults_that_the_failure_needs():
     faults = [Pause(at=17.3, replica=n, duration=100.0) for n in range(4)]
     faults.insert(2, Crash(at=33.125, rank=(1, 2)))
     small = shrink(a_case(faults), lambda case: any(isinstance(fault, Crash) for fault in case.faults))
@@ -117,7 +117,7 @@ def test_shrinking_leaves_what_the_failure_needs():
     assert small.job["ranks_per_replica"] == 3, "the rank that is hit must be there"
 
 
-def test_shrinking_asks_only_what_is_valid_promised_and_so_many_times():
+def test_shrinking_tries_only_valid_covered_cases_and_a_bounded_number():
     asked = []
 
     def fails(case: Case) -> bool:

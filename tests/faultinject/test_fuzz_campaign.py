@@ -1,4 +1,4 @@
-"""Campaigns: a slice of one against the protocol as it is, and against one that is bent."""
+"""Runs short fuzz campaigns against the real protocol, and against one with a planted bug."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def fuzz(*args):
 
 
 @pytest.mark.slow
-def test_a_slice_of_a_campaign_finds_nothing():
+def test_a_short_campaign_finds_no_failure_in_the_real_protocol():
     found = list(verdicts(SEED, 1, SLICE, None))
     assert [v.number for v in found] == list(range(SLICE))
     assert [(v.number, v.labels, v.details) for v in found if v.labels] == []
@@ -48,18 +48,18 @@ def same(verdict):
 
 
 @pytest.mark.slow
-def test_two_processes_find_what_one_finds():
+def test_a_campaign_finds_the_same_with_two_processes_as_with_one():
     one, two = (list(verdicts(SEED, jobs, 20, None)) for jobs in (1, 2))
     assert [same(v) for v in one] == [same(v) for v in two]
 
 
-def test_a_cluster_finds_what_one_process_finds():
+def test_a_campaign_finds_the_same_on_a_ray_cluster_as_in_one_process():
     pytest.importorskip("ray", reason="the extra ray is not installed")
     local, cluster = (list(verdicts(SEED, 2, 20, None, engine)) for engine in ("local", "ray"))
     assert [same(v) for v in local] == [same(v) for v in cluster]
 
 
-def test_a_missing_ray_is_one_line(tmp_path, monkeypatch):
+def test_missing_ray_gives_a_one_line_error(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     result = fuzz("--engine", "ray", "--schedules", 1, "--out", tmp_path / "mine", "--quiet")
     assert result.exit_code == 2 and "Ray is not installed" in result.stderr
@@ -71,7 +71,7 @@ def test_a_campaign_ends_when_its_time_is_over():
 
 
 @pytest.mark.slow
-def test_the_planted_fault_is_found_and_made_small():
+def test_a_planted_bug_is_found_and_its_case_is_shrunk():
     """With the cursors of a rollback taken from the head, few of the faults and little of the job matter."""
     drawn = draw_case(0, SMALL)
     with mutants.cursor_in_the_head():
@@ -110,7 +110,7 @@ def test_a_failure_is_written_so_that_it_can_be_run_again(tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-def test_an_assertion_and_a_job_that_stands_still_are_failures(monkeypatch):
+def test_an_assertion_and_a_stalled_job_count_as_failures(monkeypatch):
     case = draw_case(0, 0)
     short = msgspec.structs.replace(case, job={**case.job, "steps": 10**6, "max_virtual_hours": 0.2})
     assert judge(short).labels == (STUCK,)
@@ -127,7 +127,7 @@ def test_a_case_that_never_ends_is_reported():
 
 
 @pytest.mark.slow
-def test_json_and_the_report_say_the_same(tmp_path):
+def test_the_json_output_equals_the_written_report(tmp_path):
     result = fuzz("--schedules", 3, "--seed", 5, "--json", "--out", tmp_path / "mine")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
@@ -154,7 +154,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("args, told", BAD, ids=lambda value: " ".join(value) if type(value) is list else "")
-def test_bad_input_is_one_line(args, told, tmp_path, monkeypatch):
+def test_bad_input_gives_a_one_line_error(args, told, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").write_text("")
     (tmp_path / "mine").mkdir()
@@ -181,7 +181,7 @@ def test_ctrl_c_leaves_a_report(tmp_path):
     assert found["interrupted"] and found["schedules"] > 0
 
 
-def test_drawn_json_is_the_case_as_it_was_drawn(tmp_path):
+def test_drawn_json_holds_the_case_before_shrinking(tmp_path):
     case = msgspec.structs.replace(draw_case(0, 1), faults=(NanGradient(at=1.0, rank=(0, 0)),))
     command.write_failure(tmp_path, 0, draw_case(0, 1), case)
     assert faultinject.load(tmp_path / "schedule.json").faults == case.faults
@@ -189,7 +189,7 @@ def test_drawn_json_is_the_case_as_it_was_drawn(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b'{"backends": [], "checks": [], "format": 1}', b"[]", b"", b"\xff"])
-def test_the_report_of_something_else_is_not_replaced(tmp_path, content):
+def test_an_unrelated_report_file_is_not_replaced(tmp_path, content):
     (tmp_path / "report.json").write_bytes(content)
     result = fuzz("--schedules", "1", "--out", str(tmp_path))
     assert result.exit_code == 2 and "holds no earlier campaign" in result.stderr

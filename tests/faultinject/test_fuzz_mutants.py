@@ -36,7 +36,7 @@ def test_every_mutant_fits_the_sources_and_can_be_compiled():
 
 
 @pytest.mark.parametrize("take, times", [("this is nowhere", 0), ("import", 9)])
-def test_a_snippet_that_is_gone_is_refused(take, times, monkeypatch):
+def test_a_mutant_whose_source_snippet_is_gone_is_refused(take, times, monkeypatch):
     stale = Mutant("stale", "3.2", "", (Edit("ftruntime/protocol/blame.py", take, ""),))
     with pytest.raises(
         StaleMutant, match=f"stale: ftruntime/protocol/blame.py has '{take}' .+ times, not once"
@@ -47,14 +47,14 @@ def test_a_snippet_that_is_gone_is_refused(take, times, monkeypatch):
     assert result.exit_code == 2 and result.stderr.count("\n") == 1 and "fix the table" in result.stderr
 
 
-def test_a_mutant_is_not_hunted_where_the_protocol_is_loaded_already():
+def test_a_mutant_is_refused_in_a_process_that_has_loaded_the_protocol():
     importlib.import_module("ftruntime.protocol.recovery")
     with pytest.raises(AssertionError, match="imported already"):
         hunt("cursors-of-the-head", 0, 1, 0)
 
 
 @pytest.mark.slow
-def test_one_is_caught_and_one_outlives_a_few_cases():
+def test_a_short_hunt_catches_one_mutant_and_misses_another():
     only = ("--only", "cursors-of-the-head", "--only", "rebuilt-without-all")
     result = run(*only, "--schedules", 14, "--states", 0, "--json")
     assert result.exit_code == 1, result.output
@@ -75,7 +75,7 @@ def test_one_is_caught_and_one_outlives_a_few_cases():
 
 
 @pytest.mark.slow
-def test_what_no_schedule_catches_an_exploration_does():
+def test_exploration_catches_a_mutant_that_no_schedule_catches():
     result = run("--only", "promises-on-reading", "--schedules", 1, "--json")
     assert result.exit_code == 0, result.output
     (row,) = json.loads(result.stdout)["mutants"]
@@ -84,7 +84,7 @@ def test_what_no_schedule_catches_an_exploration_does():
 
 
 @pytest.mark.slow
-def test_a_job_that_never_comes_to_the_start_of_its_exploration_has_caught_the_mutant():
+def test_a_mutant_that_prevents_the_explorations_start_counts_as_caught():
     result = run("--only", "leases-are-ignored", "--schedules", 1, "--states", 300, "--json")
     assert result.exit_code == 0, result.output
     (row,) = json.loads(result.stdout)["mutants"]
@@ -92,7 +92,7 @@ def test_a_job_that_never_comes_to_the_start_of_its_exploration_has_caught_the_m
 
 
 @pytest.mark.slow
-def test_explorations_that_fail_without_a_mutant_have_caught_none(monkeypatch):
+def test_explorations_that_also_fail_without_a_mutant_catch_none(monkeypatch):
     answers = {300: (1, "it breaks")}  # by the states that are asked for: what another process can be sent
     monkeypatch.setattr("fthsdp.mutants.explored.caught_by_exploring", answers.get)
     result = run("--only", "leases-are-ignored", "--schedules", 1, "--states", 300, "-q")
@@ -101,7 +101,7 @@ def test_explorations_that_fail_without_a_mutant_have_caught_none(monkeypatch):
 
 
 @pytest.mark.slow
-def test_all_caught_is_0():
+def test_the_command_exits_with_0_when_all_mutants_are_caught():
     result = run(
         "--only", "rollback-off-the-record", "--only", "cursors-of-the-head", "--schedules", 60, "--jobs", 2
     )
@@ -119,7 +119,7 @@ def test_all_caught_is_0():
         (["--only", "nothing"], "no mutant 'nothing'; there are: "),
     ],
 )
-def test_bad_input_is_one_line(args, told):
+def test_bad_input_gives_a_one_line_error(args, told):
     result = run(*args)
     assert result.exit_code == 2 and told in result.stderr and result.stderr.count("\n") == 1
 
@@ -128,7 +128,7 @@ def test_a_mutant_is_plain_data():
     assert msgspec.json.decode(msgspec.json.encode(mutants()), type=tuple[Mutant, ...]) == mutants()
 
 
-def test_who_is_guarded_twice_is_told_from_a_survivor():
+def test_a_doubly_guarded_mutant_is_distinguished_from_a_survivor():
     both, one, other = (
         Mutant(n, "3.2", "r", (), t) for n, t in (("both", ""), ("one", "both"), ("other", ""))
     )
@@ -139,13 +139,13 @@ def test_who_is_guarded_twice_is_told_from_a_survivor():
     assert "1 of 3 are caught; 1 are guarded twice" in said and "| **survived** |" in said
 
 
-def test_whoever_is_guarded_twice_names_a_mutant():
+def test_every_doubly_guarded_mutant_names_an_existing_partner():
     names = {mutant.name for mutant in mutants()}
     assert {mutant.together for mutant in mutants()} - {""} <= names
 
 
 @pytest.mark.slow
-def test_only_schedules_that_come_to_a_difference_are_run():
+def test_only_schedules_that_reach_the_mutated_code_are_run():
     """Four mutants are enough to look for those first; what is found is what running all would find."""
     alone = {"one-stream-for-two": 1, "cursors-moved-by-a-close": 3, "zeros-are-counted": 4}
     only = [word for name in (*alone, "sent-beyond-the-window") for word in ("--only", name)]
@@ -155,7 +155,7 @@ def test_only_schedules_that_come_to_a_difference_are_run():
     assert 0 < rows["zeros-are-counted"]["differed"] < rows["one-stream-for-two"]["differed"] <= 17
 
 
-def test_an_edit_differs_where_its_value_does():
+def test_an_edit_counts_as_reached_where_its_value_differs():
     """A condition is compared; an assertion that goes makes no difference; the rest counts when it is
     reached."""
     by_name = {mutant.name: mutant for mutant in mutants()}
@@ -172,7 +172,7 @@ def test_an_edit_differs_where_its_value_does():
 
 
 @pytest.mark.slow
-def test_probes_change_nothing():
+def test_probes_do_not_change_a_run():
     program = (
         "from fthsdp.mutants.noticing import could_notice; from fthsdp.mutants.table import mutants;"
         "found = could_notice(mutants(), 0, range(3));"

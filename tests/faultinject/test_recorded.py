@@ -1,4 +1,4 @@
-"""Failures that happened become failures of a job; and hosts that stand by may run out."""
+"""Tests how recorded failures become the faults of a job, and how spare hosts run out."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def _events(tmp_path, text):
     return read_events(tmp_path / "record")
 
 
-def test_a_table_is_read_in_order_of_time(tmp_path):
+def test_a_failure_table_is_sorted_by_time(tmp_path):
     found = _events(tmp_path, CSV)
     assert found == (Event(0, 0, "reboot"), Event(600, 1, "HBM3 memory"), Event(1800, 1, "fan"))
     assert gap_seconds(found) == 900
 
 
-def test_of_slurm_only_what_interrupts_is_taken(tmp_path):
+def test_only_interrupting_jobs_are_taken_from_slurm_records(tmp_path):
     assert _events(tmp_path, SACCT) == (Event(0, 0, "kernel"), Event(7200, 1, "software"))
 
 
@@ -60,12 +60,12 @@ def test_a_mistake_is_named_with_its_line(tmp_path, text, said):
     assert said in str(raised.value)
 
 
-def test_a_file_that_is_not_there(tmp_path):
+def test_a_missing_file_is_refused(tmp_path):
     with pytest.raises(ScheduleError, match="cannot be read"):
         read_events(tmp_path / "none")
 
 
-def test_a_record_strikes_the_same_host_again_and_begins_anew_at_its_end(tmp_path):
+def test_a_replayed_record_hits_the_same_host_again_and_wraps_around(tmp_path):
     faults = list(islice(replayed(_events(tmp_path, CSV), SHAPE, seed=0), 5))
     assert [interruption[-1].at for interruption in faults] == [0, 600, 1800, 2700, 3300]
     assert isinstance(faults[0][0], LauncherDelay) and faults[0][1].host[0] == 0  # a reboot
@@ -74,13 +74,13 @@ def test_a_record_strikes_the_same_host_again_and_begins_anew_at_its_end(tmp_pat
     assert faults[2] == (Crash(host=(1, struck[1] // 8), at=1800, cause="fan"),)
 
 
-def test_it_can_begin_in_the_middle(tmp_path):
+def test_a_replayed_record_can_start_in_the_middle(tmp_path):
     events = _events(tmp_path, CSV)
     assert next(replayed(events, SHAPE, seed=0, begin=700))[0].at == 1100
     assert next(replayed(events, SHAPE, seed=0, begin=2700 * 5 + 601))[0].at == 1199
 
 
-def test_one_failure_says_nothing_of_how_often():
+def test_a_single_failure_gives_no_failure_rate():
     with pytest.raises(ScheduleError, match="two failures"):
         gap_seconds((Event(0, 0, "fan"),))
 
@@ -89,7 +89,7 @@ def _broke(at, cause="PCIe device"):
     return (Crash(rank=(1, 3), at=at, cause=cause),)
 
 
-def test_who_finds_no_spare_host_waits_for_a_repair():
+def test_a_replica_without_a_spare_host_waits_for_a_repair():
     struck = [_broke(10.0), _broke(20.0), _broke(500.0)]
     assert list(with_spares(struck, 1, 100.0)) == [
         _broke(10.0),
@@ -98,7 +98,7 @@ def test_who_finds_no_spare_host_waits_for_a_repair():
     ]
 
 
-def test_what_breaks_no_host_needs_none():
+def test_a_failure_that_breaks_no_host_needs_no_spare():
     struck = [_broke(10.0, "software"), (Pause(rank=(0, 0), duration=5.0, at=20.0),), _broke(30.0)]
     assert list(with_spares(struck, 1, 100.0)) == struck
 

@@ -1,4 +1,5 @@
-"""Failures as people, spreadsheets and tools write them down: read right, or refused with the cause."""
+"""Tests failure records as people, spreadsheets and tools write them. Each is read correctly or refused with
+the cause."""
 
 from __future__ import annotations
 
@@ -79,14 +80,14 @@ def _read(tmp_path, text, times=""):
 
 
 @pytest.mark.parametrize("name", SAME)
-def test_the_same_failures_in_another_form(tmp_path, name):
+def test_different_file_formats_give_the_same_failures(tmp_path, name):
     events, found = _read(tmp_path, SAME[name])
     assert (found.failures, found.hosts) == (3, 3)
     assert gap_seconds(events) == pytest.approx(3600, abs=0.1)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_any_encoding_will_do(tmp_path, encoding):
+def test_a_record_is_read_in_any_common_text_encoding(tmp_path, encoding):
     text = "Zeit,time,host,cause\r\n-,0,knöt,Lüfter\r\n-,3600,b,fan\r\n"
     events, found = _read(tmp_path, text.encode(encoding))
     assert len(events) == 2 and "Lüfter" in found.unknown
@@ -107,19 +108,19 @@ def test_any_encoding_will_do(tmp_path, encoding):
         ('{"jobs": [', "is no JSON"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_read_rightly_is_refused_with_the_cause(tmp_path, text, said):
+def test_an_ambiguous_or_malformed_record_is_refused_with_the_cause(tmp_path, text, said):
     with pytest.raises(ScheduleError) as raised:
         _read(tmp_path, text)
     assert said in str(raised.value) and "\n" not in str(raised.value)
 
 
-def test_a_person_can_say_what_a_column_means(tmp_path):
+def test_the_user_can_state_the_meaning_of_an_ambiguous_column(tmp_path):
     assert gap_seconds(_read(tmp_path, OPEN, "day first")[0]) == 86_400
     assert gap_seconds(_read(tmp_path, OPEN, "month first")[0]) == pytest.approx(29.5 * 86_400)
     assert gap_seconds(_read(tmp_path, "time,host,cause\n46053,a,x\n46054,b,x", "days")[0]) == 86_400
 
 
-def test_causes_are_known_in_other_words():
+def test_causes_are_recognised_by_their_synonyms():
     told = {
         "GPU memory error (XID 63)": "HBM3 memory", "NVRM: Xid (PCI:0000:10:1c): 79, pid=1": "PCIe device",
         "Uncorrectable ECC": "HBM3 memory", "kernel panic": "kernel", "IB link flap": "network",

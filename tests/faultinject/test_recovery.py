@@ -1,4 +1,4 @@
-"""The published figures come out of the cost models, each within a tenth."""
+"""Tests that the cost models reproduce the published figures, each within 10 %."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MTBF, WARM = 18 * 60.0, 600.0
 
 
 @pytest.mark.parametrize("gpus, seconds", [(16_384, 200), (22_528, 300), (65_536, 600), (98_304, 900)])
-def test_cold_recovery_of_a_whole_job(gpus, seconds):
+def test_cold_recovery_of_a_whole_job_takes_the_published_time(gpus, seconds):
     assert recovery(gpus, cold=True).seconds == pytest.approx(seconds, rel=0.1)
 
 
@@ -21,7 +21,7 @@ def test_warm_recovery_takes_ten_minutes_at_the_largest_size():
     assert found.communicator_init == 200 and 20 <= found.allocation <= 40 and 120 <= found.first_step <= 240
 
 
-def test_effective_training_time_as_published():
+def test_effective_training_time_matches_the_published_figure():
     assert synchronous_share(MTBF, recovery(98_304, cold=False).seconds) == pytest.approx(0.44, rel=0.1)
     assert synchronous_share(MTBF, WARM) == pytest.approx(8 / 18, abs=0.01)
     assert (
@@ -36,7 +36,7 @@ def test_a_job_of_16k_gpus_trains_90_percent_as_published():
 
 
 @pytest.mark.parametrize("gap, restart, write", [(1080, 600, 30), (11_136, 212, 30), (600, 620, 5)])
-def test_no_other_interval_between_checkpoints_trains_more(gap, restart, write):
+def test_the_chosen_checkpoint_interval_is_optimal(gap, restart, write):
     best = synchronous_share(gap, restart, write)
     others = [synchronous_share(gap, restart, write, seconds) for seconds in range(10, 20_000, 10)]
     assert best == pytest.approx(max(others), abs=1e-3) and best >= max(others) - 1e-9
@@ -56,6 +56,6 @@ def test_a_restart_of_a_given_length_keeps_the_proportions_of_its_parts():
     )
 
 
-def test_no_job_has_no_gpu():
+def test_a_job_without_gpus_is_refused():
     with pytest.raises(ScheduleError, match="gpus: 0 does not fit"):
         recovery(0, cold=True)

@@ -96,7 +96,7 @@ def test_every_marked_rule_has_a_mutant_or_a_reason():
         assert len(named) == 1, f"{words!r} is named by {named}"
 
 
-def test_every_name_is_of_a_rule_and_of_a_mutant():
+def test_the_mapping_names_only_existing_rules_and_mutants():
     ends = marks()
     for key in (*MUTANTS, *WITHOUT):
         assert any(words.endswith(key) for words in ends), f"{key!r}: no rule ends so"

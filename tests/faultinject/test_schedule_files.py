@@ -1,4 +1,4 @@
-"""What is written is read back; what the page on schedules shows is true."""
+"""Tests that schedules are read back as written, and that the examples in the manual are valid."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SHAPE = JobShape(replicas=12, ranks_per_replica=64)
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example["kind"])
-def test_each_example_is_valid_and_comes_back_as_it_was(example):
+def test_each_example_fault_is_valid_and_survives_a_round_trip(example):
     schedule = loads(json.dumps({"schema": 1, "faults": [example]}), SHAPE)
     assert json.loads(dumps(schedule))["faults"] == [example]
 
@@ -44,7 +44,7 @@ def test_there_is_an_example_of_every_kind_in_order():
     assert list(dict.fromkeys(example["kind"] for example in EXAMPLES)) == list(KINDS)
 
 
-def test_whole_schedules_of_the_page_are_valid():
+def test_the_complete_schedules_in_the_manual_are_valid():
     wholes = [block for block in re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL) if '"schema"' in block]
     assert wholes
     for whole in wholes:
@@ -70,11 +70,11 @@ def test_a_file_is_read_back_as_it_was_written(tmp_path):
     )
 
 
-def test_no_faults_are_a_schedule():
+def test_a_schedule_may_have_no_faults():
     assert loads(dumps(Schedule())) == Schedule()
 
 
-def test_whom_a_fault_hits():
+def test_each_fault_hits_the_expected_ranks():
     small = JobShape(replicas=2, ranks_per_replica=12)
     hits = {
         Crash(rank=(1, 3), at=0.0): (1, [(1, 3)]),
@@ -89,18 +89,18 @@ def test_whom_a_fault_hits():
         assert list(ranks_of(fault, small)) == ranks
 
 
-def test_the_parts_of_a_shape():
+def test_a_job_shape_counts_its_ranks_and_hosts_and_locates_a_rank():
     shape = JobShape(replicas=3, ranks_per_replica=20)
     assert (shape.ranks, shape.hosts_per_replica) == (60, 3)
     assert [shape.rank_at(i) for i in (0, 19, 20, 59)] == [(0, 0), (0, 19), (1, 0), (2, 19)]
 
 
-def test_kinds_have_their_own_names():
+def test_fault_kinds_have_unique_names():
     assert len(KINDS) == len(get_args(AnyFault)) >= 48
     assert kind_of(StoreAway(duration=1.0, at=0.0)) == "store_away"
 
 
-def test_importing_the_package_brings_in_nothing_heavy():
+def test_importing_faultinject_loads_no_heavy_library():
     code = (
         "import sys, faultinject; print([m for m in ('torch', 'hypothesis', 'asyncio') if m in sys.modules])"
     )

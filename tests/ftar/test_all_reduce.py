@@ -42,7 +42,7 @@ def ring(request):
 @pytest.mark.parametrize(
     "dtype, item, count, slots", [("float32", 4, 2, 4), ("bfloat16", 2, 3, 2), ("float16", 2, 4, 8)]
 )
-def test_sums_are_the_reference_to_the_bit(ring, dtype, item, count, slots):
+def test_sums_equal_the_reference_bit_for_bit(ring, dtype, item, count, slots):
     members = ring(count, dtype, slots=slots, chunk_bytes=512, tile_bytes=1024, checked=count < 4)
     members.check(members.reduce(1, [item * elements for elements in UNEVEN]))
 
@@ -52,7 +52,7 @@ def test_sums_are_the_reference_to_the_bit(ring, dtype, item, count, slots):
     [pytest.param(InterpreterStream, 2, marks=pytest.mark.slow), (processor, 5)],
     ids=["kernel", "processor"],
 )
-def test_bfloat16_on_the_wire_rounds_once_a_member_and_spares_small_buckets(ring, stream, count):
+def test_bfloat16_on_the_wire_rounds_once_for_each_member_and_spares_small_buckets(ring, stream, count):
     members = ring(count, wire_dtype="bfloat16", chunk_bytes=8192, tile_bytes=4096, stream=stream)
     found = members.reduce(1, [4 * 20_000, 4 * 5])
     grads = torch.stack([own[0].view(torch.float32) for own in members.grads])
@@ -69,7 +69,7 @@ def test_bfloat16_on_the_wire_rounds_once_a_member_and_spares_small_buckets(ring
 
 
 @pytest.mark.parametrize("stream", [InterpreterStream, processor], ids=["kernel", "processor"])
-def test_who_contributes_nothing_has_the_sums_too(ring, stream):
+def test_a_member_that_contributes_zeros_gets_the_sums_too(ring, stream):
     members = ring(3, chunk_bytes=1024, tile_bytes=1024, stream=stream)
     for round, silent in enumerate([members.ids[1:2], members.ids[1:]], start=1):
         members.check(members.reduce(round, [4 * 700, 4], silent=silent))
@@ -78,7 +78,7 @@ def test_who_contributes_nothing_has_the_sums_too(ring, stream):
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype, item", [("float32", 4), ("bfloat16", 2), ("float16", 2)])
 @pytest.mark.parametrize("count, slots, checked", [(2, 4, True), (5, 1, False), (12, 3, True)])
-def test_the_processor_gives_the_same_bits(ring, dtype, item, count, slots, checked):
+def test_the_cpu_stream_gives_the_same_bits_as_the_kernel(ring, dtype, item, count, slots, checked):
     members = ring(count, dtype, slots=slots, chunk_bytes=512, checked=checked, stream=processor)
     sizes = [item * elements for elements in UNEVEN]
     for round in (1, 2):
@@ -86,13 +86,13 @@ def test_the_processor_gives_the_same_bits(ring, dtype, item, count, slots, chec
 
 
 @pytest.mark.parametrize("slots", [1, 2, 3, 8])
-def test_any_number_of_slots(ring, slots):
+def test_sums_are_correct_with_any_number_of_slots(ring, slots):
     members = ring(2, slots=slots, chunk_bytes=64, stream=processor)
     members.check(members.reduce(1, [4 * 500]))
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 7, 64])
-def test_up_to_64_chunks_a_partition(ring, chunks):
+def test_sums_are_correct_with_up_to_64_chunks_in_a_partition(ring, chunks):
     members = ring(2, chunk_bytes=16, slots=4, stream=processor)
     members.check(members.reduce(1, [2 * 16 * chunks]))
 
@@ -103,7 +103,7 @@ def test_two_thread_blocks_share_the_work(ring):
     members.check(members.reduce(1, [4 * 3000]))
 
 
-def test_one_member_alone_has_its_own_gradient(ring):
+def test_a_sole_members_sum_is_its_own_gradient(ring):
     members = ring(1)
     members.check(members.reduce(1, [4 * 10, 0, 4]))
     members.check(members.reduce(2, [4 * 10] * 34))
@@ -124,7 +124,7 @@ class Event:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_nothing_is_launched_before_the_device_has_come_so_far(ring, count):
+def test_no_kernel_is_launched_before_the_device_has_passed_its_event(ring, count):
     """Neither before the gradient is there nor before the memory of its sum is free: time-outs begin then."""
     sizes, happened = (64,), []
     members = ring(count, stream=processor)
@@ -150,7 +150,7 @@ def test_nothing_is_launched_before_the_device_has_come_so_far(ring, count):
         assert [what for who, what in happened if who == me] == ["free", "there", "launched"]
 
 
-def test_rounds_may_have_other_members(ring):
+def test_members_may_change_between_rounds(ring):
     members = ring(4, chunk_bytes=512, quiet=20.0, stream=processor)
     ids, sizes = members.ids, [4 * 900]
     for round, present in enumerate([ids, ids[1:], (ids[0], ids[2], ids[3]), ids[2:], ids], start=1):
@@ -171,7 +171,7 @@ class Allocations(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def test_nothing_is_allocated_once_it_is_warm(ring, monkeypatch):
+def test_nothing_is_allocated_after_the_first_round(ring, monkeypatch):
     """Also when a round fails, and slots are taken away from a member that stands still."""
     monkeypatch.setattr(Allocations, "made", [])
     members = ring(3, checked=True, stream=processor)

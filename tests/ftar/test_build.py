@@ -1,4 +1,4 @@
-"""The kernels compile for a GPU that is not here, and what comes out keeps the rules of the flags."""
+"""Compiles the kernels without a GPU, and checks that the generated code orders its accesses to the flags."""
 
 import json
 import os
@@ -19,13 +19,13 @@ def built():
 
 
 @pytest.mark.slow
-def test_512_threads_fit_and_nothing_is_spilled(built):
+def test_the_kernel_fits_512_threads_without_register_spills(built):
     assert [row["dtype"] for row in built] == ["float32", "bfloat16", "float16", "float32/bfloat16"]
     for row in built:
         assert row["registers"] <= 65536 // 512 and row["spilled"] == 0 and row["cubin_bytes"] > 0, row
 
 
-def test_flags_are_ordered_for_the_whole_system(built):
+def test_the_kernel_accesses_flags_with_system_scope_ordering(built):
     for row in built:
         ptx = row["ptx"]
         assert "fence.acq_rel.sys" in ptx, "data is read after TAIL"

@@ -1,4 +1,4 @@
-"""What a checksum must notice."""
+"""Tests which changes of a chunk its checksum must detect."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from ftruntime.ftar.device.checksum import checksum
 
 
 @given(st.data())
-def test_one_word_that_changes_is_noticed(data):
+def test_the_checksum_detects_a_changed_word(data):
     item = data.draw(st.sampled_from([2, 4]))
     chunk = np.frombuffer(data.draw(st.binary(min_size=item, max_size=64)), np.uint8)
     chunk = chunk[: len(chunk) // item * item].copy()
@@ -20,12 +20,12 @@ def test_one_word_that_changes_is_noticed(data):
 
 
 @pytest.mark.parametrize("item, kind", [(2, np.uint16), (4, np.uint32)])
-def test_two_words_that_are_swapped_are_noticed(item, kind):
+def test_the_checksum_detects_two_swapped_words(item, kind):
     words = np.arange(1, 200, dtype=kind)
     swapped = words.copy()
     swapped[[3, 150]] = swapped[[150, 3]]
     assert checksum(words.view(np.uint8), item) != checksum(swapped.view(np.uint8), item)
 
 
-def test_nothing_has_a_checksum_too():
+def test_the_checksum_of_an_empty_chunk_is_zero():
     assert checksum(np.zeros(0, np.uint8), 4) == 0

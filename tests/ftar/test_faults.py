@@ -1,4 +1,5 @@
-"""What goes wrong is found, has its class, and changes no sum; the next round goes well without anybody."""
+"""Injects faults into FTAR. Each must be detected and classified, change no sum, and leave the next round
+working."""
 
 import gc
 import os
@@ -78,7 +79,7 @@ def test_without_checksums_damage_goes_unseen(ring):
         members.check(members.reduce(1, SIZES))
 
 
-def test_damage_again_and_again_gives_the_link_up(ring):
+def test_repeated_damage_fails_the_link(ring):
     members = ring(2, chunk_bytes=256, checked=True)
     members.damage = flip
     found = members.reduce(1, SIZES)
@@ -98,7 +99,7 @@ def meddle(members, change):
         one.wire.poll = lambda poll=poll: change(poll())
 
 
-def test_words_that_come_twice_have_no_effect(ring):
+def test_duplicate_messages_have_no_effect(ring):
     members = ring(3)
     meddle(members, lambda sights: [s for s in sights for _ in range(1 + isinstance(s, Heard))])
     for round in (1, 2):
@@ -106,7 +107,7 @@ def test_words_that_come_twice_have_no_effect(ring):
     assert ignored(members)["repeated"]
 
 
-def test_words_of_another_round_or_life_have_no_effect(ring):
+def test_messages_of_another_round_or_incarnation_have_no_effect(ring):
     members = ring(3)
     left = MemberId(2, 1)
     stale = [
@@ -122,7 +123,7 @@ def test_words_of_another_round_or_life_have_no_effect(ring):
     assert members.all[MemberId(0, 1)].ignored["stale"] >= 2
 
 
-def test_reports_that_come_late_only_delay(ring):
+def test_late_write_completions_only_delay_the_round(ring):
     """A write may be acknowledged by its receiver before its sender hears that it is done."""
     members = ring(2, slots=2, chunk_bytes=64)
     for one in members.all.values():
@@ -177,7 +178,7 @@ def test_a_member_that_dies_costs_its_round_and_no_more(ring, phase):
 
 
 @pytest.mark.parametrize("phase", [0, 8, 20])
-def test_who_stands_still_is_left_behind_and_changes_nothing_when_it_goes_on(ring, phase):
+def test_a_stalled_member_is_left_out_and_corrupts_nothing_when_it_resumes(ring, phase):
     members = ring(3, chunk_bytes=128)
     victim, right = MemberId(1, 1), MemberId(2, 1)
     at_chunk(members, victim, phase, lambda: members.net.stop(victim))
@@ -194,7 +195,7 @@ def test_who_stands_still_is_left_behind_and_changes_nothing_when_it_goes_on(rin
     members.check(members.reduce(3, SIZES, members=members.ids, seed=3))
 
 
-def test_slots_that_were_taken_away_are_used_again_when_they_are_given_back(ring):
+def test_revoked_slots_are_reused_once_their_writer_releases_them(ring):
     members = ring(3, chunk_bytes=128)
     victim, right = MemberId(1, 1), members.all[MemberId(2, 1)]
     at_chunk(members, victim, 8, lambda: members.net.stop(victim))
@@ -212,7 +213,7 @@ def test_slots_that_were_taken_away_are_used_again_when_they_are_given_back(ring
 
 
 @pytest.mark.parametrize("status", ["unreachable: no route", "NIXL_ERR_BACKEND"])
-def test_who_cannot_be_reached_may_write_until_it_has_a_successor(ring, status):
+def test_an_unreachable_writers_slots_stay_reserved_until_it_is_replaced(ring, status):
     one, cut_off = ring(2).all[MemberId(0, 1)], MemberId(1, 1)
     one.grants.grant(Writer(cut_off, 1), ())
     one.grants.revoke()
@@ -224,7 +225,7 @@ def test_who_cannot_be_reached_may_write_until_it_has_a_successor(ring, status):
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_the_rule_of_quiet_is_what_keeps_late_writes_out(ring, monkeypatch, kept):
+def test_waiting_for_quiet_is_what_keeps_late_writes_out_of_the_slots(ring, monkeypatch, kept):
     """Without it, a write of a round that was given up lands in the slots of the next one (wire.py)."""
     members = ring(3, chunk_bytes=128)
     victim, survivors = MemberId(1, 1), (MemberId(0, 1), MemberId(2, 1))
@@ -265,7 +266,7 @@ def test_a_kernel_that_hangs_is_noticed(ring, monkeypatch):
 # -- errors have classes --------------------------------------------------------------------------
 
 
-def test_every_status_has_one_class():
+def test_every_transport_status_has_one_error_class():
     statuses = [status for known in CLASSES.values() for status in known]
     assert len(set(statuses)) == len(statuses) and set(CLASSES) == set(ErrorClass)
     assert error_class("IBV_WC_RETRY_EXC_ERR: port 1") is ErrorClass.TRANSIENT
@@ -281,7 +282,7 @@ STATUSES = [
 
 
 @pytest.mark.parametrize("status, kind", STATUSES)
-def test_a_failed_write_is_tried_again_if_that_may_help(ring, status, kind):
+def test_a_failed_write_is_retried_if_its_error_is_transient(ring, status, kind):
     members = ring(2, chunk_bytes=256)
     one = members.all[MemberId(0, 1)]
     write, failed = one.wire.write, []
@@ -310,7 +311,7 @@ def test_a_failed_write_is_tried_again_if_that_may_help(ring, status, kind):
 
 @pytest.mark.slow
 @both_loops
-def test_two_hundred_reconfigurations_leave_nothing_behind(ring, loop):
+def test_two_hundred_reconfigurations_leak_no_resources(ring, loop):
     members = ring(3, loop=loop, chunk_bytes=1024)
     ids, sizes = members.ids, [4 * 30]
     process = psutil.Process(os.getpid())
@@ -335,7 +336,7 @@ def test_two_hundred_reconfigurations_leave_nothing_behind(ring, loop):
 
 
 @both_loops
-def test_a_round_that_is_given_up_waits_for_no_time_out(ring, loop):
+def test_an_abandoned_round_ends_without_waiting_for_a_timeout(ring, loop):
     never = Patience(chunk=1e6, kernel=1e6, retries=5)
     members = ring(3, chunk_bytes=128, patience=never, loop=loop)
     began = time.monotonic()
@@ -355,7 +356,7 @@ def leave_slots_to(members, absent):
 
 
 @both_loops
-def test_slots_come_back_from_a_member_that_never_ran_their_round(ring, loop):
+def test_slots_are_released_by_a_member_that_never_ran_their_round(ring, loop):
     members = ring(3, loop=loop, quiet=5.0)
     right = leave_slots_to(members, MemberId(1, 1))
     for round in (3, 4, 5):
@@ -365,7 +366,7 @@ def test_slots_come_back_from_a_member_that_never_ran_their_round(ring, loop):
 
 @both_loops
 @pytest.mark.parametrize("same_host", [True, False])
-def test_slots_come_back_from_a_process_that_died_unnoticed(ring, loop, same_host):
+def test_slots_are_released_when_their_writer_died_unnoticed(ring, loop, same_host):
     members, absent = ring(3, loop=loop, quiet=5.0), MemberId(1, 1)
     right = leave_slots_to(members, absent)
     with subprocess.Popen(["true"]) as ended:
@@ -397,7 +398,7 @@ def test_a_reset_connection_does_not_free_the_slots_of_a_live_writer(ring, loop,
     assert Writer(absent, 1) not in right.grants.reserved
 
 
-def test_slots_come_back_from_a_writer_that_could_not_be_met_again(ring):
+def test_slots_are_released_when_reconnecting_to_their_writer_had_failed(ring):
     """As on nixl, where nothing is sent to a peer without a connection, so nothing fails either."""
     members, absent = ring(3, quiet=5.0), MemberId(1, 1)
     right = leave_slots_to(members, absent)

@@ -109,7 +109,7 @@ def test_finished_chunks_bypass_the_slots_of_registered_sums():
 
 
 @pytest.mark.parametrize("writes", [0, 4], ids=["into slots", "into sums"])
-def test_a_late_write_lands_in_memory_that_nobody_uses(writes):
+def test_a_late_write_lands_in_reserved_memory(writes):
     with ring(3, chunk_bytes=128) as members:
         members.budgets[B].value, right = writes, members.all[C]
         stuck = lambda p: p.written == writes and p.arrived >= writes + 2 and p.idle_ns > 5e6  # noqa: E731
@@ -150,7 +150,7 @@ def test_a_failed_write_costs_its_round_and_its_slots_return_when_the_network_ha
         assert not members.all[C].grants.reserved and not members.all[B]._unsettled
 
 
-def test_a_member_that_hangs_is_named_also_by_who_is_not_its_neighbour():
+def test_a_hung_member_is_also_accused_by_non_neighbours():
     with ring(4, patience=Patience(chunk=0.5)) as members:
         found = members.reduce(1, SIZES, skip=[B], given_up=lambda: False)
     assert [error.report.accused for error in found.values()] == [(B.replica,)] * 3
@@ -164,7 +164,7 @@ def test_a_round_with_a_member_without_the_loop_runs_in_python():
             members.check(members.reduce(round, SIZES, members=present, seed=round))
 
 
-def test_members_that_disagree_write_nothing():
+def test_members_with_different_geometries_write_nothing():
     with ring(2) as members:
         other = threading.Thread(target=members.reduce, args=(1, [4096]), kwargs={"skip": [A]})
         other.start()
@@ -213,7 +213,7 @@ def test_the_loops_agent_starts_no_thread_that_polls_by_itself():
             assert len(set(os.listdir("/proc/self/task")) - before) == 1
 
 
-def test_turns_are_timed_only_on_request():
+def test_the_loop_times_its_turns_only_on_request():
     with ring(2) as members:
         members.reduce(1, SIZES)
         assert members.all[A].loop.costs()[:2] == (0, 0)
@@ -222,7 +222,7 @@ def test_turns_are_timed_only_on_request():
 
 
 @pytest.mark.parametrize("count", [2, 5])
-def test_memory_traffic_is_what_the_docs_say(count):
+def test_memory_traffic_matches_the_documented_figures(count):
     """Counted from the kernel's queue and the writes. A has registered sums, B has not."""
     chunk = 1 << 16
     for me, wire, whole, less in ((B, "float32", 10, 8), (A, "float32", 7, 5), (A, "bfloat16", 6, 4)):

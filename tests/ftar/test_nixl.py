@@ -31,7 +31,7 @@ def ranks(tmp_path):
 
 
 @pytest.mark.slow
-def test_sums_are_the_reference_over_changing_members(ranks):
+def test_sums_equal_the_reference_as_members_change(ranks):
     job = ranks(3, [[0, 1, 2], [0, 2], [1, 2], [0, 1, 2]], checked=True)
     for replica, rounds in ((0, (1, 2, 4)), (1, (1, 3, 4)), (2, (1, 2, 3, 4))):
         for round in rounds:
@@ -41,7 +41,7 @@ def test_sums_are_the_reference_over_changing_members(ranks):
     assert [process.wait(BOUND_S) for process in job.processes] == [0, 0, 0], "nixl ends without a crash"
 
 
-def test_every_status_that_nixl_has_is_known():
+def test_every_nixl_status_has_an_error_class():
     from nixl import _bindings as bindings
 
     known = {status for statuses in CLASSES.values() for status in statuses}

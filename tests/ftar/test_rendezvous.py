@@ -1,4 +1,4 @@
-"""Where members of a round meet before a collective."""
+"""Tests the rendezvous at which the members of a round meet before a collective."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftruntime.protocol.ids import MemberId
 ME, ABSENT = MemberId(0, 1), MemberId(1, 1)
 
 
-def test_nothing_is_kept_of_rounds_that_failed():
+def test_keys_of_failed_rounds_are_deleted():
     meeting = Rendezvous(ME, "127.0.0.1")
     kept = set()
     for round in range(1, 9):
@@ -28,7 +28,7 @@ def test_nothing_is_kept_of_rounds_that_failed():
     assert meeting.store(ME).check([f"{GROUPS}9/rank"])
 
 
-def test_of_each_replica_only_the_present_life_is_known():
+def test_only_the_latest_incarnation_of_each_replica_is_kept():
     meeting, lives = (
         Rendezvous(ME, "127.0.0.1"),
         [Rendezvous(MemberId(1, life), "127.0.0.1") for life in (1, 2)],

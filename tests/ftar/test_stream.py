@@ -52,7 +52,7 @@ class Asked(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def test_nothing_is_under_way_in_slots_that_a_neighbour_may_write_to():
+def test_allocating_slots_queues_no_device_work_that_could_overwrite_chunks():
     """Zeros that a device writes when it comes to it would take the place of chunks that have come."""
     with contextlib.closing(Engine(CpuStream(), 2, 64, blocks=1)) as engine, Asked() as asked:
         assert engine.allocate_slots().shape == (2, 64)
@@ -60,7 +60,7 @@ def test_nothing_is_under_way_in_slots_that_a_neighbour_may_write_to():
 
 
 @pytest.mark.parametrize("kind, waits", [("cpu", 0), ("cuda", 1)])
-def test_who_catches_up_waits_for_the_device(monkeypatch, kind, waits):
+def test_synchronize_stream_waits_for_a_gpu_and_not_for_a_cpu(monkeypatch, kind, waits):
     waited = []
 
     class Present:

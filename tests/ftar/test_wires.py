@@ -1,4 +1,4 @@
-"""Each wire of FTAR keeps the rules that it needs."""
+"""Runs the wire conformance suite on each of FTAR's wires, with further tests for nixl."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class TestNixlWire(WireConformance):
 
         return NixlWire
 
-    def test_a_neighbour_that_cannot_be_reached_is_no_fault_of_this_rank(self, pair):
+    def test_an_unreachable_neighbour_is_not_a_local_fault(self, pair):
         one, other = pair
         card = msgspec.msgpack.decode(other.wire.card, type=NixlCard)
         for metadata in (b"", b"nonsense", card.metadata[:-9]):
@@ -50,7 +50,7 @@ class TestNixlWire(WireConformance):
             assert error_class(str(refused.value)) is ErrorClass.PEER_LOST
             assert not is_dead(str(refused.value)), "it may live, and write here"
 
-    def test_slots_that_were_taken_away_can_be_used_again(self, pair, monkeypatch):
+    def test_revoked_slots_can_be_used_again(self, pair, monkeypatch):
         """Neighbours of a network card would refuse another key for memory that they know (!)."""
         one, other = pair
         agent, registered = other.wire._agent, []
@@ -77,7 +77,7 @@ class TestNixlWire(WireConformance):
             one.wire.credit(other.me, Ack(1, 1, 1))
         until(pair, lambda: bool(one.of(Gone)), "the end of the connection")
 
-    def test_signs_of_life_take_no_room_from_words(self, pair, make):
+    def test_pings_do_not_displace_buffered_messages(self, pair, make):
         """Whoever has not heard of a peer keeps its words until it has."""
         one, _ = pair
         late = End(make, 2)
@@ -93,7 +93,7 @@ class TestNixlWire(WireConformance):
             late.wire.close()
 
 
-def test_the_word_that_is_due_is_taken_however_many_wait_for_it():
+def test_the_next_message_in_order_is_accepted_even_when_the_buffer_is_full():
     stream, words = _Stream(), [NUMBER.pack(1, number) + b"word" for number in range(EARLY + 1)]
     assert not any(stream.take(word) for word in words[:0:-1])
     assert len(stream.take(words[0])) == len(words)
@@ -106,7 +106,7 @@ class TestNixlWireOverTcp(TestNixlWire):
     def tcp(self, monkeypatch):
         monkeypatch.setenv("UCX_TLS", "tcp")
 
-    def test_a_broken_connection_is_made_anew(self, pair):
+    def test_a_broken_connection_is_reestablished(self, pair):
         one, other = pair
         one.wire.write(other.me, 0, 64, Chunk(1, 1, 0, True))
         until(pair, lambda: bool(other.words), "the word of a write")

@@ -34,7 +34,7 @@ def test_programs_run_on_mock_gpus(cases):
     assert result.returncode == 0, result.stderr
 
 
-def test_blocks_never_overlap_and_all_memory_returns():
+def test_allocator_blocks_never_overlap_and_all_memory_is_freed():
     draw, allocator, blocks = random.Random(0), Allocator(64 * GIB, lambda: None), []
     for _ in range(1000):
         if blocks and draw.random() < 0.45:
@@ -71,7 +71,7 @@ def rehearsal_of(faults, ranks, folder):
 
 
 @pytest.mark.parametrize(("ranks", "fan_out"), [(2, 32), (100, 2), (8192, 32)])
-def test_the_ranks_that_run_the_protocol_form_a_tree_and_stand_for_all(ranks, fan_out, tmp_path):
+def test_folded_protocol_ranks_form_a_tree_and_represent_all_ranks(ranks, fan_out, tmp_path):
     faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks))
     seating = rehearsal_of(faults, ranks, tmp_path).seating(fan_out)
     assert sum(seating.sizes) == ranks and all(seating.alone(fault.rank[1]) for fault in faults)
@@ -131,7 +131,7 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 --replicas 2 --faults f.json -- a.py", "zombie needs fthsdp emulate"),
     ],
 )
-def test_bad_input_is_one_line(arguments, message, tmp_path, monkeypatch):
+def test_bad_input_gives_a_one_line_error(arguments, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.py").touch()
     zombie = {"kind": "zombie", "replica": 0, "at": 1, "delay": 1}

@@ -34,7 +34,7 @@ def can_end(schedule: Schedule) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
-def test_ends_well(name, tmp_path, capsys):
+def test_each_recorded_emulator_schedule_now_ends_without_a_violation(name, tmp_path, capsys):
     """Every invariant holds, the job comes to its last step, and the faults of the schedule did happen."""
     options = [*COMMANDS[name], "--run-dir", str(tmp_path / "run"), "--quiet"]
     status = emulate.main(["--faults", str(FOLDER / name), *options], standalone_mode=False)

@@ -18,7 +18,7 @@ def named(path):
     return path.stem
 
 
-def test_the_museum_is_complete():
+def test_the_museum_has_every_numbered_schedule():
     assert [read(path).number for path in FILES] == list(range(1, len(FILES) + 1))
     assert len(FILES) >= 29
 
@@ -31,30 +31,30 @@ def test_every_exhibit_says_how_it_is_replayed(path):
 
 
 @pytest.mark.parametrize("path", FILES, ids=named)
-def test_ends_well(path):
+def test_each_museum_schedule_ends_without_a_violation(path):
     assert replay(read(path)) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=named)
-def test_fails_without_its_safeguard(path):
+def test_each_museum_schedule_fails_without_its_safeguard(path):
     schedule = read(path)
     assert schedule.violation in {violation.kind for violation in replay_mutated(schedule)}
 
 
 @pytest.mark.parametrize("path", FILES, ids=named)
-def test_it_takes_the_schedule(path):
+def test_removing_a_safeguard_is_harmless_without_the_schedules_faults(path):
     assert undisturbed(read(path)) == []
 
 
 @pytest.mark.parametrize("path", FILES, ids=named)
-def test_the_guide_lists_it(path):
+def test_the_museum_guide_lists_each_schedule(path):
     schedule = read(path)
     guide = (ROOT / "faultinject/museum/README.md").read_text(encoding="utf-8")
     assert f"| {schedule.number} | {schedule.title} | {schedule.rule} | `{path.name}` |" in guide
 
 
-def test_what_users_reported_is_replayed_by_what_there_is():
+def test_the_guides_table_of_reported_failures_names_existing_schedules():
     guide = (ROOT / "faultinject/museum/README.md").read_text(encoding="utf-8")
     table = guide.partition("| reported | replayed by |\n|---|---|\n")[2].partition("\n\n")[0]
     rows = [row.strip("| ").split(" | ") for row in table.splitlines()]

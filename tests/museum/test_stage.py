@@ -1,5 +1,4 @@
-"""What the museum's player can do beside killing: lives that overlap, replicas that are parted, lost
-stores."""
+"""Tests the museum's scenario player with overlapping incarnations, partitions and lost stores."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ def ends_well(player):
     return player.watcher.found == []
 
 
-def test_a_zombie_runs_on_until_the_store_tells_it():
+def test_a_zombie_runs_on_until_the_store_fences_it():
     player = played("hold a watch", "hold a answers", "succeed A", "run")
     old = player.world.member(OLD)
     assert old is not None and player.world.member(0) > old, "both lives of A are there"
@@ -39,20 +38,20 @@ def test_a_zombie_runs_on_until_the_store_tells_it():
     assert ends_well(player)
 
 
-def test_who_is_parted_cannot_talk_before_it_is_joined():
+def test_partitioned_replicas_cannot_communicate_until_they_are_rejoined():
     player = played("part A B", "run")
     assert not [link for link in player.world.links if link[0][0] != link[1][0]]
     assert ends_well(player)
 
 
 @pytest.mark.parametrize("forget", ["forget", "forget 1"])
-def test_a_store_that_lost_something_is_rebuilt(forget):
+def test_a_store_that_lost_data_is_rebuilt(forget):
     player = played(forget)
     assert player.world.head is None or player.world.head.epoch == 1
     assert ends_well(player) and player.world.head.epoch == 2
 
 
-def test_a_store_without_any_word_waits_for_the_operator():
+def test_a_store_without_any_report_waits_for_the_operator():
     player = played("crash A", "crash B", "forget", "start A", "start B", "run")
     assert player.world.head is None, "later processes found no job"
     player.play("confirm A")

@@ -58,7 +58,7 @@ def _log(job, replica):
     return [json.loads(line) for line in (job.folder / f"log-{replica}.jsonl").read_text().splitlines()]
 
 
-def test_a_kill_is_seen_with_its_cause_then_the_return(job):
+def test_status_shows_a_kill_with_its_cause_and_then_the_return(job):
     job.everyone(3)
     job.until(lambda: [r["state"] for r in _look(job)["replicas"]] == ["up"] * 3)
     before = _look(job)
@@ -95,7 +95,7 @@ def test_a_kill_is_seen_with_its_cause_then_the_return(job):
     assert any(e["event"] == "staged" for e in _log(job, 2))
 
 
-def test_the_command_shows_a_table_and_json(job, monkeypatch):
+def test_the_status_command_prints_a_table_and_json(job, monkeypatch):
     job.everyone(2)
     job.until(lambda: [r["state"] for r in _look(job)["replicas"]] == ["up"] * 3)
     monkeypatch.setenv("FTHSDP_TOKEN", TOKEN)
@@ -108,7 +108,7 @@ def test_the_command_shows_a_table_and_json(job, monkeypatch):
     assert other.exit_code == 1 and "does not answer" in other.output
 
 
-def test_a_page_follows_the_job(job):
+def test_the_live_page_follows_a_real_job(job):
     job.everyone(2)
     job.until(lambda: [r["state"] for r in _look(job)["replicas"]] == ["up"] * 3)
     words = ["status", f"{job.endpoint.host}:{job.endpoint.port}", "--serve", "0", "--every", "0.1"]

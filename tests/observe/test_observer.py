@@ -46,7 +46,7 @@ class Watched:
         return [happening.event for happening in self.reported]
 
 
-def test_commits_failures_and_fetches_are_told():
+def test_commits_failures_and_fetches_are_reported():
     seen = Watched()
     for step in (1, 2, 3):
         seen.time = float(step)
@@ -77,7 +77,7 @@ def test_a_round_that_is_given_up_names_culprit_and_cause():
     assert len(seen.observer.report().failures) == 1 and seen.events()[-1] == "accused"
 
 
-def test_an_old_head_is_not_news():
+def test_an_old_head_is_not_reported_again():
     seen = Watched()
     seen.head(3)
     seen.head(2)
@@ -112,7 +112,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_lost_time_is_what_the_event_log_says(name):
+def test_reported_lost_time_matches_the_event_log(name):
     """The live clock and the emulator's account of a whole log agree."""
     clock, entries = StallClock(), [["meta", 0.0, {"replicas": 2}], _head(0.0, 1, None)]
     clock.commit(0.0, everyone(CONFIG))
@@ -145,7 +145,7 @@ def _head(time, opened, closed):
 
 
 @pytest.mark.parametrize("form", ["json", "human"])
-def test_the_log_has_a_line_for_each_happening(tmp_path, form):
+def test_the_log_has_one_line_for_each_event(tmp_path, form):
     path = tmp_path / "log"
     log = Log(str(path), form)
     seen = Watched(log)
@@ -187,7 +187,7 @@ def test_spans_nest_phases_in_rounds():
     assert [event.name for event in whole.events] == ["peer-lost"]
 
 
-def test_a_board_is_bounded():
+def test_the_status_board_keeps_one_report_a_source_and_refuses_large_ones():
     board = Board()
     report = Report("leader", 1, 1, 0.0, "compute")
     assert board.put(report) and board.put(report) and len(board.all()) == 1
@@ -195,7 +195,7 @@ def test_a_board_is_bounded():
     assert not board.put(large) and len(board.all()) == 1
 
 
-def test_status_merges_what_several_saw():
+def test_status_merges_the_reports_of_several_replicas():
     head = head_at(CONFIG, 2)
     members = everyone(CONFIG)
     view = s.View(head, (), tuple(members[:-1]))

@@ -1,4 +1,4 @@
-"""The page that follows a job: what it tells, and whom."""
+"""Tests the live page of a job: what it sends, and who may read it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _refused(url, **headers):
     return refused.value.code
 
 
-def test_a_late_reader_is_told_all_changes_and_then_what_is_new(page):
+def test_a_late_reader_gets_all_past_changes_and_then_new_ones(page):
     page.publish(1.0, ["up", "up"], **FACTS)
     page.publish(2.0, ["up", "up"], **FACTS)
     page.publish(3.0, ["up", "down"], **FACTS)
@@ -55,7 +55,7 @@ def test_a_late_reader_is_told_all_changes_and_then_what_is_new(page):
         assert _next(events)["ended"]
 
 
-def test_the_page_needs_nothing_from_elsewhere(page):
+def test_the_page_loads_no_external_resources(page):
     with _open(page.url) as answer:
         assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
         text = answer.read().decode()
@@ -80,14 +80,14 @@ def _close_when_read(page):
     page.close()
 
 
-def test_it_can_only_be_read(page):
+def test_the_live_page_is_read_only(page):
     request = urllib.request.Request(page.url, data=b"stop", method="POST")
     with pytest.raises(urllib.error.HTTPError) as refused:
         urllib.request.urlopen(request, timeout=30)
     assert refused.value.code == 501 and _refused(f"{page.url}../run") == 404
 
 
-def test_another_site_cannot_read_along(page):
+def test_another_web_site_cannot_read_the_page(page):
     """A name of its own for this address gives a page of it no more than a refusal."""
     assert page.url.startswith("http://127.0.0.1:") and not page.token
     assert _refused(page.url, Host="evil.example") == 403
@@ -102,17 +102,17 @@ def test_other_machines_need_the_token():
 
 
 @pytest.mark.parametrize("text", ["", "x", ":80", "70000", "host:", "-1"])
-def test_what_is_no_address_is_refused(text):
+def test_an_invalid_address_is_refused(text):
     with pytest.raises(ConfigError, match="does not fit; write a port"):
         address(text)
 
 
-def test_a_port_that_is_taken_is_told(page):
+def test_a_port_in_use_is_reported(page):
     with pytest.raises(ConfigError, match="choose another port"):
         LivePage(str(page.url.rstrip("/").rpartition(":")[2]))
 
 
-def test_an_emulation_can_be_followed(tmp_path, capsys, monkeypatch):
+def test_the_live_page_can_follow_an_emulation(tmp_path, capsys, monkeypatch):
     frames = []
     publish = LivePage.publish
     monkeypatch.setattr(LivePage, "publish", lambda *a, **facts: (frames.append(facts), publish(*a, **facts)))
@@ -123,7 +123,7 @@ def test_an_emulation_can_be_followed(tmp_path, capsys, monkeypatch):
     assert frames and frames[-1]["steps"] == 40 and frames[-1]["title"] == "2 replicas x 2 ranks"
 
 
-def test_a_status_becomes_a_frame():
+def test_a_status_is_converted_to_a_frame_of_the_page():
     found = {
         "job": "llama", "status": "open", "step": 7, "round": 9, "step_seconds": 2.0,
         "lost_seconds": {"detect": 1.5, "retry": 0.5}, "replicas": [{"state": "up"}, {"state": "down"}],

@@ -29,7 +29,7 @@ def job(tmp_path):
     cluster.close()
 
 
-def test_status_metrics_and_log_name_it_and_the_others_train_on(job):
+def test_status_metrics_and_log_name_a_straggler_and_the_others_train_on(job):
     job.everyone(9)
     job.fault("slow", 1)
     (job.folder / "slow-1-0").touch()

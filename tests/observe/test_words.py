@@ -1,4 +1,5 @@
-"""What a script, a peer or another user says is shown as it is, and obeyed by nobody."""
+"""Tests that text from scripts and peers is displayed literally and never interpreted, and that the token
+file is private."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ TOKEN = "a token of sixteen and more"
         ("bad \x1b[2J\x1b]0;mine\x07", r"bad \x1b[2J\x1b]0;mine\x07"),
     ],
 )
-def test_an_error_is_shown_as_it_is(cause, seen):
+def test_an_error_message_is_displayed_literally(cause, seen):
     failure = {"time": 0.0, "round": 3, "culprit": 1, "cause": cause, "seen_by": ["launcher"]}
     found = {
         "job": "job", "status": "running", "step": 1, "round": 1, "step_seconds": 0.1, "lineage": "a",
@@ -34,7 +35,7 @@ def test_an_error_is_shown_as_it_is(cause, seen):
     assert "\x1b" not in short(cause)
 
 
-def test_the_file_with_the_token_is_nobody_elses(tmp_path):
+def test_the_token_file_is_readable_only_by_its_owner(tmp_path):
     victim = tmp_path / "mine.txt"
     victim.write_text("precious")
     (tmp_path / "connect.new").symlink_to(victim)  # as another user of the folder may leave it
@@ -44,7 +45,7 @@ def test_the_file_with_the_token_is_nobody_elses(tmp_path):
     assert victim.read_text() == "precious"
 
 
-def test_a_token_is_taken_again_unless_somebody_else_could_know_it(tmp_path):
+def test_a_stored_token_is_reused_only_if_its_file_is_private(tmp_path):
     assert kept_token(tmp_path, "job") == ""
     Connect("127.0.0.1:1", "job", TOKEN).write(tmp_path)
     assert kept_token(tmp_path, "job") == TOKEN

@@ -1,4 +1,5 @@
-"""When to close an unfinished round. Whoever follows no advice breaks nothing, so this is about waiting."""
+"""Tests when a leader should close an unfinished round. These rules affect only waiting times, never
+safety."""
 
 from __future__ import annotations
 
@@ -58,7 +59,7 @@ def tell(words, round=HEAD.round):
 
 
 @pytest.mark.parametrize("words", list(itertools.product(WORDS, repeat=3)))
-def test_a_round_closes_early_when_someone_failed_and_nobody_is_still_at_it(words):
+def test_a_round_closes_early_when_one_contributor_failed_and_no_other_is_still_working(words):
     expected = bool(TROUBLE & set(words)) and set(words) <= SETTLED
     assert should_close(CONFIG, HEAD, life(0), tell(words), waited=False) is expected
 
@@ -83,40 +84,40 @@ def _accusing(*accused_by_each):
         (((1,), (2,), None), True),  # the second passes on a stall that it suffers
     ],
 )
-def test_who_hangs_leader_and_all_keeps_no_round_open(accusations, expected):
+def test_a_replica_that_hangs_with_its_leader_does_not_keep_a_round_open(accusations, expected):
     assert should_close(CONFIG, HEAD, life(0), _accusing(*accusations), waited=False) is expected
 
 
 @pytest.mark.parametrize("words", [("no", "yes", "yes"), ("no", "gone", "yes")])
-def test_words_about_another_round_are_no_words_about_this_one(words):
+def test_records_about_another_round_do_not_close_this_one(words):
     assert not should_close(CONFIG, HEAD, life(0), tell(words, HEAD.round - 1), waited=False)
 
 
-def test_a_contributor_that_was_succeeded_is_gone():
+def test_a_contributor_replaced_by_a_later_incarnation_counts_as_gone():
     members = tell(("yes", "yes", "silent"))
     assert not should_close(CONFIG, HEAD, life(0), members, waited=False)
     assert should_close(CONFIG, succeeded(HEAD, 2), life(0), members, waited=False)
 
 
-def test_what_catchers_say_keeps_no_round_open():
+def test_records_of_catchers_do_not_keep_a_round_open():
     head = head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2)),)))
     assert should_close(CONFIG, head, life(0), tell(("no", "yes", "running")), waited=False)
 
 
 @pytest.mark.parametrize("words", list(itertools.product(["silent", "yes", "no"], repeat=3)))
-def test_after_its_time_a_running_round_closes_whatever_was_said(words):
+def test_a_running_round_closes_after_its_timeout_whatever_the_records_say(words):
     assert should_close(CONFIG, HEAD, life(0), tell(words), waited=True)
     for status in (Status.RECOVERING, Status.LOST):
         assert not should_close(CONFIG, after(HEAD, status=status), life(0), tell(words), waited=True)
 
 
 @pytest.mark.parametrize("words", list(itertools.product(WORDS, repeat=3)))
-def test_a_round_that_has_not_rested_closes_only_after_its_time(words):
+def test_a_round_whose_retry_delay_has_not_passed_closes_only_on_timeout(words):
     assert not should_close(CONFIG, HEAD, life(0), tell(words), waited=False, rested=False)
     assert should_close(CONFIG, HEAD, life(0), tell(words), waited=True, rested=False)
 
 
-def test_tries_rest_longer_and_longer_up_to_a_chunk_time_out():
+def test_the_delay_between_retries_grows_up_to_the_chunk_timeout():
     rests = [rest(CONFIG, after(HEAD, closes=closes)) for closes in range(FREE_RETRIES + RESTS + 3)]
     assert rests[:FREE_RETRIES] == [0.0] * FREE_RETRIES and rests[FREE_RETRIES] > 0
     growing = rests[FREE_RETRIES : FREE_RETRIES + RESTS + 1]
@@ -140,27 +141,27 @@ HOLDER = word(PAIR, life(0), 2, 4)
 FETCHING = word(PAIR, life(1), 0, 4, fetching=target(PAIR, 2))
 
 
-def test_nothing_would_change():
+def test_a_catch_up_round_stays_open_while_the_next_plan_would_be_the_same():
     assert not waiting(HOLDER, FETCHING)
 
 
-def test_a_catcher_is_level():
+def test_a_catch_up_round_closes_when_its_catcher_is_up_to_date():
     assert waiting(HOLDER, word(PAIR, life(1), 2, 4))
 
 
-def test_level_and_not_ready_is_not_enough_to_train_and_yet_ends_its_fetch():
+def test_a_catch_up_round_closes_when_its_catcher_is_up_to_date_but_not_warmed_up():
     assert waiting(HOLDER, word(PAIR, life(1), 2, 4, ready=False))
 
 
-def test_somebody_else_wants_to_catch_up():
+def test_a_catch_up_round_closes_when_another_catcher_appears():
     assert waiting(HOLDER, FETCHING, word(PAIR, life(2), 0, 4))
 
 
-def test_the_catcher_has_gone():
+def test_a_catch_up_round_closes_when_its_catcher_loses_its_lease():
     assert waiting(HOLDER, FETCHING, leased=lives(0))
 
 
-def test_a_donor_is_lost():
+def test_a_catch_up_round_closes_when_a_donor_loses_its_lease():
     other = word(PAIR, life(2), 2, 4)
     catchers = (Catcher(life(1), target(PAIR, 2), lives(0, 2)),)
     three = job(min_replicas=3)
@@ -171,7 +172,7 @@ def test_a_donor_is_lost():
     assert should_close(three, head, life(1), gone, waited=False)
 
 
-def test_every_holder_is_lost_so_a_rollback_begins():
+def test_a_catch_up_round_closes_for_a_rollback_when_every_holder_is_lost():
     assert waiting(HOLDER, FETCHING, leased=lives(1))
     undecided = word(PAIR, life(0), 1, 4, as_of=3)
     assert not waiting(undecided, FETCHING), "a live one that may still apply it"
@@ -187,12 +188,12 @@ def beginning(ready, waited=False):
     return should_close(CONFIG, head, life(0), said(*records), waited)
 
 
-def test_the_first_plan_waits_for_all_replicas_and_then_for_its_grace():
+def test_the_first_round_waits_for_all_replicas_until_the_start_grace_ends():
     assert [beginning(ready) for ready in range(4)] == [False, False, False, True]
     assert beginning(1, waited=True)
 
 
-def test_later_rounds_do_not_wait_for_all():
+def test_later_rounds_do_not_wait_for_all_replicas():
     head = after(
         head_of(CONFIG, catch_up_plan(CONFIG, 0)),
         round=2,
@@ -213,16 +214,16 @@ def waits(behind, *others, leased=(0, 1, 2), **changes):
 
 
 @pytest.mark.parametrize(("outrun", "late"), [(0, []), (1, [4]), (2, [3, 4]), (3, [1, 2, 3, 4]), (4, [])])
-def test_who_was_outrun_is_given_time_at_the_end_of_its_window(outrun, late):
+def test_commits_wait_for_an_outrun_catcher_at_the_end_of_its_window(outrun, late):
     """In more steps each time; when all four were not enough, it is not waited for any more."""
     assert [behind for behind in range(1, 7) if waits(behind, outrun=outrun)] == late
 
 
-def test_nobody_waits_for_who_fetches_nothing_or_is_gone():
+def test_commits_do_not_wait_for_a_catcher_that_fetches_nothing_or_is_gone():
     assert waits(4, outrun=1)
     assert not waits(4, outrun=1, fetching=None) and not waits(4, outrun=1, leased=(0, 1))
 
 
-def test_nobody_waits_with_a_round_that_others_might_close():
+def test_a_commit_does_not_wait_for_a_catcher_if_others_might_close_the_round():
     refusal = word(CONFIG, life(1), 6, 8, stance=Stance.NO)
     assert not waits(4, refusal, outrun=1) and not waits(4, outrun=1, leased=(0, 2))

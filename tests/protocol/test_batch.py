@@ -1,4 +1,5 @@
-"""Dealing a constant batch: the same samples whoever is there, and survivors keep what they have."""
+"""Tests how a constant batch is split: a step trains the same samples with any replicas, and a retry keeps
+the survivors' samples."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ def counts(dealt):
     return {replica: sample_count(ranges) for replica, ranges in dealt.items()}
 
 
-def test_with_all_replicas_it_equals_an_elastic_batch():
+def test_a_constant_batch_equals_an_elastic_one_when_all_replicas_train():
     assert deal(FOUR, (8,) * 4, range(4)) == deal(JobConfig(replicas=4, streams=4), (8,) * 4, range(4))
 
 
@@ -57,7 +58,7 @@ def test_any_sequence_of_attempts_trains_the_samples_of_an_undisturbed_step():
 
 
 @pytest.mark.parametrize("cost", [(1.0, 1.0, 1.2), (1.0, 3.0, 1.5), (1.0, 1.0, 40.0)])
-def test_no_other_split_ends_a_step_sooner(cost):
+def test_the_split_of_a_constant_batch_minimizes_the_step_time(cost):
     def seconds(split):
         return max(count * each for count, each in zip(split, cost, strict=True))
 

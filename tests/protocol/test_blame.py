@@ -1,4 +1,4 @@
-"""Accusations: who goes, and for how long."""
+"""Tests which accused replicas are excluded from plans, and for how many rounds."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def who(**accused):
         (who(a=[1], b=[0, 2]), {1, 2}),
     ],
 )
-def test_who_goes(accused_by, guilty):
+def test_accusations_blame_the_expected_replicas(accused_by, guilty):
     assert blamed(accused_by) == guilty
 
 
@@ -57,7 +57,7 @@ ACCUSED = st.dictionaries(
 
 
 @given(ACCUSED, st.randoms())
-def test_somebody_who_was_accused_goes_and_the_order_means_nothing(accused_by, chance):
+def test_only_accused_replicas_are_blamed_whatever_the_order_of_accusations(accused_by, chance):
     guilty = blamed(accused_by)
     assert bool(guilty) == bool(accused_by)
     assert guilty <= {peer for accused in accused_by.values() for peer in accused}
@@ -67,7 +67,7 @@ def test_somebody_who_was_accused_goes_and_the_order_means_nothing(accused_by, c
 
 
 @given(st.sets(st.integers(0, 9), min_size=2, max_size=2), st.sets(st.integers(10, 19)))
-def test_of_two_that_accuse_each_other_one_goes(pair, others):
+def test_one_of_two_replicas_that_accuse_each_other_is_blamed(pair, others):
     a, b = pair
     accused_by = {a: frozenset({b}), b: frozenset({a})}
     assert blamed(accused_by) == {max(pair)}
@@ -76,7 +76,7 @@ def test_of_two_that_accuse_each_other_one_goes(pair, others):
     assert blamed(accused_by) == ({min(pair)} if others else {max(pair)})
 
 
-def test_only_the_word_of_members_that_said_no_to_this_round_counts():
+def test_accusations_count_only_from_members_that_voted_no_in_this_round():
     records = [
         no(CONFIG, life(0), 1, 3, accuses=(1, 2)),
         no(CONFIG, life(1), 1, 2, accuses=(2,)),  # of another round
@@ -85,12 +85,12 @@ def test_only_the_word_of_members_that_said_no_to_this_round_counts():
     assert accusations(records, 3) == {0: frozenset({1, 2})}
 
 
-def test_nobody_accuses_itself():
+def test_a_replicas_accusation_of_itself_is_ignored():
     assert accusations([no(CONFIG, life(0), 1, 3, accuses=(0, 1))], 3) == {0: frozenset({1})}
     assert accusations([no(CONFIG, life(0), 1, 3)], 3) == {}
 
 
-def test_each_strike_doubles_the_time_up_to_a_limit():
+def test_each_strike_doubles_the_penalty_up_to_a_limit():
     penalties, waits = (), []
     for round in range(10, 20):
         penalties = punish(penalties, [life(1)], round)
@@ -99,7 +99,7 @@ def test_each_strike_doubles_the_time_up_to_a_limit():
     assert penalties[0].strikes == MAX_STRIKES == 6
 
 
-def test_a_served_penalty_is_remembered_for_a_while():
+def test_the_strikes_of_an_expired_penalty_are_remembered_for_some_rounds():
     once = punish((), [life(1)], 10)
     assert once == (Penalty(life(1), 12, 1),)
     assert punish(once, [], 12 + FORGET - 1) == once
@@ -108,7 +108,7 @@ def test_a_served_penalty_is_remembered_for_a_while():
     assert punish(once, [life(1)], 12 + FORGET)[0].strikes == 1
 
 
-def test_penalties_are_of_one_life_and_in_order():
+def test_penalties_apply_to_one_incarnation_and_are_sorted():
     found = punish((Penalty(life(2), 20, 3),), [life(1, 2), life(0), life(1)], 10)
     assert found == (
         Penalty(life(0), 12, 1),
@@ -121,7 +121,7 @@ def test_penalties_are_of_one_life_and_in_order():
 ALL = frozenset(range(12))
 
 
-def test_who_quarrels_again_when_the_first_is_gone_goes_itself():
+def test_a_replica_that_accuses_a_second_neighbour_is_blamed_itself():
     """0 is cut off from all others: it accuses a neighbour, then the next, and is heard first each time."""
     assert culprits(who(a=[1], l=[0]), (), ALL) == {1}, "one word does not tell who hangs from who is cut off"
     known = quarrels((), who(a=[1], l=[0]), ALL)
@@ -129,18 +129,18 @@ def test_who_quarrels_again_when_the_first_is_gone_goes_itself():
     assert culprits(who(a=[11]), known, ALL) == {0}
 
 
-def test_quarrels_with_who_is_gone_are_over():
+def test_earlier_accusations_against_a_replica_that_is_gone_are_dropped():
     known = quarrels((), who(a=[1]), ALL)
     assert quarrels(known, {}, ALL - {1}) == ()
     assert culprits(who(a=[11]), known, ALL - {1}) == {11}, "its first neighbour did hang, and has died since"
 
 
-def test_nobody_is_left_out_for_old_quarrels_alone():
+def test_earlier_accusations_alone_exclude_no_replica():
     assert culprits({}, ((0, 1), (0, 2)), ALL) == frozenset()
 
 
 @given(st.sets(st.integers(0, 11), min_size=1, max_size=4))
-def test_two_groups_that_cannot_talk_come_apart(small):
+def test_two_groups_that_cannot_communicate_are_separated_by_blame(small):
     """Each failed round tells of the pairs at the borders of the groups in the ring, until one is out."""
     known, out = (), frozenset()
     for _ in range(40):
@@ -154,7 +154,7 @@ def test_two_groups_that_cannot_talk_come_apart(small):
     assert not accused_by and len(ring) >= 6 and not small & set(ring), "the larger group, or most of it"
 
 
-def test_penalties_are_put_right_by_what_later_rounds_tell():
+def test_penalties_are_corrected_when_later_rounds_show_another_culprit():
     before = (Penalty(life(0), 12, 1), Penalty(life(1), 14, 2), Penalty(life(2), 20, 3))
     after = reconsider(before, {0}, ((0, 1),), 11)
     assert after == (Penalty(life(0), 13, 1), Penalty(life(1), 12, 2), Penalty(life(2), 20, 3))

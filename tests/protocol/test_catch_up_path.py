@@ -1,4 +1,4 @@
-"""A catcher's way to the end of the chain: each rule by itself."""
+"""Tests the rules by which a catcher gets from its fetched state and held rounds to the end of the chain."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def L(step):
 
 
 @pytest.mark.parametrize("votes", list(itertools.product([True, False], repeat=3)))
-def test_the_first_word_is_final(votes):
+def test_the_first_vote_on_a_held_round_is_final(votes):
     made = way((3, RECEIVING))
     for i, yes in enumerate(votes):
         made.vote(3, yes, (float(i),))
@@ -59,7 +59,7 @@ def test_the_first_word_is_final(votes):
     assert entry.holding is (COMPLETE if votes[0] else BROKEN) and entry.scalars == (0.0,)
 
 
-def test_a_word_on_a_round_that_is_not_held_means_nothing():
+def test_a_vote_on_a_round_that_is_not_held_is_ignored():
     made = way((3, RECEIVING))
     made.vote(4, True, ())
     assert set(made.rounds) == {3} and made.rounds[3].holding is RECEIVING
@@ -69,12 +69,12 @@ def test_a_word_on_a_round_that_is_not_held_means_nothing():
 
 
 @pytest.mark.parametrize("holding", [RECEIVING, COMPLETE])
-def test_no_gap_while_every_round_since_is_held_or_still_comes(holding):
+def test_there_is_no_gap_while_every_later_commit_is_held_or_still_arriving(holding):
     made = way((3, COMPLETE), (4, COMPLETE), (5, holding), (6, RECEIVING))
     assert made.gap(HEAD, L(1)) == ""
 
 
-def test_level_means_no_gap():
+def test_an_up_to_date_catcher_has_no_gap():
     assert CatchUpPath().gap(HEAD, L(4)) == ""
 
 
@@ -97,14 +97,14 @@ def test_a_broken_round_that_did_not_commit_is_no_gap():
     assert way((5, COMPLETE), (6, BROKEN)).gap(closed(HEAD), L(3)) == ""
 
 
-def test_a_state_that_was_cut_off_the_chain_leads_nowhere():
+def test_a_state_that_was_rolled_back_cannot_reach_the_end_of_the_chain():
     """Schedule 11."""
     assert way((6, COMPLETE)).gap(HEAD, "cut off branch") == "cut off  is not on the chain"
     gone = after(HEAD, chain=chain(CONFIG, 2))
     assert way((4, COMPLETE)).gap(gone, L(3)) == "L3 is not on the chain"
 
 
-def test_a_round_on_another_base_is_a_gap():
+def test_a_held_round_with_another_base_is_a_gap():
     """The chain was cut and grew again: the round of that number was planned on another state."""
     made = way((3, COMPLETE), (4, COMPLETE))
     other = msgspec.structs.replace(train_plan(CONFIG, 3), base=base(CONFIG, 9))
@@ -122,7 +122,7 @@ def test_commits_that_the_chain_has_forgotten_are_a_gap():
 
 
 @pytest.mark.parametrize(("fetching", "gap"), [(3, ""), (2, "round 4 was missed")])
-def test_a_fetch_is_where_the_way_starts(fetching, gap):
+def test_the_path_starts_at_the_fetched_state_while_a_fetch_runs(fetching, gap):
     made = way((5, COMPLETE), fetching=fetching)
     assert made.start(L(0)) == L(fetching)
     assert made.gap(HEAD, L(0)) == gap
@@ -130,7 +130,7 @@ def test_a_fetch_is_where_the_way_starts(fetching, gap):
     assert made.start(L(0)) == L(0) and not made.staged and made.target is None
 
 
-def test_a_new_fetch_is_not_staged():
+def test_starting_a_new_fetch_discards_the_staged_state():
     made = way(fetching=3, staged=True)
     made.fetch(base(CONFIG, 4))
     assert made.target == base(CONFIG, 4) and not made.staged
@@ -142,7 +142,9 @@ def test_a_new_fetch_is_not_staged():
 @pytest.mark.parametrize("holding", list(Holding))
 @pytest.mark.parametrize("held", [0, 1, 2, 3])
 @pytest.mark.parametrize("fate", ["committed", "closed", "open"])
-def test_a_held_round_is_applied_complete_on_its_own_base_and_on_the_chain(fate, held, holding):
+def test_a_held_round_is_applied_only_if_complete_committed_and_based_on_the_current_state(
+    fate, held, holding
+):
     made = way((3, holding))
     head = head_at(CONFIG, 2)  # round 3 is committed
     if fate != "committed":
@@ -194,12 +196,12 @@ def test_a_committed_round_may_still_be_arriving(rounds, held, pending):
         (COMPLETE, "open", 5, False),
     ],
 )
-def test_what_will_never_be_applied_is_dropped(holding, fate, held_step, useless):
+def test_held_rounds_that_can_never_be_applied_are_dropped(holding, fate, held_step, useless):
     head = {"open": HEAD, "closed": closed(HEAD), "committed": committed(CONFIG, HEAD)}[fate]
     assert way((6, holding)).useless(head, held_step) == (6 if useless else None)
 
 
-def test_rounds_of_a_chain_that_was_cut_are_of_no_use():
+def test_held_rounds_are_useless_after_a_rollback_of_their_chain():
     cut = after(recovering(HEAD), status=Status.RUNNING, round=8, chain=chain(CONFIG, 3))
     assert way((5, COMPLETE)).useless(cut, 3) == 5
 
@@ -208,11 +210,11 @@ def test_rounds_of_a_chain_that_was_cut_are_of_no_use():
     ("rounds", "oldest"),
     [((), None), ((6,), None), ((5, 6), 5), ((5, 3, 6), 3)],
 )
-def test_the_oldest_round_that_is_settled_and_not_carried_out(rounds, oldest):
+def test_oldest_settled_returns_the_first_decided_round_that_is_still_held(rounds, oldest):
     assert way(*((r, RECEIVING) for r in rounds)).oldest_settled(HEAD) == oldest
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_the_path_is_independent():
     made = way((3, RECEIVING), fetching=2)
     copy = made.clone()
     made.vote(3, True, ())

@@ -1,4 +1,4 @@
-"""The view of the store moves forward only, and requests may stay unanswered."""
+"""Tests the store client: its view only moves forward, and its requests may stay unanswered."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def seen(*heads):
     return talk
 
 
-def test_an_empty_store():
+def test_an_empty_store_shows_no_head_and_is_not_taken_for_lost():
     talk = Talk()
     assert talk.client.head is None and talk.client.stands == NOTHING == (0, 0)
     talk.view(None)
     assert (talk.client.head, talk.client.lost, talk.client.stands) == (None, False, (0, 0))
 
 
-def test_every_request_has_its_number_and_its_timer():
+def test_every_request_gets_a_number_and_a_timer():
     talk = Talk()
     first, second = talk.ask(), talk.ask("cas", store.Cas(0, 0, OLD))
     assert first != second
@@ -83,7 +83,7 @@ def test_a_request_is_answered_once_or_given_up_once():
     assert talk.client.expired(first) is None and not talk.client.busy("again")
 
 
-def test_the_head_of_an_answer_that_was_given_up_is_still_news():
+def test_a_late_answer_to_an_expired_request_still_updates_the_head():
     talk = Talk()
     number = talk.ask()
     talk.client.expired(number)
@@ -92,7 +92,7 @@ def test_the_head_of_an_answer_that_was_given_up_is_still_news():
     assert talk.client.members.record(life(1)) is None, "how old its records are nobody knows any more"
 
 
-def test_a_read_does_not_overwrite_what_the_watch_has_brought_since_it_was_sent():
+def test_a_read_does_not_overwrite_newer_watch_events():
     """Served before the lease was taken, answered after the watch told of it."""
     talk = Talk()
     number = talk.ask()
@@ -102,7 +102,7 @@ def test_a_read_does_not_overwrite_what_the_watch_has_brought_since_it_was_sent(
     assert talk.client.leased(life(1)) and talk.client.members.record(life(1)) is not None
 
 
-def test_of_whom_the_watch_told_nothing_since_a_read_was_sent_the_read_is_believed():
+def test_a_read_updates_the_members_that_no_watch_event_has_changed_meanwhile():
     """Else a leader that begins while others write would not know the rest until a quiet moment."""
     talk = seen(OLD)
     number = talk.ask()
@@ -114,7 +114,7 @@ def test_of_whom_the_watch_told_nothing_since_a_read_was_sent_the_read_is_believ
     assert talk.client.members.leased == {life(1)}
 
 
-def test_a_head_of_another_branch_is_a_lost_store():
+def test_a_head_from_another_branch_marks_the_store_as_lost():
     """The store came back older and was written to since: its version has caught up, its past has not."""
     first = genesis(CONFIG)
     ours = successor(successor(first, round=2), round=3)
@@ -124,7 +124,7 @@ def test_a_head_of_another_branch_is_a_lost_store():
     assert talk.client.lost and talk.client.head == ours and talk.client.stored_head == theirs
 
 
-def test_a_head_far_along_the_own_branch_is_no_lost_store():
+def test_a_much_later_head_on_the_same_branch_does_not_mark_the_store_as_lost():
     ours = later = genesis(CONFIG)
     for _ in range(3 * TRAIL):
         later = successor(later)
@@ -137,7 +137,7 @@ def test_a_head_far_along_the_own_branch_is_no_lost_store():
 
 
 @pytest.mark.parametrize(("first", "then"), [(OLD, NEW), (OLD, OLD), (NEW, ANEW)])
-def test_the_view_moves_forward(first, then):
+def test_the_view_moves_forward_to_a_newer_head(first, then):
     talk = seen(first)
     talk.watch(store.HeadChanged(then))
     assert (talk.client.head, talk.client.stored_head, talk.client.lost) == (then, then, False)
@@ -145,7 +145,7 @@ def test_the_view_moves_forward(first, then):
 
 
 @pytest.mark.parametrize("stale", [OLD, None])
-def test_a_read_that_goes_back_is_repeated_linearizably_and_shows_nothing(stale):
+def test_a_read_of_an_older_head_is_ignored_and_repeated_linearizably(stale):
     talk = seen(NEW)
     before = talk.client.members
     talk.view(stale, word(CONFIG, life(1), 1, 3), leased=lives(1), linearizable=False)
@@ -155,7 +155,7 @@ def test_a_read_that_goes_back_is_repeated_linearizably_and_shows_nothing(stale)
     assert not talk.client.lost
 
 
-def test_it_is_repeated_once_at_a_time():
+def test_only_one_repeated_read_is_outstanding_at_a_time():
     talk = seen(NEW)
     count = len(talk.reads())
     for _ in range(3):
@@ -163,7 +163,7 @@ def test_it_is_repeated_once_at_a_time():
     assert len(talk.reads()) == count + 1
 
 
-def test_the_repeated_read_ends_the_doubt():
+def test_a_repeated_read_of_the_newest_head_shows_that_the_store_is_not_lost():
     talk = seen(NEW)
     talk.view(OLD, linearizable=False)
     number = talk.calls()[-1].call
@@ -173,7 +173,7 @@ def test_the_repeated_read_ends_the_doubt():
 
 
 @pytest.mark.parametrize("stale", [OLD, None])
-def test_a_store_that_really_went_back_is_lost(stale):
+def test_a_store_is_lost_if_the_linearizable_read_also_shows_an_older_head(stale):
     talk = seen(NEW)
     talk.view(stale, word(CONFIG, life(1), 1, 3), leased=lives(1))
     assert talk.client.lost
@@ -183,14 +183,14 @@ def test_a_store_that_really_went_back_is_lost(stale):
     assert talk.client.members.record(life(1)) is not None, "records are now those of the new store"
 
 
-def test_a_store_that_is_as_new_again_is_not_lost():
+def test_a_store_that_shows_the_newest_head_again_is_no_longer_lost():
     talk = seen(NEW)
     talk.view(None)
     talk.watch(store.HeadChanged(ANEW))
     assert (talk.client.lost, talk.client.head, talk.client.stored_head) == (False, ANEW, ANEW)
 
 
-def test_what_the_watch_brought_meanwhile_is_no_proof_against_a_read():
+def test_a_read_overtaken_by_a_watch_event_does_not_mark_the_store_as_lost():
     """The store may have served the read before it made that change."""
     talk = seen(OLD)
     number = talk.ask("poll", store.Read(linearizable=True))
@@ -200,7 +200,7 @@ def test_what_the_watch_brought_meanwhile_is_no_proof_against_a_read():
     assert talk.client.busy("again"), "so it asks once more"
 
 
-def test_suspending_an_older_store_makes_it_no_newer():
+def test_a_suspended_older_store_stays_lost_even_at_the_newest_seen_version():
     """It came back one change older: suspended, it has the version that we have seen, and not its commit."""
     talk = seen(NEW)
     talk.view(OLD)
@@ -214,14 +214,14 @@ def test_suspending_an_older_store_makes_it_no_newer():
     assert talk.client.stands == stopped.order
 
 
-def test_who_has_seen_no_more_than_was_suspended_follows_it():
+def test_a_client_that_saw_no_newer_head_accepts_the_suspended_one():
     talk = seen(OLD)
     talk.watch(store.HeadChanged(suspend(OLD)))
     assert talk.client.head.status is Status.LOST and not talk.client.lost
 
 
 @pytest.mark.parametrize("taken", [True, False])
-def test_the_answer_to_a_cas_shows_the_head_that_stands(taken):
+def test_the_answer_to_a_cas_updates_the_head(taken):
     talk = seen(OLD)
     number = talk.ask("cas", store.Cas(*OLD.order, NEW))
     call = talk.client.answered(number, store.CasDone(taken, NEW), talk.out)
@@ -251,7 +251,7 @@ def test_one_record_per_replica_is_kept():
     assert [r.member for r in talk.client.members.records] == [life(0), life(1, 2)]
 
 
-def test_a_view_replaces_everything():
+def test_a_full_read_replaces_all_records_and_leases():
     talk = seen(OLD)
     talk.watch(store.RecordChanged(word(CONFIG, life(1), 1, 3)))
     talk.watch(store.LeaseChanged(life(1), True))
@@ -260,7 +260,7 @@ def test_a_view_replaces_everything():
     assert talk.client.members.leased == {life(2)}
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_the_client_is_independent():
     talk = seen(OLD)
     number = talk.ask()
     copy = talk.client.clone()

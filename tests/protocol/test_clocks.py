@@ -1,4 +1,4 @@
-"""A clock that goes back makes nobody wait longer than one more time-out."""
+"""Tests that a clock which jumps back delays nothing by more than one further timeout."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .test_fetch import A, B, asked, make
 TIMEOUT = 60.0
 
 
-def test_a_range_is_late_although_the_clock_went_back():
+def test_a_fetched_range_times_out_although_the_clock_went_back():
     fetch, out = make(donors=(A, B), ranges=4, window=2), []
     fetch.start(1000.0, out)
     out.clear()
@@ -40,7 +40,7 @@ def ring():
     )
 
 
-def test_a_ring_asks_after_one_time_out_although_the_clock_went_back():
+def test_a_ring_probes_after_one_timeout_although_the_clock_went_back():
     late, out = ring(), []
     late.start(3600.0, out)
     late.bucket_ready(0, 3600.0, out)

@@ -1,4 +1,4 @@
-"""What a rank makes of the checksums of its peers, and what comes of gradients that are not finite."""
+"""Tests how a rank compares its state checksums with its peers', and how non-finite gradients are handled."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def compared(*others, own=GOOD, step=4, every=2, strict=False):
     return comparison, plan, out
 
 
-def test_a_rank_says_yes_when_it_has_heard_all_and_they_are_alike():
+def test_a_rank_votes_yes_when_the_checksums_of_all_peers_match():
     comparison, plan, out = compared(GOOD, None)
     assert comparison.verdict is Verdict.OPEN and comparison.blocks_yes(plan)
     assert out[0] == Checksum(plan.base.lineage)
@@ -40,7 +40,7 @@ def test_a_rank_says_yes_when_it_has_heard_all_and_they_are_alike():
     assert comparison.verdict is Verdict.ALIKE and not comparison.blocks_yes(plan)
 
 
-def test_who_differs_from_most_is_named_with_the_part_before_all_have_spoken():
+def test_a_rank_that_differs_from_the_majority_is_named_before_all_checksums_arrive():
     comparison, _, _ = compared(GOOD, GOOD, BAD)
     assert (comparison.verdict, comparison.accused) == (Verdict.PEER, (life(3),))
     assert comparison.reason == "silent corruption: rank 3/1 differs in bias at step 4 from 3 of 4 replicas"
@@ -50,7 +50,7 @@ def test_who_differs_from_most_is_named_with_the_part_before_all_have_spoken():
     assert comparison.verdict is Verdict.SELF and comparison.reason.startswith("silent corruption: rank 0/1 ")
 
 
-def test_the_wait_for_words_is_bounded_once_a_round_and_from_when_the_own_word_is_there():
+def test_the_checksum_timer_is_set_once_a_round_after_the_own_checksum_is_ready():
     comparison, plan, _ = compared(GOOD, None)
     out = []
     for _ in range(2):
@@ -62,7 +62,7 @@ def test_the_wait_for_words_is_bounded_once_a_round_and_from_when_the_own_word_i
     assert len(out) == 1
 
 
-def test_who_is_lost_without_a_word_does_not_hide_what_is_wrong_here():
+def test_losing_a_silent_peer_does_not_hide_the_own_corruption():
     comparison, _, _ = compared(GOOD, GOOD, GOOD, None, own=BAD)
     reason = comparison.reason
     assert comparison.verdict is Verdict.SELF and not comparison.lost(life(4), "reset")
@@ -72,7 +72,7 @@ def test_who_is_lost_without_a_word_does_not_hide_what_is_wrong_here():
     assert (silent.accused, silent.reason) == ((life(2),), "replica 2 is lost: reset")
 
 
-def test_compare_every_looks_early_and_lets_no_split_job_go_on():
+def test_compare_every_checks_early_steps_and_stops_a_job_without_a_majority():
     comparison, plan, _ = compared(BAD, every=100, strict=True)
     assert comparison.verdict is Verdict.SPLIT and comparison.blocks_yes(plan)
     assert comparison.reason.startswith("rank 0/1 and rank 1/1 differ in bias at step 4")
@@ -81,14 +81,14 @@ def test_compare_every_looks_early_and_lets_no_split_job_go_on():
     assert not compared(BAD, step=5, every=100, strict=True)[2]
 
 
-def test_of_two_nobody_can_tell_and_it_is_said_once():
+def test_a_mismatch_between_two_replicas_blames_neither_and_is_reported_once():
     comparison, plan, _ = compared(BAD)
     assert comparison.verdict is Verdict.UNDECIDED and not comparison.blocks_yes(plan)
     assert "rank 0/1 and rank 1/1 differ in bias at step 4, and no majority" in comparison.remark()
     assert comparison.remark() == ""
 
 
-def test_words_on_states_that_are_not_trained_from_here_take_no_memory_without_end():
+def test_checksums_stored_for_other_states_are_bounded():
     comparison, plan, _ = compared(GOOD, None)
     for number in range(9):
         comparison.heard(Checksums(f"another {number}", 2, 1, BAD))
@@ -97,7 +97,7 @@ def test_words_on_states_that_are_not_trained_from_here_take_no_memory_without_e
     assert comparison.verdict is Verdict.ALIKE
 
 
-def test_other_steps_and_a_replica_alone_compare_nothing():
+def test_nothing_is_compared_at_other_steps_or_with_a_single_replica():
     for comparison, plan, out in (compared(GOOD, step=3), compared()):
         assert not out and not comparison.blocks_yes(plan)
 
@@ -109,7 +109,7 @@ def begun(member, round, out):
     return plan.base.lineage
 
 
-def test_a_word_for_an_earlier_life_does_not_make_the_next_one_wait_for_ever():
+def test_a_checksum_sent_to_an_earlier_incarnation_does_not_block_the_next_one():
     """It compared under a name that nobody has, and took its own sums for those of a stranger."""
     config = job(checksum_every=1)
     member, out = Member(config, 0, 1), []
@@ -122,7 +122,7 @@ def test_a_word_for_an_earlier_life_does_not_make_the_next_one_wait_for_ever():
     assert member._comparison.verdict is Verdict.ALIKE
 
 
-def test_a_state_that_was_installed_is_summed_up_anew():
+def test_the_checksum_is_computed_again_after_a_state_is_installed():
     """After a rollback to the state that was compared last: what peers have said already stays."""
     member, out = Member(job(checksum_every=1), 0, 1), []
     hear(member, (0, 0), Enlist(life(0)), out)
@@ -149,7 +149,7 @@ def test_skipped_updates_in_a_row_are_counted_in_the_head():
         assert head.skipped == count
 
 
-def test_a_leader_that_finds_too_many_of_them_leaves_for_good_whenever_it_comes():
+def test_a_leader_exits_without_restart_after_max_skipped_updates():
     config = job(max_skipped=2)
     begun = Chair(config, head_at(config, 2, skipped=1))
     assert not begun.exits()

@@ -1,4 +1,4 @@
-"""The configuration: every complaint, word for word."""
+"""Tests the job configuration, and the exact text of each of its error messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def complaint(values):
     return str(caught.value)
 
 
-def test_the_defaults_work_and_are_what_an_empty_mapping_loads():
+def test_the_defaults_are_valid_and_an_empty_mapping_loads_them():
     assert load({}) == check(JobConfig()) == JobConfig()
 
 
@@ -54,7 +54,7 @@ SIZES = [
 
 
 @pytest.mark.parametrize(("values", "line"), SIZES)
-def test_a_size_that_cannot_be_is_named_with_its_mend(values, line):
+def test_an_invalid_size_is_refused_with_a_remedy(values, line):
     assert complaint(values) == line
 
 
@@ -72,13 +72,13 @@ def test_a_size_that_cannot_be_is_named_with_its_mend(values, line):
         {"ftar": {"buckets": [1], "chunk_bytes": 1, "slots": 1, "retries": 0}},
     ],
 )
-def test_the_smallest_that_works_is_taken(values):
+def test_the_smallest_valid_configuration_is_accepted(values):
     assert load(values)
 
 
 @pytest.mark.parametrize("name", Timeouts.__struct_fields__)
 @pytest.mark.parametrize("value", [0.0, -1.0, float("inf"), float("nan"), 1e9])
-def test_a_time_out_is_a_positive_number_of_seconds(name, value):
+def test_a_timeout_must_be_a_positive_number_of_seconds(name, value):
     line = f"timeouts.{name} is {value} s: it must be above 0 and below 1e9"
     assert complaint({"timeouts": {name: value}}) == line
 
@@ -100,7 +100,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize(("short", "times", "long", "limit", "why"), PAIRS)
-def test_time_outs_whose_order_cannot_work_are_both_named(short, times, long, limit, why):
+def test_timeouts_in_an_impossible_order_are_both_named_in_the_error(short, times, long, limit, why):
     values = OTHERS.get((short, long), {}) | {long: limit}
     known = msgspec.structs.asdict(Timeouts(**values))
     assert complaint({"timeouts": values}) == (
@@ -132,18 +132,18 @@ def test_time_outs_whose_order_cannot_work_are_both_named(short, times, long, li
         ({"ftar": {"tier": "moon"}}, ["'moon'", "$.ftar.tier"]),
     ],
 )
-def test_what_is_not_understood_is_one_line_that_says_where(values, words):
+def test_unparsable_settings_give_one_line_that_names_the_key(values, words):
     line = complaint(values)
     assert line.startswith("configuration: ") and "\n" not in line
     assert all(word in line for word in words), line
 
 
-def test_streams_are_eight_a_replica_unless_said():
+def test_the_default_is_eight_streams_for_each_replica():
     assert load({"replicas": 3}).stream_count == 24
     assert load({"replicas": 3, "streams": 7}).stream_count == 7
 
 
-def test_the_digest_depends_on_everything_and_on_nothing_else():
+def test_the_digest_changes_with_every_setting_and_is_stable_otherwise():
     assert load({}).digest() == JobConfig().digest()
     changes = [
         {"replicas": 11},
@@ -158,7 +158,7 @@ def test_the_digest_depends_on_everything_and_on_nothing_else():
     assert len(digests) == len(changes) + 1
 
 
-def test_a_configuration_cannot_change_under_a_member():
+def test_a_configuration_is_immutable():
     with pytest.raises(AttributeError):
         JobConfig().replicas = 3
     with pytest.raises(AttributeError):

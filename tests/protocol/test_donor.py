@@ -60,13 +60,13 @@ def serve(replica: int, lineage: str = "x", index: int = 0) -> SendRange:
     ],
     ids=["held-and-wanted", "another-is-wanted", "nothing-wanted", "nothing-held"],
 )
-def test_a_plan_freezes_exactly_what_is_held_and_wanted(held, wanted, expected):
+def test_a_donor_freezes_a_state_only_if_it_holds_it_and_a_catcher_wants_it(held, wanted, expected):
     donor = make()
     assert planned(donor, wanted, held) == expected
     assert donor.frozen == tuple(f.lineage for f in expected)
 
 
-def test_a_frozen_copy_stays_while_it_is_wanted_and_goes_after():
+def test_a_frozen_copy_is_released_when_no_catcher_wants_it():
     donor = make()
     planned(donor, FOR_X, X)
     assert planned(donor, FOR_X, X) == [], "frozen once"
@@ -77,7 +77,7 @@ def test_a_frozen_copy_stays_while_it_is_wanted_and_goes_after():
     assert request(donor, ask(CATCHER, "y")) == [serve(0, "y")]
 
 
-def test_never_more_copies_than_memory_allows():
+def test_frozen_copies_never_exceed_the_memory_limit():
     donor = make(max_frozen=1)
     planned(donor, FOR_X, X)
     assert planned(donor, {**FOR_X, **FOR_Y}, Y) == [] and donor.frozen == ("x",)
@@ -114,14 +114,14 @@ def test_never_more_copies_than_memory_allows():
         "lineage-not-named-yet",
     ],
 )
-def test_the_table_of_requests(message, position, expected):
+def test_each_kind_of_request_is_served_refused_or_queued(message, position, expected):
     donor = make()
     planned(donor, FOR_X, X)
     assert request(donor, message, position) == expected
     assert donor.waiting == (0 if expected else 1)
 
 
-def test_wanted_but_not_here_is_refused_at_once():
+def test_a_request_for_a_planned_state_that_the_donor_lacks_is_refused_at_once():
     donor = make()
     planned(donor, FOR_Y, X)
     assert request(donor, ask(CATCHER, "y")) == [refusal(0, "y")]
@@ -143,7 +143,7 @@ def test_an_early_request_is_refused_by_the_plan_that_does_not_name_it():
     assert planned(donor, FOR_X, X) == [Freeze(7, "x"), refusal(1), refusal(0), refusal(0, "y")]
 
 
-def test_early_requests_are_bounded_and_repeats_take_no_room():
+def test_early_requests_are_bounded_and_duplicates_are_stored_once():
     donor = make(max_waiting=2)
     for _ in range(3):
         for index in range(2):
@@ -153,7 +153,7 @@ def test_early_requests_are_bounded_and_repeats_take_no_room():
     assert planned(donor, FOR_X, X) == [Freeze(7, "x"), serve(0, index=0), serve(0, index=1)]
 
 
-def test_a_plan_that_wants_nothing_releases_and_refuses_everything():
+def test_a_plan_without_catchers_releases_all_copies_and_refuses_all_requests():
     donor = make()
     planned(donor, FOR_X, X)
     planned(donor, {**FOR_X, **FOR_Y}, Y)
@@ -163,7 +163,7 @@ def test_a_plan_that_wants_nothing_releases_and_refuses_everything():
     assert planned(donor, {}, None) == []
 
 
-def test_a_clone_is_independent():
+def test_a_clone_of_a_donor_is_independent():
     donor = make()
     planned(donor, FOR_X, X)
     twin = donor.clone()
@@ -244,7 +244,7 @@ class Network:
     holders=st.lists(st.booleans(), min_size=3, max_size=3),
     data=st.data(),
 )
-def test_whoever_hears_first_the_fetch_ends_well_if_anyone_holds_the_state(
+def test_a_fetch_completes_in_any_order_of_plans_and_requests_if_a_donor_has_the_state(
     donors, ranges, window, holders, data
 ):
     net = Network(donors, ranges, window)

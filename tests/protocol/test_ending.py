@@ -1,4 +1,5 @@
-"""The end of a job: what is final stays so, who lingers for whom, and who goes without the last state."""
+"""Tests the end of a job: the last commit is final, and replicas wait a bounded time to hand the last state
+to others."""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ HAVE_IT = tuple(word(CONFIG, who, LAST, ROUND) for who in ALL)
 # -- the head ------------------------------------------------------------------------------------
 
 
-def test_the_largest_end_that_any_life_brings_counts():
+def test_the_job_ends_at_the_largest_until_that_any_incarnation_registers():
     head = genesis(CONFIG, 5)
     assert head.until == 5 and not head.finished
     for brought, until in ((0, 5), (4, 5), (9, 9), (5, 9)):
@@ -67,7 +68,7 @@ def test_the_commit_of_the_last_step_is_final():
     assert plan.reason == "step 3 is the last; held by 0.1, 1.1, 2.1"
 
 
-def test_one_that_has_registered_since_is_handed_the_last_state():
+def test_a_replica_that_registers_after_the_last_commit_fetches_the_last_state():
     head = succeeded(FINAL, 1)
     back = word(CONFIG, life(1, 2), 0, ROUND)
     members = said(HAVE_IT[0], back, HAVE_IT[2])
@@ -79,7 +80,7 @@ def test_one_that_has_registered_since_is_handed_the_last_state():
     assert set(catcher.donors) == set(lives(0, 2))
 
 
-def test_what_is_final_is_not_rolled_back_though_nobody_has_it():
+def test_the_final_commit_is_not_rolled_back_even_if_no_replica_holds_it():
     late = word(CONFIG, life(0), 1, ROUND)
     result = advance(CONFIG, FINAL, ROUND, Fate.CLOSED, ALL[0], said(late))
     assert result == NotYet("the job is over at step 3, and nobody has that state")
@@ -88,7 +89,7 @@ def test_what_is_final_is_not_rolled_back_though_nobody_has_it():
     assert isinstance(gone, Next) and gone.head.status is Status.RECOVERING
 
 
-def test_it_is_restored_from_a_checkpoint_unless_that_cannot_be_read():
+def test_the_final_state_is_restored_from_a_checkpoint_if_one_is_readable():
     head = msgspec.structs.replace(FINAL, checkpoints=(stored(CONFIG, 1), stored(CONFIG, LAST)))
     late = word(CONFIG, life(0), 1, ROUND)
     result = advance(CONFIG, head, ROUND, Fate.CLOSED, ALL[0], said(late))
@@ -97,7 +98,7 @@ def test_it_is_restored_from_a_checkpoint_unless_that_cannot_be_read():
     assert isinstance(advance(CONFIG, head, ROUND, Fate.CLOSED, ALL[0], said(blind)), NotYet)
 
 
-def test_time_alone_ends_no_round_of_a_job_that_is_over():
+def test_a_timeout_closes_no_round_of_a_finished_job():
     assert not should_close(CONFIG, FINAL, ALL[0], said(*HAVE_IT), waited=True)
     catcher = Catcher(life(1), target(CONFIG, LAST), (life(0),))
     head = head_of(CONFIG, catch_up_plan(CONFIG, LAST, (catcher,)), until=LAST)
@@ -105,7 +106,7 @@ def test_time_alone_ends_no_round_of_a_job_that_is_over():
     assert should_close(CONFIG, head, ALL[0], members, waited=True), "whom nobody serves gets another donor"
 
 
-def test_a_store_that_was_lost_comes_back_with_the_end():
+def test_a_rebuilt_store_keeps_the_jobs_last_step():
     words = [msgspec.structs.replace(r, seen=FINAL) for r in HAVE_IT]
     result = rebuild(CONFIG, words, None, False)
     assert isinstance(result, Next) and result.head.finished
@@ -116,7 +117,7 @@ def test_a_store_that_was_lost_comes_back_with_the_end():
     assert again.head.plan.base == base(CONFIG, LAST) and again.head.rollback is None
 
 
-def test_a_job_that_is_asked_for_more_is_not_over():
+def test_a_larger_until_reopens_a_finished_job():
     head, _ = register(CONFIG, FINAL, 1, "asked for more", until=LAST + 2)
     assert not head.finished
     members = said(HAVE_IT[0], HAVE_IT[2])
@@ -127,7 +128,7 @@ def test_a_job_that_is_asked_for_more_is_not_over():
 # -- who has what --------------------------------------------------------------------------------
 
 
-def test_a_replica_is_awaited_until_its_present_life_says_that_it_has_the_state():
+def test_a_replica_is_awaited_until_its_current_incarnation_reports_the_last_state():
     assert awaited(FINAL, said(*HAVE_IT)) == []
     assert awaited(FINAL, said(*HAVE_IT, leased=())) == [], "who has ended well stays on record"
     assert awaited(FINAL, said(*HAVE_IT[:2])) == [2]
@@ -136,7 +137,7 @@ def test_a_replica_is_awaited_until_its_present_life_says_that_it_has_the_state(
     assert awaited(FINAL, said(*HAVE_IT[:2], leaving)) == []
 
 
-def test_who_is_there_and_may_still_get_the_state():
+def test_replicas_without_the_last_state_and_their_possible_donors_are_listed():
     late = word(CONFIG, life(1), 1, ROUND)
     members = said(HAVE_IT[0], late)
     assert behind(FINAL, members) == [life(1)]
@@ -168,14 +169,14 @@ def seated(*records, leased=None, head=FINAL, step=LAST, replica=0):
     return Chair(CONFIG, head, step=step, replica=replica, records=records, leased=leased)
 
 
-def test_a_leader_goes_when_everybody_has_the_last_state():
+def test_a_leader_exits_when_all_replicas_have_the_last_state():
     c = seated(*HAVE_IT[:2])
     assert not over(c)
     c.hear(HAVE_IT[2])
     assert over(c)
 
 
-def test_a_leader_waits_for_one_that_is_away_no_longer_than_linger():
+def test_a_leader_waits_at_most_linger_for_an_absent_replica():
     c = seated(*HAVE_IT[:2], leased=lives(0, 1))
     assert not over(c)
     c.timer("linger", 0)
@@ -184,7 +185,7 @@ def test_a_leader_waits_for_one_that_is_away_no_longer_than_linger():
     assert over(c)
 
 
-def test_a_leader_waits_longer_for_one_that_is_there_and_not_for_ever():
+def test_a_leader_waits_longer_but_not_forever_for_a_present_replica():
     c = seated(HAVE_IT[0], HAVE_IT[2], word(CONFIG, life(1), 0, ROUND))
     for _ in range(PATIENCE - 1):
         linger(c)
@@ -193,7 +194,7 @@ def test_a_leader_waits_longer_for_one_that_is_there_and_not_for_ever():
     assert over(c)
 
 
-def test_a_leader_whose_ranks_do_something_stays():
+def test_a_leader_does_not_exit_while_its_ranks_apply_the_last_update():
     c = Chair(CONFIG, head_at(CONFIG, LAST - 1, until=LAST), records=HAVE_IT[1:])
     c.yes(c.run.round)
     c.see(msgspec.structs.replace(FINAL, version=c.leader.session.client.head.version + 1))
@@ -203,7 +204,7 @@ def test_a_leader_whose_ranks_do_something_stays():
     assert over(c)
 
 
-def test_the_last_step_gets_a_checkpoint_and_its_writer_stays_until_that_is_on_record():
+def test_the_writer_of_the_last_checkpoint_stays_until_it_is_recorded():
     config = job(checkpoint_every=50)
     head = head_at(config, LAST - 1, until=LAST)
     have = tuple(word(config, who, LAST, ROUND) for who in ALL)
@@ -222,7 +223,7 @@ def test_the_last_step_gets_a_checkpoint_and_its_writer_stays_until_that_is_on_r
     assert writers == 1
 
 
-def test_a_replica_that_nobody_can_serve_says_so_at_once_and_stays_away():
+def test_a_replica_without_any_donor_for_the_last_state_exits_at_once_without_restart():
     c = seated(step=1, leased=lives(0))
     (exit,) = c.exits()
     assert exit.reason.startswith("the job is over at step 3 (L3), and nobody is left") and not exit.restart
@@ -237,7 +238,7 @@ def test_a_replica_that_nobody_can_serve_says_so_at_once_and_stays_away():
         {"leased": lives(0), "head": recovering(FINAL)},
     ],
 )
-def test_with_any_hope_it_stays_and_not_for_ever(hope):
+def test_a_replica_that_may_still_get_the_last_state_waits_a_bounded_time(hope):
     hope = {"records": (), "head": FINAL, **hope}
     c = seated(*hope["records"], leased=hope["leased"], head=hope["head"], step=1)
     assert not c.exits()
@@ -251,7 +252,7 @@ def test_with_any_hope_it_stays_and_not_for_ever(hope):
     assert gone
 
 
-def test_a_job_that_goes_on_takes_those_who_linger_with_it():
+def test_lingering_replicas_train_on_when_the_job_is_extended():
     c = seated(*HAVE_IT[:2])
     number = c.leader.ending._number
     more, _ = register(CONFIG, FINAL, 2, "asked for more", until=LAST + 1)
@@ -261,7 +262,7 @@ def test_a_job_that_goes_on_takes_those_who_linger_with_it():
     assert not over(c)
 
 
-def test_who_has_the_result_and_lost_the_store_ends_well_when_linger_has_passed():
+def test_a_leader_with_the_last_state_and_a_lost_store_exits_cleanly_after_linger():
     c = seated(*HAVE_IT[:2])
     c.see(after(FINAL, status=Status.LOST))
     assert c.leader.session.phase is Phase.HEADLESS and not over(c)
@@ -272,7 +273,7 @@ def test_who_has_the_result_and_lost_the_store_ends_well_when_linger_has_passed(
 # -- a rank --------------------------------------------------------------------------------------
 
 
-def test_a_rank_that_was_told_survives_its_mates():
+def test_a_rank_that_was_told_to_finish_ignores_the_loss_of_its_replicas_other_ranks():
     member, out = Member(CONFIG, 0, 1), []
     member.step, member.lineage = LAST, name(CONFIG, LAST)
     member.command((0, 0), m.Finish(LAST, name(CONFIG, LAST)), 0.0, out)
@@ -281,7 +282,7 @@ def test_a_rank_that_was_told_survives_its_mates():
     assert len(out) == 1
 
 
-def test_a_rank_ends_well_with_the_last_state_alone():
+def test_a_rank_refuses_to_finish_without_the_last_state():
     member = Member(CONFIG, 0, 1)
     with pytest.raises(AssertionError, match="the last state alone"):
         member.command((0, 0), m.Finish(LAST, name(CONFIG, LAST)), 0.0, [])

@@ -1,4 +1,5 @@
-"""Jobs that end amid deaths, restarts and lost answers, in random order: all that can end well do."""
+"""Ends jobs amid random deaths, restarts and lost answers. Every replica that can finish cleanly must do
+so."""
 
 from __future__ import annotations
 
@@ -68,7 +69,7 @@ def happen(world, draw, timers):
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_whatever_dies_near_the_end(seed):
+def test_a_job_ends_cleanly_despite_random_deaths_near_the_last_step(seed):
     draw = random.Random(seed)
     replicas = list(range(draw.choice((2, 3))))
     every = draw.choice((0, 0, 2))

@@ -1,4 +1,5 @@
-"""Sums that are made beside the protocol: what a rank says of them, and that no commit hangs on one."""
+"""Tests all-reduces that run outside the protocol: what a rank reports about them, and that one crash loses
+no commit."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ LIMIT = 400  # turns for all after the last fault
 
 
 @pytest.mark.parametrize(("here", "there"), list(itertools.product(ExternalSumState, repeat=2)))
-def test_a_sum_moves_as_the_table_says(here, there):
+def test_an_external_sum_follows_its_transition_table(here, there):
     allowed = {(ExternalSumState.SUMMING, ExternalSumState.LEAVING)} | {
         (ExternalSumState.SUMMING, s) for s in ENDS
     }
@@ -32,7 +33,7 @@ def test_a_sum_moves_as_the_table_says(here, there):
 
 
 @pytest.mark.parametrize(("whole", "report"), [(True, None), (True, ALONE), (False, ALONE)])
-def test_a_sum_is_given_up_once_and_ends_once(whole, report):
+def test_an_external_sum_is_aborted_once_and_completes_once(whole, report):
     sum, out = ExternalSum(7, 4), []
     sum.leave(out)
     sum.leave(out)

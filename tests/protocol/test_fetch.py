@@ -1,4 +1,5 @@
-"""The catcher's side of a fetch: table of the machine, every order of a small one, random big ones."""
+"""Tests the catcher's side of a fetch: each transition, every event order of a small fetch, and random large
+ones."""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ def staged(out: list[Effect]) -> list[int]:
     return [effect.index for effect in out if isinstance(effect, Stage)]
 
 
-def test_start_spreads_ranges_in_order_and_sets_one_timer():
+def test_start_spreads_ranges_over_the_donors_and_sets_one_timer():
     fetch, out = started()
     assert asked(out) == [(1, 0), (2, 1), (1, 2), (2, 3)]
     assert [e for e in out if isinstance(e, SetTimer)] == [SetTimer("range", TAG, TIMEOUT)]
@@ -67,7 +68,7 @@ def test_start_spreads_ranges_in_order_and_sets_one_timer():
     assert fetch.donors == (A, B) and fetch.fetched == 0 and not fetch.complete
 
 
-def test_a_faster_donor_gets_more():
+def test_a_faster_donor_is_asked_for_more_ranges():
     fetch, _ = started(ranges=8)
     out: list[Effect] = []
     for index in (0, 2, 4, 5):
@@ -76,7 +77,7 @@ def test_a_faster_donor_gets_more():
     assert fetch.outstanding() == {A: 2, B: 2}
 
 
-def test_all_ranges_complete_it_and_later_data_has_no_effect():
+def test_a_fetch_completes_with_its_last_range_and_ignores_later_data():
     fetch, _ = started(donors=(A,), ranges=3)
     out: list[Effect] = []
     for index in range(3):
@@ -104,7 +105,7 @@ def test_all_ranges_complete_it_and_later_data_has_no_effect():
     ],
     ids=["lineage", "later-life", "earlier-life", "unknown", "beyond", "negative", "corrupt-lineage"],
 )
-def test_stale_or_senseless_data_has_no_effect(message):
+def test_stale_or_invalid_range_data_is_ignored(message):
     fetch, _ = started()
     before, out = fetch.outstanding(), []
     fetch.data(message, 1.0, out)
@@ -120,7 +121,7 @@ def test_stale_refusal_and_stale_loss_have_no_effect():
     assert out == [] and fetch.outstanding() == {A: 2, B: 2}
 
 
-def test_a_duplicate_is_staged_once():
+def test_a_duplicate_range_is_staged_once():
     fetch, _ = started()
     out: list[Effect] = []
     fetch.data(answer(A, 0), 1.0, out)
@@ -138,7 +139,7 @@ def test_a_corrupt_range_is_asked_from_another_donor():
     assert asked(out) == [(2, 0)] and staged(out) == [1]
 
 
-def test_a_corrupt_range_is_asked_again_from_a_donor_that_is_alone():
+def test_a_corrupt_range_is_requested_again_from_the_only_donor():
     fetch, _ = started(donors=(A,), ranges=2)
     out: list[Effect] = []
     fetch.data(answer(A, 0, intact=False), 1.0, out)
@@ -146,7 +147,7 @@ def test_a_corrupt_range_is_asked_again_from_a_donor_that_is_alone():
     assert asked(out) == [(1, 0)] and staged(out) == [1]
 
 
-def test_the_window_is_halved_by_a_strike_and_opened_again_by_an_intact_range():
+def test_a_donors_window_halves_after_a_failure_and_reopens_after_an_intact_range():
     fetch, _ = started(donors=(A,), ranges=20, window=4)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
     assert fetch.outstanding() == {A: 3}, "allowance is 2 now: nothing new"
@@ -154,7 +155,7 @@ def test_the_window_is_halved_by_a_strike_and_opened_again_by_an_intact_range():
     assert fetch.outstanding() == {A: 4}
 
 
-def test_strikes_put_a_donor_out_and_its_ranges_move():
+def test_a_donor_is_dropped_after_repeated_failures_and_its_ranges_are_reassigned():
     fetch, _ = started(ranges=40, window=8, max_strikes=2)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
     fetch.data(answer(A, 2, intact=False), 1.0, [])
@@ -177,7 +178,7 @@ def test_refusal_makes_a_donor_unusable_until_a_plan_names_it_again():
     assert sorted(index for _, index in asked(out)) == [0, 1, 2, 3]
 
 
-def test_all_donors_lost_starves_and_a_new_plan_revives_without_asking_again():
+def test_a_fetch_without_donors_starves_and_a_new_plan_resumes_it():
     fetch, _ = started()
     fetch.data(answer(A, 0), 1.0, [])
     fetch.donor_lost(A.replica, A.incarnation, 1.0, [])
@@ -202,7 +203,7 @@ def test_a_donor_left_out_by_the_plan_has_no_effect_any_more():
     assert rest == [] and fetch.fetched == 0
 
 
-def test_strikes_outlive_a_plan_unless_nobody_else_is_left():
+def test_a_donors_failures_count_across_plans_unless_no_other_donor_is_left():
     fetch, _ = started(ranges=40, max_strikes=1)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
     fetch.donors_changed((A, B), 2.0, [])
@@ -211,12 +212,12 @@ def test_strikes_outlive_a_plan_unless_nobody_else_is_left():
     assert fetch.outstanding() == {A: 2}
 
 
-def test_no_donor_at_all_is_starved_from_the_start():
+def test_a_fetch_that_starts_without_donors_is_starved():
     fetch, out = started(donors=())
     assert fetch.starved and out == []
 
 
-def test_late_ranges_move_and_only_late_ones():
+def test_only_late_ranges_are_reassigned_to_another_donor():
     fetch, _ = started(ranges=8, window=3)
     for index in (1, 3, 5):
         fetch.data(answer(B, index), 4.0, [])
@@ -238,7 +239,7 @@ def test_a_late_answer_of_the_slow_donor_still_counts():
     assert staged(out) == [0] and fetch.complete
 
 
-def test_a_late_and_corrupt_answer_does_not_ask_a_third_time():
+def test_a_late_corrupt_answer_does_not_cause_a_third_request():
     fetch, _ = started(donors=(A, B, C), ranges=3, window=2)
     fetch.data(answer(B, 1), 4.0, [])
     fetch.data(answer(C, 2), 4.0, [])
@@ -248,7 +249,7 @@ def test_a_late_and_corrupt_answer_does_not_ask_a_third_time():
     assert asked(out) == [(2, 0)] and fetch.outstanding() == {A: 0, B: 1, C: 0}
 
 
-def test_a_slow_donor_that_is_alone_is_not_asked_twice():
+def test_a_slow_sole_donor_is_not_asked_twice_for_a_range():
     fetch, _ = started(donors=(A,), ranges=2, max_strikes=2)
     out: list[Effect] = []
     fetch.timer(TAG, TIMEOUT, out)
@@ -261,7 +262,7 @@ def test_a_slow_donor_that_is_alone_is_not_asked_twice():
     assert asked(late) == [(1, 1)] and any(isinstance(e, SetTimer) for e in late)
 
 
-def test_one_timer_at_a_time_and_only_ones_own():
+def test_a_fetch_has_one_timer_at_a_time_and_ignores_those_of_other_fetches():
     fetch, _ = started()
     out: list[Effect] = []
     fetch.timer(TAG - 1, TIMEOUT, out)
@@ -272,7 +273,7 @@ def test_one_timer_at_a_time_and_only_ones_own():
     assert out.count(SetTimer("range", TAG, TIMEOUT)) == 1
 
 
-def test_a_starved_fetch_lets_its_timer_lapse_and_sets_it_again_when_revived():
+def test_a_starved_fetch_sets_no_timer_until_it_is_resumed():
     fetch, _ = started()
     out: list[Effect] = []
     fetch.donors_changed((), 1.0, out)
@@ -283,7 +284,7 @@ def test_a_starved_fetch_lets_its_timer_lapse_and_sets_it_again_when_revived():
 
 
 @pytest.mark.parametrize("state", [FetchState.FETCHING, FetchState.STARVED, FetchState.COMPLETE])
-def test_cancel_from_every_state_unstages_once(state):
+def test_cancelling_in_any_state_discards_the_staged_data_once(state):
     fetch, _ = started(donors=() if state is FetchState.STARVED else (A,), ranges=1)
     if state is FetchState.COMPLETE:
         fetch.data(answer(A, 0), 1.0, [])
@@ -302,7 +303,7 @@ def test_a_catcher_is_not_its_own_donor():
         make(donors=(A, ME))
 
 
-def test_a_clone_is_independent():
+def test_a_clone_of_a_fetch_is_independent():
     fetch, _ = started()
     twin = fetch.clone()
     fetch.data(answer(A, 0), 1.0, [])
@@ -407,7 +408,7 @@ def successors(world: World, faults: int) -> list[World]:
 
 
 @pytest.mark.parametrize(("donors", "faults"), [((A, B), 1), ((A, B), 2), ((A, B, C), 1), ((A,), 2)])
-def test_every_order_of_a_small_fetch_completes_or_is_revived(donors, faults):
+def test_a_small_fetch_completes_or_is_resumed_in_every_order_of_events(donors, faults):
     """A donor dies or a range is corrupt at every point of every order."""
     todo, ends, starved = [begin(donors, ranges=3, window=1)], 0, 0
     while todo:

@@ -1,4 +1,4 @@
-"""What a rank hears from its subtree."""
+"""Tests how a rank combines the votes and answers of its subtree."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ def test_scalars_are_folded_in_order_so_all_replicas_get_the_same_bits():
     assert fold([()]) == fold([(), ()]) == ()
 
 
-def test_scalars_of_different_length_are_a_fault_of_the_code():
+def test_scalars_of_different_lengths_fail_an_assertion():
     with pytest.raises(ValueError):
         fold([(1.0,), (1.0, 2.0)])
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([0, 1, 2])))
-def test_yes_when_all_say_yes_whatever_the_order(order):
+def test_a_ballot_is_yes_when_all_vote_yes_in_any_order(order):
     ballot = Ballot((0, 1, 2))
     said = [ballot.cast(voter, True, (0.1 * (voter + 1),), None) for voter in order]
     assert said == [None, None, True]
     assert ballot.scalars() == ((0.1 + 0.2) + 0.1 * 3,)
 
 
-def test_the_first_no_is_passed_on_at_once_and_no_other():
+def test_only_the_first_no_vote_is_passed_on_and_at_once():
     ballot = Ballot((0, 1, 2))
     assert ballot.cast(1, False, (), REPORT) is False
     assert ballot.cast(2, False, (), OTHER) is None
@@ -51,7 +51,7 @@ def test_a_later_yes_overwrites_a_no(order):
     assert [ballot.cast(voter, True, (1.0,), None) for voter in order] == [None, None, True]
 
 
-def test_a_no_takes_a_yes_back():
+def test_a_no_vote_replaces_an_earlier_yes():
     ballot = Ballot((0, 1))
     assert ballot.cast(0, True, (), None) is None
     assert ballot.cast(0, False, (), REPORT) is False
@@ -60,7 +60,7 @@ def test_a_no_takes_a_yes_back():
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.booleans()), max_size=12))
-def test_what_is_passed_on_is_what_all_say_now(votes):
+def test_a_ballot_reports_according_to_each_voters_latest_vote(votes):
     ballot, latest, noes = Ballot((0, 1, 2)), {}, 0
     for voter, yes in votes:
         latest[voter] = yes
@@ -72,7 +72,7 @@ def test_what_is_passed_on_is_what_all_say_now(votes):
             assert news is (False if noes == 1 else None)
 
 
-def test_a_ballot_is_copied_whole():
+def test_a_clone_of_a_ballot_keeps_all_votes():
     ballot = Ballot((0, 1))
     ballot.cast(0, True, (1.0,), None)
     copy = ballot.clone()

@@ -17,7 +17,7 @@ SHAPES = {
 }
 
 
-def test_a_small_one_by_hand():
+def test_a_small_geometry_matches_values_computed_by_hand():
     g = Geometry((10, 0), members=2, chunk_bytes=2, slots=4)
     assert g.pieces == (Piece(0, 0, 2, 0, 0), Piece(0, 2, 1, 4, 4), Piece(1, 0, 1, 6, 6))
     assert (g.total, g.bucket_end, g.finished_total, g.finished_end) == (8, (6, 8), 8, (6, 8))
@@ -54,7 +54,7 @@ def test_every_byte_is_in_exactly_one_chunk(buckets, members, chunk_bytes, slots
 
 
 @given(**SHAPES)
-def test_numbers_run_through_pieces_steps_and_chunks(buckets, members, chunk_bytes, slots):
+def test_chunk_numbers_are_ordered_by_piece_then_step_then_chunk(buckets, members, chunk_bytes, slots):
     g = Geometry(buckets, members, chunk_bytes, slots)
     places = [
         Place(piece.bucket, at, step, piece.chunk + c)
@@ -91,7 +91,7 @@ def test_elements_are_not_cut_where_the_chunk_size_allows():
     assert starts == {0, 32, 48, 80, 96, 100}
 
 
-def test_no_messages_for_one_member_or_no_bucket():
+def test_a_ring_with_one_member_or_no_bucket_sends_no_messages():
     alone = Geometry((5, 9), members=1, chunk_bytes=4, slots=8)
     assert (alone.total, alone.finished_total, alone.finished_end) == (0, 5, (2, 5))
     nothing = Geometry((), members=3, chunk_bytes=4, slots=8)
@@ -99,7 +99,7 @@ def test_no_messages_for_one_member_or_no_bucket():
 
 
 @pytest.mark.parametrize(("slots", "needed"), [(1, True), (2, False), (8, False)])
-def test_a_single_slot_needs_completions(slots, needed):
+def test_a_geometry_with_one_slot_needs_send_completions(slots, needed):
     assert Geometry((8,), 2, 4, slots).needs_completions is needed
 
 
@@ -121,10 +121,10 @@ def test_numbers_outside_the_round_are_refused(number):
         (((8, -1), 2, 4, 2), "bucket 1 has -1 bytes"),
     ],
 )
-def test_sizes_that_cannot_be_are_refused(sizes, named):
+def test_invalid_sizes_are_refused(sizes, named):
     with pytest.raises(ConfigError, match=named):
         geometry(*sizes)
 
 
-def test_geometries_are_shared():
+def test_equal_geometries_are_the_same_cached_object():
     assert geometry((8, 8), 2, 4, 2) is geometry((8, 8), 2, 4, 2)

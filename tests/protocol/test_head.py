@@ -1,4 +1,4 @@
-"""What a head says of a round, and of the heads that it came from."""
+"""Tests what a head says about the fate of a plan, and which earlier heads it descends from."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CONFIG = job()
 HEAD = head_at(CONFIG, 3)
 
 
-def test_the_open_plan_is_open_and_no_other_of_that_round_is() -> None:
+def test_only_the_heads_own_plan_of_the_current_round_is_open() -> None:
     """A store that came back older opened the round again, with another plan."""
     other = msgspec.structs.replace(HEAD.plan, lineage_after="another")
     assert HEAD.fate_of(HEAD.plan) is Fate.OPEN
@@ -24,28 +24,28 @@ def test_the_open_plan_is_open_and_no_other_of_that_round_is() -> None:
 @pytest.mark.parametrize(
     ("later", "fate"), [(committed(CONFIG, HEAD), Fate.COMMITTED), (closed(HEAD), Fate.CLOSED)]
 )
-def test_an_ended_plan_is_what_the_chain_says(later, fate) -> None:
+def test_the_fate_of_an_ended_plan_is_read_from_the_chain(later, fate) -> None:
     assert later.fate_of(HEAD.plan) is fate
 
 
-def test_a_round_that_another_plan_committed_is_closed_for_this_one() -> None:
+def test_a_plan_is_closed_if_another_plan_of_its_round_was_committed() -> None:
     other = msgspec.structs.replace(HEAD.plan, lineage_after="another")
     assert committed(CONFIG, HEAD).fate_of(other) is Fate.CLOSED
 
 
-def test_a_plan_of_a_round_beyond_this_head_is_closed() -> None:
+def test_a_plan_of_a_round_later_than_the_head_counts_as_closed() -> None:
     """It was made on a branch that is gone; no head that follows will open just this one."""
     assert HEAD.fate_of(msgspec.structs.replace(HEAD.plan, round=HEAD.round + 5)) is Fate.CLOSED
 
 
-def test_a_head_comes_from_those_before_it_and_from_no_other() -> None:
+def test_a_head_descends_only_from_its_predecessors() -> None:
     first = genesis(CONFIG)
     ours, theirs = successor(first, closes=1), successor(first, closes=2)
     assert descends(successor(ours), ours) and descends(ours, first) and descends(ours, ours)
     assert not descends(successor(theirs), ours) and not descends(theirs, ours)
 
 
-def test_what_is_further_back_than_the_trail_is_believed() -> None:
+def test_a_head_older_than_the_trail_is_assumed_to_be_an_ancestor() -> None:
     first = head = genesis(CONFIG)
     for _ in range(TRAIL):
         head = successor(head)
@@ -53,13 +53,13 @@ def test_what_is_further_back_than_the_trail_is_believed() -> None:
     assert descends(successor(head), first)
 
 
-def test_a_later_epoch_stands_for_all() -> None:
+def test_a_head_of_a_later_epoch_descends_from_every_earlier_head() -> None:
     first = genesis(CONFIG)
     rebuilt = successor(successor(first, closes=2), epoch=2, status=Status.RECOVERING)
     assert descends(rebuilt, successor(first, closes=1))
 
 
-def test_a_job_without_trails_tells_no_branches_apart() -> None:
+def test_heads_without_trails_cannot_distinguish_branches() -> None:
     first = genesis(job(trail=False))
     assert first.trail is None and successor(first).trail is None
     assert descends(successor(first, closes=2), successor(first, closes=1))

@@ -1,4 +1,5 @@
-"""What a leader wants of the head, evaluated against the newest that it has seen."""
+"""Tests intents, the changes that a leader wants to make to the head, against the newest head that it has
+seen."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def seen(*heads):
 
 
 @pytest.mark.parametrize("want", list(Want))
-def test_nothing_can_be_wanted_of_a_head_that_was_never_seen(want):
+def test_an_intent_waits_until_a_head_has_been_seen(want):
     intent = Intent(want, 4, checkpoint=stored(CONFIG, 2))
     assert evaluate(CONFIG, seen(), intent, life(1)) == NotYet("no head has been seen")
 
@@ -43,7 +44,7 @@ def test_nothing_can_be_wanted_of_a_head_that_was_never_seen(want):
         (HEAD, Intent(Want.CHECKPOINT, 4, checkpoint=stored(CONFIG, 2)), 4, Status.RUNNING, Fate.OPEN),
     ],
 )
-def test_each_intent_has_the_head_that_grants_it(head, intent, round, status, fate):
+def test_each_kind_of_intent_produces_the_expected_next_head(head, intent, round, status, fate):
     result = evaluate(CONFIG, seen(head), intent, life(1))
     assert isinstance(result, Next) and result.head.by == life(1)
     assert (result.head.round, result.head.status, result.head.fate(4)) == (round, status, fate)
@@ -51,24 +52,24 @@ def test_each_intent_has_the_head_that_grants_it(head, intent, round, status, fa
 
 
 @pytest.mark.parametrize("want", [Want.COMMIT, Want.CLOSE])
-def test_an_intent_keeps_its_round_whatever_head_it_meets(want):
+def test_an_intent_applies_to_its_own_round_even_against_a_later_head(want):
     """Schedule 16."""
     result = evaluate(CONFIG, seen(HEAD, committed(CONFIG, HEAD)), Intent(want, 4), life(1))
     assert result == Settled(Fate.COMMITTED)
 
 
-def test_the_end_of_the_grace_is_part_of_the_intent():
+def test_a_recover_intent_proceeds_without_absent_replicas_only_with_grace_over():
     client = seen(ASKS)
     client.watched(store.LeaseChanged(life(0), False), [])
     assert isinstance(evaluate(CONFIG, client, Intent(Want.RECOVER, 5), life(1)), NotYet)
     assert isinstance(evaluate(CONFIG, client, Intent(Want.RECOVER, 5, grace_over=True), life(1)), Next)
 
 
-def test_a_commit_alone_needs_no_fresh_read():
+def test_only_a_commit_needs_no_fresh_read_of_the_store():
     assert {w for w in Want if Intent(w, 4).fresh} == {Want.CLOSE, Want.RECOVER}
 
 
-def test_a_round_is_closed_for_what_was_just_read_and_not_for_what_the_watch_had_brought():
+def test_an_early_close_is_decided_on_a_fresh_read_and_not_on_watch_events():
     """Who has just begun to watch knows of no lease yet, and takes all contributors for gone."""
     client = StoreClient(2.0)
     client.watched(store.HeadChanged(HEAD), [])

@@ -1,4 +1,5 @@
-"""A contributor's round, driven through the leader's public methods: each row of ``run.py``'s table."""
+"""Tests a contributor's round through the leader's public methods, covering each row of the table in
+``run.py``."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ from .chair import APPLY, CONFIG, DROP, HEAD, ROUND, WITHOUT_ORDER, Chair, chair
 # -- begin -------------------------------------------------------------------------------------
 
 
-def test_the_plan_goes_down_to_the_ranks_and_the_run_begins():
+def test_a_new_plan_is_sent_to_the_ranks_and_starts_the_round():
     c = chair()
     down, puts = c.first
     assert down == [m.Enlist(life(0)), m.Begin(HEAD.plan, task_of(HEAD.plan, life(0)))]
@@ -47,7 +48,7 @@ def test_a_round_begins_once():
     assert c.down == []
 
 
-def test_durations_count_from_when_the_round_is_first_seen():
+def test_round_timeouts_start_when_the_leader_first_sees_the_round():
     c = Chair(CONFIG, HEAD)
     c.see(closed(HEAD, durations=HEAD.plan.durations.__class__(480.0)))
     c.done()
@@ -57,7 +58,7 @@ def test_durations_count_from_when_the_round_is_first_seen():
     assert not [t for t in c.timers() if t.name == "close"]
 
 
-def test_the_first_round_waits_for_its_grace():
+def test_the_first_round_waits_for_the_start_grace():
     head = after(head_of(CONFIG, train_plan(CONFIG, 0, round=1)))
     c = Chair(CONFIG, head)
     assert SetTimer("close", 1, CONFIG.timeouts.start_grace) in c.out
@@ -66,7 +67,7 @@ def test_the_first_round_waits_for_its_grace():
 # -- RUNNING -----------------------------------------------------------------------------------
 
 
-def test_all_yes_asks_the_store_to_commit():
+def test_a_yes_from_all_ranks_requests_the_commit():
     c = chair()
     c.yes(ROUND)
     assert c.state == "COMPLETE" and ("voted", ROUND, "yes") in c.notes()
@@ -83,7 +84,7 @@ def test_all_yes_asks_the_store_to_commit():
         (lambda c: c.hear(no(CONFIG, life(1), 2, ROUND)), "1.1 said no"),
     ],
 )
-def test_a_report_that_it_may_fail_seals_the_round_at_every_rank(event, reason):
+def test_a_failure_report_seals_the_round_at_every_rank(event, reason):
     c = chair()
     event(c)
     assert c.state == "SEALING" and c.asked(m.Seal) == c.down == [m.Seal(ROUND)]
@@ -107,7 +108,7 @@ def test_a_report_that_it_may_fail_seals_the_round_at_every_rank(event, reason):
         lambda c: c.sealed(ROUND, False),
     ],
 )
-def test_what_is_about_another_round_or_member_changes_nothing(event):
+def test_events_about_another_round_or_member_are_ignored(event):
     c = chair()
     event(c)
     assert c.state == "RUNNING" and c.down == []
@@ -121,7 +122,7 @@ def test_a_member_that_sends_zeros_counts_as_one_of_the_ring():
     assert c.state == "SEALING"
 
 
-def test_a_learner_that_says_no_fails_nobody():
+def test_a_no_vote_of_a_tapping_catcher_does_not_fail_the_round():
     c = Chair(CONFIG, head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2)),))))
     c.hear(no(CONFIG, life(2), 2, ROUND))
     assert c.state == "RUNNING"
@@ -130,7 +131,7 @@ def test_a_learner_that_says_no_fails_nobody():
 # -- SEALING -----------------------------------------------------------------------------------
 
 
-def test_a_replica_that_has_everything_keeps_it_and_says_no():
+def test_a_sealed_replica_with_all_sums_keeps_them_and_votes_no():
     c = chair("SEALING")
     c.sealed(ROUND, True)
     assert c.state == "KEPT" and c.down == [] and ("sealed", ROUND, "kept") in c.notes()
@@ -138,7 +139,7 @@ def test_a_replica_that_has_everything_keeps_it_and_says_no():
     assert (record.stance, record.accuses, record.as_of) == (Stance.NO, (2,), ROUND)
 
 
-def test_a_replica_that_lacks_a_bucket_drops_and_its_no_is_final():
+def test_a_sealed_replica_that_lacks_a_bucket_drops_its_sums_and_its_no_is_final():
     c = chair("SEALING")
     c.sealed(ROUND, False)
     assert c.state == "DROPPED" and c.down == [m.Outcome(1, ROUND, DROP)]
@@ -149,7 +150,7 @@ def test_a_replica_that_lacks_a_bucket_drops_and_its_no_is_final():
     assert c.state == "DROPPED" and c.requests(store.Cas) == []
 
 
-def test_a_yes_while_the_seal_is_under_way_is_not_undone_by_it():
+def test_a_yes_during_a_seal_commits_once_the_seal_is_answered():
     c = chair("SEALING")
     c.yes(ROUND)
     assert c.state == "SEALING" and c.requests(store.Cas) == []
@@ -157,7 +158,7 @@ def test_a_yes_while_the_seal_is_under_way_is_not_undone_by_it():
     assert c.state == "COMPLETE" and len(c.requests(store.Cas)) == 1 and c.puts() == []
 
 
-def test_a_second_no_seals_nothing_twice():
+def test_a_second_no_does_not_seal_the_round_again():
     c = chair("SEALING")
     c.no(ROUND)
     c.timer("round", ROUND)
@@ -165,7 +166,7 @@ def test_a_second_no_seals_nothing_twice():
     assert c.down == [] and c.timers() == []
 
 
-def test_a_rank_that_does_not_answer_the_seal_means_the_replica_is_broken():
+def test_the_replica_exits_if_a_rank_does_not_answer_the_seal():
     c = chair("SEALING")
     c.timer("silent", ROUND - 1)
     assert c.exits() == []
@@ -185,7 +186,7 @@ def test_a_later_yes_overwrites_the_no():
     assert len(c.requests(store.Cas)) == 1
 
 
-def test_a_no_after_all_buckets_are_kept_changes_nothing():
+def test_a_no_vote_after_all_sums_are_kept_changes_nothing():
     c = chair("KEPT")
     c.no(ROUND)
     assert c.state == "KEPT" and c.down == []
@@ -195,7 +196,7 @@ def test_a_no_after_all_buckets_are_kept_changes_nothing():
 
 
 @pytest.mark.parametrize(("state", "scalars"), [("COMPLETE", (7.0,)), ("KEPT", (5.0,))])
-def test_what_is_whole_is_applied_when_the_head_shows_the_round_committed(state, scalars):
+def test_complete_sums_are_applied_when_the_head_shows_the_round_committed(state, scalars):
     """Schedules 4 and 5: whoever committed it, and whatever this replica said."""
     c = chair(state)
     c.see(committed(CONFIG, HEAD))
@@ -209,7 +210,7 @@ def test_what_is_whole_is_applied_when_the_head_shows_the_round_committed(state,
 
 @pytest.mark.parametrize("state", WITHOUT_ORDER)
 @pytest.mark.parametrize("after_it", [closed(HEAD), recovering(HEAD)])
-def test_what_the_head_shows_closed_is_dropped(state, after_it):
+def test_sums_are_dropped_when_the_head_shows_the_round_closed(state, after_it):
     c = chair(state)
     c.see(after_it)
     assert c.state == "DROPPING" and c.down == [m.Outcome(1, ROUND, DROP)]
@@ -219,7 +220,7 @@ def test_what_the_head_shows_closed_is_dropped(state, after_it):
     assert begun == ([m.Begin] if after_it.status.name == "RUNNING" else [])
 
 
-def test_what_was_dropped_is_never_applied():
+def test_dropped_sums_are_never_applied():
     """Schedule 17: it is a catcher, whatever the head says afterwards."""
     c = chair("DROPPED")
     c.done()
@@ -236,7 +237,7 @@ def test_the_seal_is_answered_before_a_commit_is_carried_out():
     assert c.state == "APPLYING" and c.down == [m.Outcome(1, ROUND, APPLY, (5.0,))]
 
 
-def test_a_sealed_rank_without_a_bucket_drops_what_others_committed():
+def test_a_sealed_replica_that_lacks_a_bucket_drops_a_round_that_others_committed():
     c = chair("SEALING")
     c.see(committed(CONFIG, HEAD))
     c.sealed(ROUND, False)
@@ -245,7 +246,7 @@ def test_a_sealed_rank_without_a_bucket_drops_what_others_committed():
     assert c.run is None and c.leader.held == held(CONFIG, 2)
 
 
-def test_committed_elsewhere_it_waits_for_its_last_buckets():
+def test_a_replica_waits_for_its_last_buckets_of_a_round_that_others_committed():
     """A neighbour serves them on."""
     c = chair("RUNNING")
     c.see(committed(CONFIG, HEAD))
@@ -257,21 +258,21 @@ def test_committed_elsewhere_it_waits_for_its_last_buckets():
     assert c.state == "APPLYING" and c.requests(store.Cas) == []
 
 
-def test_the_no_of_a_peer_to_a_round_that_was_committed_hurries_nobody():
+def test_a_peers_no_on_a_committed_round_does_not_seal_it():
     c = chair("RUNNING")
     c.see(committed(CONFIG, HEAD))
     c.hear(no(CONFIG, life(1), 2, ROUND))
     assert c.state == "RUNNING" and c.down == []
 
 
-def test_and_not_for_ever():
+def test_the_wait_for_the_buckets_of_a_committed_round_times_out():
     c = chair("RUNNING")
     c.see(committed(CONFIG, HEAD))
     c.timer("late", ROUND)
     assert c.state == "SEALING" and c.down == [m.Seal(ROUND)]
 
 
-def test_a_recovering_head_asks_at_once_what_is_here():
+def test_a_recovering_head_seals_the_running_round_at_once():
     """Schedule 14: what it committed is carried out before anything is promised."""
     c = chair("RUNNING")
     c.see(recovering(committed(CONFIG, HEAD)))
@@ -283,7 +284,7 @@ def test_a_recovering_head_asks_at_once_what_is_here():
     assert c.said() == (ROUND + 2, "RUNNING", 3)
 
 
-def test_a_jump_over_several_heads_needs_no_case_of_its_own():
+def test_a_leader_that_skips_several_heads_applies_its_round_and_declines_the_next():
     c = chair("COMPLETE")
     far = committed(CONFIG, committed(CONFIG, HEAD))
     c.see(far)
@@ -310,14 +311,14 @@ def test_the_next_order_waits_until_every_rank_has_carried_out_the_last():
     assert c.down == [], "an order is done once"
 
 
-def test_orders_are_numbered():
+def test_orders_to_the_ranks_are_numbered():
     c = chair("DROPPING")
     c.done()
     c.see(closed(closed(HEAD)))
     assert c.down == [m.Outcome(2, ROUND + 1, DROP)]
 
 
-def test_a_rank_that_does_not_carry_out_an_order_means_the_replica_is_broken():
+def test_the_replica_exits_if_a_rank_does_not_carry_out_an_order():
     c = chair("APPLYING")
     assert SetTimer("order", 1, CONFIG.timeouts.round) in c.timers()
     c.timer("order", 2)
@@ -332,7 +333,7 @@ def test_a_rank_that_does_not_carry_out_an_order_means_the_replica_is_broken():
 # -- refused -----------------------------------------------------------------------------------
 
 
-def test_a_wrong_presumption_is_refused_and_costs_one_round():
+def test_a_contributor_that_lacks_the_base_state_votes_no_and_catches_up():
     """Schedule 7: a contributor whose state is not the base contributes nothing and says so."""
     c = Chair(CONFIG, HEAD, step=1)
     down, puts = c.first

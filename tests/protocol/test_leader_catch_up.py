@@ -1,4 +1,4 @@
-"""A replica that catches up: fetch, hold, install, apply, and what makes it begin again."""
+"""Tests the leader of a replica that catches up: it fetches, holds, installs and applies, or starts again."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def orders(c):
 # -- fetch and install -------------------------------------------------------------------------
 
 
-def test_it_holds_the_round_and_fetches_its_base():
+def test_a_catcher_holds_the_round_and_fetches_its_base_state():
     c, head = catcher()
     begin, fetch = c.first[0][1:]
     assert isinstance(begin, m.Begin) and begin.plan == head.plan
@@ -73,7 +73,7 @@ def test_it_holds_the_round_and_fetches_its_base():
     assert c.run is None and list(c.leader.way.rounds) == [4]
 
 
-def test_what_all_ranks_have_staged_is_installed_and_only_then_held():
+def test_a_state_is_installed_when_all_ranks_have_staged_it_and_only_then_recorded():
     c, _ = catcher()
     c.fetched(1)
     assert c.asked(m.Install) == [m.Install(1, 2, "L2")] and c.leader.held == held(CONFIG, 0)
@@ -84,7 +84,7 @@ def test_what_all_ranks_have_staged_is_installed_and_only_then_held():
     assert record.held.step == 2 and record.fetching is None
 
 
-def test_the_answer_of_another_fetch_means_nothing():
+def test_the_answer_of_another_fetch_is_ignored():
     c, _ = catcher()
     c.fetched(2)
     c.fetched(0)
@@ -92,13 +92,13 @@ def test_the_answer_of_another_fetch_means_nothing():
     assert c.down == [] and c.leader.way.target is not None
 
 
-def test_a_fetch_goes_on_with_other_donors():
+def test_a_fetch_continues_when_the_plan_changes_its_donors():
     c, head = catcher()
     c.see(goes_on(head, 2, lives(1)))
     assert c.asked(m.StartFetch) == [m.StartFetch(1, 2, "L2", lives(1), "")], "the number is the same"
 
 
-def test_another_base_is_another_fetch():
+def test_a_plan_with_another_base_starts_a_new_fetch():
     c, head = catcher()
     c.see(goes_on(head, 3))
     assert c.asked(m.StartFetch) == [m.StartFetch(2, 3, "L3", PAIR, "")]
@@ -108,7 +108,7 @@ def test_another_base_is_another_fetch():
     assert c.asked(m.Install) == [m.Install(1, 3, "L3")]
 
 
-def test_a_fetch_that_failed_is_stopped_and_the_next_plan_says_what_to_do():
+def test_a_failed_fetch_is_stopped_until_the_next_plan():
     c, head = catcher()
     c.fetched(1, ok=False, reason="no donor can be had", accused=(0, 1))
     assert c.asked(m.StopFetch) == [m.StopFetch()]
@@ -120,7 +120,7 @@ def test_a_fetch_that_failed_is_stopped_and_the_next_plan_says_what_to_do():
     assert c.leader._fetch_number == 2
 
 
-def test_a_plan_that_goes_on_with_a_fetch_that_was_given_up_starts_nothing():
+def test_a_plan_that_continues_an_abandoned_fetch_starts_no_fetch():
     """It was made of an older record: its base is another state, of which alone the ledger is known."""
     c, head = catcher()
     c.fetched(1, ok=False, reason="no donor can be had")
@@ -129,7 +129,7 @@ def test_a_plan_that_goes_on_with_a_fetch_that_was_given_up_starts_nothing():
     assert c.asked(m.Begin) and c.asked(m.StartFetch) == [] and c.leader.way.target is None
 
 
-def test_what_is_staged_and_off_the_chain_is_not_installed():
+def test_a_staged_state_that_is_not_on_the_chain_is_not_installed():
     """The chain was cut while the ranks carried out an order; then the fetch ends."""
     c, head = catcher()
     c.see(closed(head))
@@ -141,7 +141,7 @@ def test_what_is_staged_and_off_the_chain_is_not_installed():
     assert c.asked(m.Install) == [] and c.asked(m.StopFetch) == [m.StopFetch()]
 
 
-def test_without_training_it_fetches_and_holds_nothing():
+def test_in_a_catch_up_round_a_catcher_fetches_and_holds_no_sums():
     entry = Catcher(life(2), target(CONFIG, 2), lives(0))
     head = head_of(CONFIG, catch_up_plan(CONFIG, 2, (entry,)))
     c = Chair(CONFIG, head, step=0, replica=2)
@@ -162,7 +162,7 @@ def test_a_checkpoint_that_cannot_be_restored_is_named_in_the_record():
 
 
 @pytest.mark.parametrize(("step", "source"), [(2, "step-2"), (0, "initial")])
-def test_without_a_donor_it_restores(step, source):
+def test_a_catcher_without_a_donor_restores_a_checkpoint(step, source):
     entry = Catcher(life(2), target(CONFIG, step))
     head = head_of(
         CONFIG,
@@ -181,7 +181,7 @@ def test_a_holder_of_the_base_fetches_nothing():
 # -- hold and apply ----------------------------------------------------------------------------
 
 
-def test_a_fetch_longer_than_a_step_stalls_nobody():
+def test_a_fetch_longer_than_a_step_stalls_no_replica():
     """It takes three steps; what was held meanwhile is applied one by one."""
     c, head = catcher()
     for round in (4, 5, 6):
@@ -200,7 +200,7 @@ def test_a_fetch_longer_than_a_step_stalls_nobody():
     assert record.held.step == 5 and record.fetching is None
 
 
-def test_level_it_goes_on_by_what_it_holds():
+def test_an_up_to_date_catcher_advances_by_applying_held_rounds():
     c, head = catcher(step=2)
     c.yes(4)
     c.see(goes_on(head))
@@ -209,7 +209,7 @@ def test_level_it_goes_on_by_what_it_holds():
     assert where(c) == (3, "L3")
 
 
-def test_while_its_ranks_apply_they_hold_the_next_round():
+def test_a_catcher_holds_the_next_round_while_its_ranks_apply_the_last():
     """A way that leads to the end must not get a gap because applying takes long."""
     c, head = catcher(step=2)
     c.yes(4)
@@ -224,7 +224,7 @@ def test_while_its_ranks_apply_they_hold_the_next_round():
     assert orders(c) == [(5, APPLY, (7.0,))]
 
 
-def test_a_contribution_waits_for_the_state_that_it_starts_from():
+def test_a_new_contributor_waits_until_it_has_the_base_state():
     c, head = catcher(step=2)
     c.yes(4)
     c.see(joins(head))
@@ -233,7 +233,7 @@ def test_a_contribution_waits_for_the_state_that_it_starts_from():
     assert [type(x) for x in c.down] == [m.Begin] and c.run.round == 5
 
 
-def test_what_is_staged_is_a_way_and_needs_no_other_fetch():
+def test_a_staged_state_is_installed_although_the_next_plan_names_a_newer_one():
     """The next plan names a newer state, while the ranks install: to stop them there would tear it."""
     c, head = catcher()
     c.yes(4)
@@ -244,7 +244,7 @@ def test_what_is_staged_is_a_way_and_needs_no_other_fetch():
     assert where(c) == (2, "L2") and orders(c) == [(4, APPLY, (7.0,))]
 
 
-def test_while_its_ranks_still_receive_a_committed_round_it_waits():
+def test_a_catcher_waits_while_its_ranks_still_receive_a_committed_round():
     c, head = catcher(step=2)
     c.see(goes_on(head))
     assert orders(c) == [] and c.leader.held == held(CONFIG, 2)
@@ -262,7 +262,7 @@ def test_a_closed_round_is_dropped():
     assert c.leader.held == held(CONFIG, 2) and list(c.leader.way.rounds) == [5]
 
 
-def test_what_the_snapshot_contains_already_is_dropped():
+def test_held_rounds_that_the_fetched_state_already_contains_are_dropped():
     c, head = catcher()
     c.yes(4)
     c.see(goes_on(head, 3))
@@ -275,7 +275,7 @@ def test_what_the_snapshot_contains_already_is_dropped():
 # -- gaps --------------------------------------------------------------------------------------
 
 
-def test_a_partial_round_that_committed_means_a_newer_snapshot():
+def test_a_committed_round_that_arrived_incomplete_forces_a_new_fetch():
     """Schedule 8."""
     c, head = catcher(step=2)
     c.no(4)
@@ -289,7 +289,7 @@ def test_a_partial_round_that_committed_means_a_newer_snapshot():
     assert m.StartFetch(1, 4, "L4", PAIR, "") in c.past_down + c.down
 
 
-def test_a_round_that_was_missed_stops_the_fetch_before_it():
+def test_a_missed_round_stops_the_fetch_of_an_older_state():
     """Schedule 9: what would be applied after it has another base."""
     c, head = catcher()
     jump = committed(CONFIG, goes_on(head, 2), plan_with(4, 2))
@@ -299,7 +299,7 @@ def test_a_round_that_was_missed_stops_the_fetch_before_it():
     assert c.said()[1] == "NO"
 
 
-def test_a_chain_that_was_cut_takes_the_way_with_it():
+def test_a_rollback_discards_the_fetch_and_the_held_rounds():
     """Schedule 11."""
     c, head = catcher()
     c.yes(4)
@@ -323,7 +323,7 @@ def test_a_chain_that_was_cut_takes_the_way_with_it():
     assert c.leader.held == held(CONFIG, 0)
 
 
-def test_beyond_the_window_it_begins_again():
+def test_a_catcher_fetches_again_when_it_holds_more_rounds_than_its_window():
     c, head = catcher()
     while c.leader.way.target is not None:
         c.yes(head.round)
@@ -348,7 +348,7 @@ def joins(head):
     return committed(CONFIG, head, train_plan(CONFIG, head.plan.base.step + 1))
 
 
-def test_the_presumption_holds_and_it_contributes():
+def test_a_catcher_planned_as_contributor_trains_after_applying_its_held_round():
     c, head = catcher(step=2)
     c.prepared()
     c.yes(4)
@@ -359,7 +359,7 @@ def test_the_presumption_holds_and_it_contributes():
     assert c.leader.session.draft.outrun == 0, "it trains"
 
 
-def test_the_round_that_leads_there_may_still_be_arriving():
+def test_a_new_contributor_waits_for_a_held_round_that_is_still_arriving():
     c, head = catcher(step=2)
     c.see(joins(head))
     assert c.run is None and c.down == [] and c.said()[1] == "RUNNING"
@@ -370,7 +370,7 @@ def test_the_round_that_leads_there_may_still_be_arriving():
 
 
 @pytest.mark.parametrize("how", ["time", "no"])
-def test_and_when_it_does_not_come_it_says_so(how):
+def test_a_new_contributor_votes_no_if_its_held_round_never_arrives(how):
     c, head = catcher(step=2)
     c.see(joins(head))
     if how == "time":
@@ -385,14 +385,14 @@ def test_and_when_it_does_not_come_it_says_so(how):
 # -- ready -------------------------------------------------------------------------------------
 
 
-def test_it_is_ready_when_all_ranks_are_warm():
+def test_a_catcher_is_ready_when_all_its_ranks_have_warmed_up():
     c, _ = catcher(step=2)
     assert not c.leader.session.said.ready
     c.prepared()
     assert [r.ready for r in c.puts()] == [True] and ("prepared", 4, "") in c.notes()
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_catching_up_leader_is_independent():
     c, head = catcher(step=2)
     copy = c.leader.clone()
     c.yes(4)

@@ -1,4 +1,4 @@
-"""The record: what ``as_of`` may say in each state, and when the record is written at all."""
+"""Tests a leader's record in the store: its ``as_of`` round in each state, and when it is written."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ AS_OF = [
 
 
 @pytest.mark.parametrize(("steps", "as_of"), [x[1:] for x in AS_OF], ids=[x[0] for x in AS_OF])
-def test_as_of_is_the_round_whose_predecessors_have_all_been_carried_out(steps, as_of):
+def test_as_of_is_the_first_round_whose_outcome_is_not_carried_out_yet(steps, as_of):
     c = Chair(CONFIG, HEAD)
     for step in steps:
         step(c)
@@ -107,7 +107,7 @@ def catcher(step=2, **changes):
     return Chair(CONFIG, head, step=step, replica=2), head
 
 
-def test_a_held_round_counts_while_it_is_settled_and_not_carried_out():
+def test_as_of_stays_at_a_committed_held_round_until_it_is_applied():
     c, head = catcher()
     assert record_of(c) == ROUND
     after_it = committed(CONFIG, head)
@@ -119,13 +119,13 @@ def test_a_held_round_counts_while_it_is_settled_and_not_carried_out():
     assert record_of(c) == ROUND + 1 and c.leader.held.lineage == "L3"
 
 
-def test_a_held_round_that_is_open_counts_no_less_than_the_head():
+def test_as_of_stays_at_the_heads_round_while_that_held_round_is_open():
     c, _ = catcher()
     c.yes(ROUND)
     assert record_of(c) == ROUND and c.asked(m.Outcome) == []
 
 
-def test_a_promise_waits_for_an_install_that_is_under_way():
+def test_a_rollback_promise_waits_for_a_running_install():
     """Before it promises, a member finishes an install: the state of before is just going away."""
     c, head = catcher(step=0)
     c.fetched(1)
@@ -138,7 +138,7 @@ def test_a_promise_waits_for_an_install_that_is_under_way():
     assert c.said() == (ROUND + 1, "RUNNING", 2)
 
 
-def test_nor_is_one_made_while_the_ranks_install_and_hold_nothing_else():
+def test_a_rollback_promise_waits_for_an_install_also_in_a_catch_up_round():
     entry = Catcher(life(2), target(CONFIG, 2), lives(0))
     head = head_of(CONFIG, catch_up_plan(CONFIG, 2, (entry,)))
     c = Chair(CONFIG, head, step=0, replica=2)
@@ -161,12 +161,12 @@ def quiet(c, *steps):
     return written
 
 
-def test_the_first_word_of_a_life_is_written_whatever_it_is():
+def test_the_first_record_of_an_incarnation_is_always_written():
     (record,) = Chair(CONFIG, HEAD).first[1]
     assert record == Record(life(0), held(CONFIG, 2), ROUND, ROUND, Stance.RUNNING, False)
 
 
-def test_contributors_without_trouble_stay_silent():
+def test_contributors_without_failures_write_no_record():
     c = Chair(CONFIG, HEAD)
     later = committed(CONFIG, COMMITTED)
     steps = [YES, see(COMMITTED), DONE, lambda c: c.yes(ROUND + 1), see(later), DONE]
@@ -174,19 +174,19 @@ def test_contributors_without_trouble_stay_silent():
     assert written == [0, 0, 0, 0, 0, 0], "an apply that is under way is no trouble either"
 
 
-def test_at_every_no_it_is_written():
+def test_the_record_is_written_at_every_no_vote():
     c = Chair(CONFIG, HEAD)
     assert quiet(c, NO, WHOLE, YES) == [0, 1, 1], "and when it is taken back"
 
 
-def test_an_undecided_member_says_so():
+def test_a_member_with_an_undecided_round_says_so_in_its_record():
     c = Chair(CONFIG, HEAD)
     c.see(COMMITTED)
     (record,) = c.puts()
     assert (record.as_of, record.round, record.held.step) == (ROUND, ROUND + 1, 2)
 
 
-def test_who_is_not_a_contributor_writes_what_differs():
+def test_a_catcher_writes_its_record_only_when_it_changes():
     c, head = catcher()
     assert len(c.first[1]) == 1
     assert quiet(c, see(after(head)), lambda c: c.hear(word(CONFIG, life(0), 2, 4))) == [0, 0]
@@ -198,14 +198,14 @@ def test_who_is_not_a_contributor_writes_what_differs():
     assert [(r.round, r.as_of) for r in c.puts()] == [(ROUND + 1, ROUND + 1)]
 
 
-def test_a_recovering_head_asks_everyone():
+def test_a_recovering_head_makes_every_member_write_its_record():
     c = Chair(CONFIG, HEAD)
     c.see(recovering(HEAD))
     c.done()
     assert c.puts()[-1].as_of == ROUND + 1
 
 
-def test_a_catch_up_round_has_no_contributors_so_everyone_writes():
+def test_every_member_writes_its_record_in_a_catch_up_round():
     config = job(min_replicas=3)
     c = Chair(config, head_at(config, 2))
     c.see(closed(head_at(config, 2)))
@@ -216,7 +216,7 @@ def test_a_catch_up_round_has_no_contributors_so_everyone_writes():
     assert c.puts()[-1].round == 6
 
 
-def test_it_says_what_the_replica_holds_and_never_what_it_expects():
+def test_the_record_names_the_held_state_and_never_an_expected_one():
     """Schedules 2 and 7."""
     c = Chair(CONFIG, HEAD)
     c.yes(ROUND)
@@ -228,14 +228,14 @@ def test_it_says_what_the_replica_holds_and_never_what_it_expects():
     assert c.said()[2] == 3
 
 
-def test_whom_a_catcher_could_not_reach_is_in_its_record():
+def test_a_catchers_record_accuses_the_donors_it_could_not_reach():
     c, _ = catcher(step=0)
     c.fetched(1, ok=False, reason="no donor can be had", accused=(0,))
     (record,) = c.puts()
     assert record.accuses == (0,) and record.fetching is None
 
 
-def test_what_a_catcher_fetches_is_in_its_record():
+def test_a_catchers_record_names_the_state_that_it_fetches():
     c, _ = catcher(step=0)
     (record,) = c.first[1]
     assert record.fetching == target(CONFIG, 2) and record.held.step == 0
@@ -276,14 +276,14 @@ def test_a_promise_is_kept_until_a_head_of_a_higher_round_is_read(event):
     assert c.leader.held == held(CONFIG, 2) and c.said()[0] == asks.round
 
 
-def test_and_not_longer():
+def test_a_promise_ends_when_a_running_head_of_a_higher_round_is_read():
     c, asks = promised()
     plan = train_plan(CONFIG, 2, round=asks.round + 1)
     c.see(after(asks, round=asks.round + 1, status=Status.RUNNING, plan=plan))
     assert [type(x) for x in c.down] == [m.Begin]
 
 
-def test_what_was_committed_and_is_held_is_carried_out_before_the_promise():
+def test_a_committed_held_round_is_applied_before_the_promise():
     """Schedule 14, for held rounds."""
     c, head = catcher()
     c.yes(ROUND)
@@ -294,7 +294,7 @@ def test_what_was_committed_and_is_held_is_carried_out_before_the_promise():
     assert c.said() == (ROUND + 2, "RUNNING", 3)
 
 
-def test_what_is_not_whole_is_dropped_before_the_promise():
+def test_an_incomplete_round_is_dropped_before_the_promise():
     c, head = catcher()
     c.see(recovering(committed(CONFIG, head)))
     assert c.asked(m.Outcome) == [m.Outcome(1, ROUND, m.Verdict.DROP)]
@@ -314,7 +314,7 @@ def test_a_fetch_that_is_not_staged_is_given_up_before_the_promise():
 # -- the store is lost -------------------------------------------------------------------------
 
 
-def test_a_store_that_was_lost_gets_the_newest_head_and_then_a_promise():
+def test_after_a_lost_store_the_record_carries_the_newest_head_and_then_a_promise():
     c = Chair(CONFIG, HEAD)
     c.timer("poll", 0)
     c.answer(store.Read, store.View(None, (), ()))

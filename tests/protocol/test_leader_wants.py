@@ -1,4 +1,5 @@
-"""What a leader wants of the head beside a commit: to close, to recover, a checkpoint; and its timers."""
+"""Tests a leader's requests other than commits (closing a round, recovery and checkpoints), and its
+timers."""
 
 from __future__ import annotations
 
@@ -40,7 +41,7 @@ def closes(c):
     return [x for x in c.requests(store.Read) if x.linearizable]
 
 
-def test_after_the_time_to_close_any_leased_member_closes():
+def test_any_leased_member_closes_a_round_after_the_close_timeout():
     c = chair("RUNNING")
     c.timer("close", ROUND - 1)
     assert closes(c) == []
@@ -51,7 +52,7 @@ def test_after_the_time_to_close_any_leased_member_closes():
     assert cas.head.fate(ROUND) is Fate.CLOSED
 
 
-def test_a_step_that_failed_again_and_again_rests_before_it_is_tried_once_more():
+def test_a_step_that_failed_repeatedly_is_retried_only_after_a_delay():
     head = after(HEAD, closes=FREE_RETRIES)
     c = Chair(CONFIG, head)
     assert SetTimer("rest", ROUND, rest(CONFIG, head)) in c.timers()
@@ -63,7 +64,7 @@ def test_a_step_that_failed_again_and_again_rests_before_it_is_tried_once_more()
     assert not c.leader.awaits("rest", ROUND) and len(closes(c)) == 1
 
 
-def test_the_roll_is_called_while_no_round_asks_for_the_ranks():
+def test_an_idle_replica_checks_its_ranks_by_roll_call_and_restarts_if_one_hangs():
     c = chair("RUNNING")
     c.timer("renew", 0)
     assert c.asked(m.RollCall) == [], "they vote"
@@ -104,7 +105,7 @@ def beside_who_was_outrun(config):
 
 
 @pytest.mark.parametrize("how", ["nearer", "late"])
-def test_a_commit_waits_for_who_would_be_outrun_and_not_for_long(how):
+def test_a_commit_waits_a_bounded_time_for_a_catcher_that_would_be_outrun(how):
     c = beside_who_was_outrun(CONFIG)
     c.yes(8)
     assert c.requests(store.Cas) == []
@@ -116,7 +117,7 @@ def test_a_commit_waits_for_who_would_be_outrun_and_not_for_long(how):
     assert len(c.requests(store.Cas)) == 1
 
 
-def test_the_wait_ends_before_observers_close_a_round_that_was_complete_late():
+def test_the_wait_for_an_outrun_catcher_ends_before_the_close_timeout():
     c = beside_who_was_outrun(job(timeouts={"chunk": 25, "round": 60, "close": 65}))
     c.yes(8)
     (late,) = [timer for timer in c.timers() if timer.name == "late"]
@@ -124,7 +125,7 @@ def test_the_wait_ends_before_observers_close_a_round_that_was_complete_late():
 
 
 @pytest.mark.parametrize("trouble", [lambda c: c.no(8), lambda c: c.hear(no(CONFIG, life(1), 6, 8))])
-def test_a_round_that_someone_gave_up_is_committed_at_once(trouble):
+def test_a_commit_does_not_wait_for_a_catcher_once_a_replica_gave_the_round_up(trouble):
     """Others might close it while it waits for who would be outrun."""
     c = beside_who_was_outrun(CONFIG)
     trouble(c)
@@ -133,13 +134,13 @@ def test_a_round_that_someone_gave_up_is_committed_at_once(trouble):
     assert c.state == "COMPLETE" and len(c.requests(store.Cas)) == 1
 
 
-def test_who_has_everything_commits_and_does_not_close():
+def test_a_replica_with_all_sums_commits_instead_of_closing():
     c = chair("COMPLETE")
     c.timer("close", ROUND)
     assert closes(c) == []
 
 
-def test_the_end_of_the_grace_lets_a_recovery_go_on_without_the_missing():
+def test_recovery_proceeds_without_missing_replicas_after_the_grace_period():
     c = chair("DROPPING")
     asks = recovering(closed(HEAD))
     c.see(asks)
@@ -168,7 +169,7 @@ def applied(config, replica=0, step=2):
 
 
 @pytest.mark.parametrize(("replica", "writes"), [(0, False), (1, True), (2, False)])
-def test_every_so_many_steps_one_contributor_in_turn_writes(replica, writes):
+def test_contributors_take_turns_writing_the_periodic_checkpoint(replica, writes):
     c = applied(KEEPING, replica)
     assert len(c.asked(m.WriteCheckpoint)) == writes
     if writes:
@@ -176,7 +177,7 @@ def test_every_so_many_steps_one_contributor_in_turn_writes(replica, writes):
 
 
 @pytest.mark.parametrize(("config", "step"), [(KEEPING, 1), (KEEPING, 3), (CONFIG, 2)])
-def test_and_not_after_other_steps_or_when_none_are_wanted(config, step):
+def test_no_checkpoint_is_written_at_other_steps_or_when_disabled(config, step):
     assert all(applied(config, r, step).asked(m.WriteCheckpoint) == [] for r in range(3))
 
 
@@ -184,7 +185,7 @@ def recorded(c):
     return [x.head.checkpoints[-1] for x in c.requests(store.Cas) if x.head.checkpoints]
 
 
-def test_it_goes_on_record_when_all_ranks_have_written():
+def test_a_checkpoint_is_recorded_when_all_ranks_have_written_it():
     c = applied(KEEPING, 1)
     assert recorded(c) == []
     c.done(2)
@@ -196,14 +197,14 @@ def test_it_goes_on_record_when_all_ranks_have_written():
     assert c.requests() == []
 
 
-def test_one_that_cannot_be_written_is_told_of_and_waited_for_no_more():
+def test_a_failed_checkpoint_is_reported_and_no_longer_awaited():
     c = applied(KEEPING, 1)
     c.done(2, "rank 1: no space left on device")
     assert recorded(c) == [] and c.leader._saving is None
     assert Note("unsaved", 5, "checkpoint step-3-L3: rank 1: no space left on device") in c.past + c.out
 
 
-def test_writing_holds_up_no_round():
+def test_writing_a_checkpoint_delays_no_round():
     c = applied(KEEPING, 1)
     assert c.run.round == 5
     c.yes(5)
@@ -211,7 +212,7 @@ def test_writing_holds_up_no_round():
     assert c.state == "APPLYING"
 
 
-def test_a_checkpoint_of_a_state_that_was_cut_is_forgotten():
+def test_a_checkpoint_of_a_rolled_back_state_is_not_recorded():
     c = applied(KEEPING, 1)
     head = committed(KEEPING, head_at(KEEPING, 2))
     cut = recovering(head, chain=head.chain[:-1])
@@ -250,7 +251,7 @@ def test_a_checkpoint_of_a_state_that_was_cut_is_forgotten():
         ("RUNNING", "store", 999, False),
     ],
 )
-def test_which_timers_still_mean_something(state, name, tag, awaited):
+def test_awaits_tells_which_timers_matter_in_each_state(state, name, tag, awaited):
     assert chair(state).leader.awaits(name, tag) is awaited
 
 
@@ -260,7 +261,7 @@ def test_a_timer_that_fired_is_awaited_no_more():
     assert not c.leader.awaits("close", ROUND)
 
 
-def test_who_is_gone_awaits_nothing_and_does_nothing():
+def test_a_leader_that_has_exited_ignores_all_timers_and_events():
     c = chair("COMPLETE")
     c.see(succeeded(committed(CONFIG, HEAD), 0))
     assert [e.restart for e in c.exits()] == [False]
@@ -270,7 +271,7 @@ def test_who_is_gone_awaits_nothing_and_does_nothing():
     assert c.out == [] and c.down == []
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_leader_is_independent():
     c = chair("RUNNING")
     copy = c.leader.clone()
     c.yes(ROUND)

@@ -1,4 +1,5 @@
-"""Who trains what: sticky, lag-bounded, a pure function of (ledger, contributors) (design 3.1)."""
+"""Tests the assignment of data streams to contributors: it is stable, bounds the lag of a stream, and depends
+only on ledger and contributors (design 3.1)."""
 
 from __future__ import annotations
 
@@ -54,7 +55,7 @@ def test_the_order_in_which_contributors_are_named_does_not_matter(situation, ch
 
 @settings(deadline=None)
 @given(situations())
-def test_nobody_trains_an_absent_replicas_stream_that_does_not_lag(situation):
+def test_an_absent_replicas_stream_is_not_reassigned_while_it_does_not_lag(situation):
     replicas, ledger, contributors = situation
     for owned in assign(ledger, contributors, replicas, SAMPLES, LAG).values():
         for r in owned:
@@ -84,7 +85,7 @@ def test_the_streams_that_lag_most_are_trained_next(situation):
 
 @settings(deadline=None, max_examples=30)
 @given(st.integers(0, 2**32), st.integers(0, 5).map(lambda n: n * SAMPLES))
-def test_no_stream_lags_beyond_the_bound_whoever_comes_and_goes(seed, lag):
+def test_no_stream_lags_beyond_the_bound_as_replicas_join_and_leave(seed, lag):
     chance = random.Random(seed)
     ledger, contributors = (0,) * 48, list(range(6))
     for _ in range(300):
@@ -96,7 +97,7 @@ def test_no_stream_lags_beyond_the_bound_whoever_comes_and_goes(seed, lag):
 
 @settings(deadline=None)
 @given(situations())
-def test_while_nothing_lags_the_assignment_is_sticky(situation):
+def test_replicas_keep_their_streams_while_no_stream_lags(situation):
     replicas, ledger, contributors = situation
     for replica, owned in assign(ledger, contributors, replicas, SAMPLES, max(ledger)).items():
         assert [r.stream % replicas for r in owned] == [replica]
@@ -112,15 +113,15 @@ def test_a_replica_goes_through_its_streams_in_turn():
 
 
 @pytest.mark.parametrize(("lag", "stream"), [(LAG - 1, 0), (LAG, 0), (LAG + 1, 1)])
-def test_an_orphan_waits_until_it_lags_by_more_than_the_bound(lag, stream):
+def test_a_stream_without_its_replica_waits_until_it_lags_beyond_the_bound(lag, stream):
     assert assign((lag, 0), [0], 2, SAMPLES, LAG) == {0: (SampleRange(stream, (lag, 0)[stream], SAMPLES),)}
 
 
-def test_nobody_who_is_there_means_that_nothing_is_trained():
+def test_nothing_is_assigned_without_contributors():
     assert assign((LAG + 1, 0), [], 2, SAMPLES, LAG) == {}
 
 
-def test_without_a_lag_nobody_takes_what_a_lost_replica_left_for_a_while():
+def test_a_lost_replicas_streams_stay_untouched_at_first():
     ledger = steps((0,) * 16, [0, 1, 3], 4, 4)
     assert {ledger[s] for s in range(16) if s % 4 == 2} == {0}
     assert all(ledger[s] > 0 for s in range(16) if s % 4 != 2)
@@ -145,7 +146,7 @@ def test_a_replica_that_returns_gets_its_own_streams_back():
 
 @settings(deadline=None, max_examples=30)
 @given(st.integers(0, 2**32))
-def test_with_contributors_coming_and_going_each_cursor_counts_each_sample_once(seed):
+def test_each_sample_is_counted_once_as_contributors_join_and_leave(seed):
     chance = random.Random(seed)
     ledger, trained = (0,) * 24, set()
     for _ in range(120):
@@ -159,7 +160,7 @@ def test_with_contributors_coming_and_going_each_cursor_counts_each_sample_once(
     assert trained == {(s, i) for s, cursor in enumerate(ledger) for i in range(cursor)}
 
 
-def test_advance_moves_only_what_was_trained():
+def test_advance_moves_only_the_cursors_of_trained_ranges():
     ranges = {0: (SampleRange(0, 8, 4),), 2: (SampleRange(2, 0, 4), SampleRange(1, 3, 2))}
     assert advance((8, 3, 0, 9), ranges) == (12, 5, 4, 9)
 

@@ -1,4 +1,4 @@
-"""A rank in its rounds: each row of the table of ``share.py``, driven through a whole ``Member``."""
+"""Tests one rank's rounds through a whole ``Member``, covering each row of the table in ``share.py``."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize(("here", "there"), list(itertools.product(ShareState, repeat=2)))
-def test_a_share_moves_as_the_table_says(here, there):
+def test_a_share_follows_its_transition_table(here, there):
     plan = train_plan(PAIR, 0)
     share = Share(plan, task_of(plan, life(0)), None, None, None)
     share.state = here
@@ -60,7 +60,7 @@ def test_a_share_moves_as_the_table_says(here, there):
 # -- compute, reduce, measure, vote ------------------------------------------------------------
 
 
-def test_a_round_without_neighbours_from_the_plan_to_the_yes():
+def test_a_rank_without_neighbours_goes_from_plan_to_yes_vote():
     floor = alone()
     for at in floor.ranks:
         (launch,) = floor.done(Launch, at)
@@ -76,7 +76,7 @@ def test_a_round_without_neighbours_from_the_plan_to_the_yes():
     assert {state(floor, at) for at in floor.ranks} == {ShareState.VOTED}
 
 
-def test_every_bucket_counts():
+def test_a_round_is_complete_only_when_every_bucket_is_ready():
     config = job(ranks_per_replica=1, ftar={"buckets": [64, 32], "chunk_bytes": 16, "slots": 4})
     floor = Floor(config)
     floor.begin(train_plan(config, 0, lives(0)))
@@ -86,7 +86,7 @@ def test_every_bucket_counts():
     assert state(floor) is ShareState.WHOLE
 
 
-def test_without_scalars_nothing_is_measured():
+def test_nothing_is_measured_when_no_scalars_are_configured():
     config = job(ranks_per_replica=1, scalars=0)
     floor = Floor(config)
     floor.begin(train_plan(config, 0, lives(0)))
@@ -94,7 +94,7 @@ def test_without_scalars_nothing_is_measured():
     assert floor.done(Measure) == [] and floor.told() == [m.Vote(2, True, ())]
 
 
-def test_it_is_measured_once():
+def test_a_repeated_or_stale_measurement_is_ignored():
     floor = alone()
     floor.buckets(2)
     floor.measure(2)
@@ -138,7 +138,7 @@ def test_two_replicas_reduce_and_vote():
 # -- no ----------------------------------------------------------------------------------------
 
 
-def test_a_lost_neighbour_is_a_no_that_names_it_once():
+def test_losing_a_neighbour_causes_one_no_vote_that_accuses_it():
     floor = pair()
     lose(floor)
     (vote,) = floor.told()
@@ -149,14 +149,14 @@ def test_a_lost_neighbour_is_a_no_that_names_it_once():
     assert floor.told() == [] and state(floor) is ShareState.WORKING
 
 
-def test_the_loss_of_another_life_or_of_no_neighbour_means_nothing():
+def test_losing_another_incarnation_or_a_non_neighbour_is_ignored():
     floor = pair()
     lose(floor, incarnation=2)
     lose(floor, peer=2)
     assert floor.told() == []
 
 
-def test_after_a_no_what_arrives_counts_and_a_later_yes_overwrites_it():
+def test_a_rank_that_voted_no_keeps_reducing_and_may_vote_yes_later():
     floor = pair()
     timer = floor.ranks[A].timer
     out = []
@@ -171,7 +171,7 @@ def test_after_a_no_what_arrives_counts_and_a_later_yes_overwrites_it():
     assert floor.told() == [m.Vote(2, True, (1.0,))]
 
 
-def test_of_a_subtree_the_first_no_is_passed_on_and_then_the_yes_of_all():
+def test_a_parent_forwards_its_subtrees_first_no_and_later_its_unanimous_yes():
     floor = alone()
     report = ErrorReport(ErrorClass.PEER_LOST, "reset", (1,))
     floor.send(A, m.Vote(2, False, (), report), source=(0, 1))
@@ -182,7 +182,7 @@ def test_of_a_subtree_the_first_no_is_passed_on_and_then_the_yes_of_all():
     assert floor.told() == [m.Vote(2, True, (3.0,))]
 
 
-def test_the_word_of_a_child_on_a_round_that_is_over_means_nothing():
+def test_a_childs_vote_on_an_ended_round_is_ignored():
     floor = alone()
     outcome(floor, DROP)
     floor.told()
@@ -206,7 +206,7 @@ def test_a_seal_while_a_bucket_is_missing_is_final():
 
 
 @pytest.mark.parametrize("voted", [False, True])
-def test_a_seal_of_what_is_whole_answers_so(voted):
+def test_sealing_a_complete_round_answers_that_it_is_whole(voted):
     floor = pair()
     floor.buckets(2)
     floor.measure(2, A)
@@ -216,7 +216,7 @@ def test_a_seal_of_what_is_whole_answers_so(voted):
     assert state(floor) is ShareState.VOTED
 
 
-def test_the_answer_waits_for_the_scalars():
+def test_the_answer_to_a_seal_waits_for_the_scalars():
     floor = pair()
     floor.buckets(2)
     floor.order(m.Seal(2))
@@ -225,7 +225,7 @@ def test_the_answer_waits_for_the_scalars():
     assert floor.told() == [m.Sealed(2, True, (1.0,)), m.Vote(2, True, (1.0,))]
 
 
-def test_of_a_subtree_one_rank_without_a_bucket_is_enough():
+def test_a_sealed_subtree_is_incomplete_if_one_rank_lacks_a_bucket():
     floor = alone()
     floor.buckets(2, (0, 0), (0, 1))
     floor.measure(2, (0, 0), (0, 1))
@@ -235,7 +235,7 @@ def test_of_a_subtree_one_rank_without_a_bucket_is_enough():
     assert [state(floor, at) for at in floor.ranks] == [ShareState.VOTED, ShareState.VOTED, ShareState.SEALED]
 
 
-def test_of_a_subtree_all_must_be_whole():
+def test_a_sealed_subtree_is_whole_only_if_all_its_ranks_are():
     floor = alone()
     floor.buckets(2)
     floor.measure(2)
@@ -252,7 +252,7 @@ def test_of_a_subtree_all_must_be_whole():
 # -- outcomes ----------------------------------------------------------------------------------
 
 
-def test_apply_moves_the_state_when_the_device_is_done_everywhere():
+def test_apply_is_confirmed_when_the_devices_of_all_ranks_are_done():
     floor = ready_to_apply()
     for at, member in floor.ranks.items():
         assert floor.done(Apply, at) == [Apply(train_plan(ALONE, 0, lives(0)), (3.0,), False)]
@@ -278,13 +278,13 @@ def test_drop_frees_everything_and_changes_no_state():
     assert floor.ranks[A]._ballots == {}
 
 
-def test_the_drop_of_a_round_that_this_rank_never_had():
+def test_dropping_an_unknown_round_is_confirmed_without_effect():
     floor = Floor(ALONE)
     outcome(floor, DROP, round=7, order=5)
     assert floor.told() == [m.Done(5)] and floor.done(Drop) == []
 
 
-def test_only_a_whole_round_is_applied():
+def test_only_a_complete_round_can_be_applied():
     """Schedules 6 and 8."""
     floor = alone()
     floor.buckets(2, (0, 1), (0, 2))
@@ -294,7 +294,7 @@ def test_only_a_whole_round_is_applied():
         outcome(Floor(PAIR), APPLY)
 
 
-def test_an_update_is_applied_onto_its_own_base():
+def test_an_update_is_applied_only_to_its_own_base_state():
     """Schedule 9."""
     floor = alone()
     floor.buckets(2)
@@ -304,14 +304,14 @@ def test_an_update_is_applied_onto_its_own_base():
         outcome(floor, APPLY)
 
 
-def test_a_contribution_comes_from_the_base_alone():
+def test_a_rank_contributes_only_from_the_plans_base_state():
     """Schedule 7."""
     floor = Floor(PAIR)
     with pytest.raises(AssertionError, match="from the base alone"):
         floor.begin(train_plan(PAIR, 3, lives(0)))
 
 
-def test_a_plan_comes_after_the_outcome_before_it():
+def test_a_plan_must_follow_the_outcome_of_the_previous_round():
     floor = ready_to_apply()
     with pytest.raises(AssertionError, match="only holding goes on while the state changes"):
         floor.begin(train_plan(ALONE, 1, lives(0)))
@@ -320,7 +320,7 @@ def test_a_plan_comes_after_the_outcome_before_it():
         floor.begin(train_plan(ALONE, 1, lives(0), round=2))
 
 
-def test_holding_goes_on_while_the_state_changes():
+def test_a_catcher_holds_the_next_round_while_it_applies_an_update():
     floor = tapped()
     floor.buckets(2, A, B)
     floor.measure(2)
@@ -355,7 +355,7 @@ def serving():
     return floor
 
 
-def test_a_rank_serves_its_neighbour_after_applying():
+def test_a_rank_still_sends_chunks_to_its_neighbour_after_applying():
     floor = serving()
     assert floor.done(Apply)[0].keep, "the ring still sends from the buffer"
     floor.applied(2, A)
@@ -369,7 +369,7 @@ def test_a_rank_serves_its_neighbour_after_applying():
     assert floor.told(1) == [m.Vote(2, True, (1.0,))], "B has everything now"
 
 
-def test_a_round_is_served_through_the_rounds_that_follow():
+def test_a_rank_serves_chunks_of_an_old_round_during_later_rounds():
     """However fast they pass: the neighbour may still be receiving."""
     floor = serving()
     floor.applied(2, A)
@@ -379,14 +379,14 @@ def test_a_round_is_served_through_the_rounds_that_follow():
         outcome(floor, DROP, round=round, order=order)
 
 
-def test_a_neighbour_that_is_gone_is_served_no_more():
+def test_a_rank_stops_serving_a_neighbour_that_is_gone():
     floor = serving()
     floor.applied(2, A)
     lose(floor)
     assert state(floor) is None and Drop(2) in floor.log[A]
 
 
-def test_a_loss_after_applying_says_no_no_more():
+def test_losing_a_neighbour_after_applying_causes_no_vote():
     floor = serving()
     floor.applied(2, A)
     floor.told()

@@ -1,4 +1,5 @@
-"""What reaches a rank early or late, what it retains, and how it learns, sends zeros, and ends."""
+"""Tests a rank's handling of early and late messages, retained gradients, taps, zero contributions and its
+own errors."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ from .floor import (
 # -- messages that are early or stale ----------------------------------------------------------
 
 
-def test_a_join_that_is_early_is_kept_for_its_plan():
+def test_an_early_join_is_kept_until_its_plan_arrives():
     """A neighbour may hear of a plan sooner than we do."""
     floor = Floor(PAIR, (0, 1))
     plan = train_plan(PAIR, 0, lives(0, 1))
@@ -47,7 +48,7 @@ def test_a_join_that_is_early_is_kept_for_its_plan():
     assert floor.told() == [m.Vote(2, True, (1.0,))]
 
 
-def test_no_more_than_so_many_early_messages_are_kept():
+def test_the_number_of_kept_early_messages_is_bounded():
     floor = Floor(PAIR)
     for _ in range(MAX_EARLY + 5):
         floor.send(A, m.Join(2, 1, 1), source=B)
@@ -72,7 +73,7 @@ STALE = [
 
 
 @pytest.mark.parametrize(("message", "source"), STALE)
-def test_nothing_stale_has_an_effect(message, source):
+def test_stale_messages_are_ignored(message, source):
     floor = pair()
     before = len(floor.log[A])
     floor.send(A, message, source=source)
@@ -82,7 +83,7 @@ def test_nothing_stale_has_an_effect(message, source):
     assert floor.told() == [m.Vote(2, True, (1.0,))], "and harms nobody"
 
 
-def test_a_bucket_of_a_round_that_is_over_means_nothing():
+def test_a_bucket_of_an_ended_round_is_ignored():
     floor = alone()
     outcome(floor, DROP)
     floor.clear()
@@ -103,13 +104,13 @@ def again(floor, config=ALONE, **changes):
     return [launch.reuse for at in floor.ranks for launch in floor.done(Launch, at)]
 
 
-def test_equal_base_and_ranges_mean_no_second_forward_and_backward():
+def test_a_retry_with_the_same_base_and_samples_reuses_the_gradients():
     floor = alone()
     floor.buckets(2)
     assert again(floor) == [True, True, True]
 
 
-def test_they_serve_for_as_many_rounds_as_it_takes():
+def test_retained_gradients_are_reused_over_several_retries():
     floor = alone()
     floor.buckets(2)
     assert again(floor) == [True] * 3
@@ -120,21 +121,21 @@ def test_they_serve_for_as_many_rounds_as_it_takes():
     assert [launch.reuse for launch in floor.done(Launch)] == [True]
 
 
-def test_work_that_was_not_done_yet_goes_on():
+def test_a_retry_reuses_a_backward_pass_that_is_still_running():
     """What is there is used, and what is still computed is waited for: nothing is begun anew."""
     floor = alone()
     floor.buckets(2, (0, 1))
     assert again(floor) == [True, True, True]
 
 
-def test_other_samples_are_other_gradients():
+def test_a_retry_with_other_samples_recomputes_the_gradients():
     floor = alone()
     floor.buckets(2)
     other = train_plan(ALONE, 0, lives(1)).ranges
     assert again(floor, ranges=other) == [False] * 3
 
 
-def test_after_an_update_they_are_gone():
+def test_retained_gradients_are_not_reused_after_an_update():
     floor = ready_to_apply()
     floor.applied(2)
     floor.clear()
@@ -142,7 +143,7 @@ def test_after_an_update_they_are_gone():
     assert [launch.reuse for launch in floor.done(Launch)] == [False]
 
 
-def test_a_backward_pass_for_other_samples_overwrites_what_was_retained():
+def test_a_backward_pass_for_other_samples_overwrites_retained_gradients():
     floor = alone()
     floor.buckets(2)
     other = train_plan(ALONE, 0, lives(1)).ranges
@@ -153,7 +154,7 @@ def test_a_backward_pass_for_other_samples_overwrites_what_was_retained():
     assert [launch.reuse for launch in floor.done(Launch)] == [False]
 
 
-def test_after_a_rollback_to_their_base_they_are_gone_too():
+def test_retained_gradients_are_not_reused_after_a_rollback_to_their_base():
     """The device had to forget them when it applied."""
     floor = ready_to_apply()
     floor.applied(2)
@@ -171,7 +172,7 @@ def test_after_a_rollback_to_their_base_they_are_gone_too():
     assert [launch.reuse for launch in floor.done(Launch)] == [False]
 
 
-def test_none_recomputes_as_the_paper_does():
+def test_gradient_retention_none_recomputes_at_every_retry():
     config = job(ranks_per_replica=3, gradient_retention="none")
     floor = Floor(config)
     floor.begin(train_plan(config, 0, lives(0)))
@@ -183,7 +184,7 @@ def test_none_recomputes_as_the_paper_does():
 # -- learners ----------------------------------------------------------------------------------
 
 
-def test_a_learner_holds_what_the_ring_reduces_and_votes():
+def test_a_tapping_catcher_holds_the_rings_sums_and_votes():
     floor = tapped()
     (hold,) = floor.done(Hold, C)
     assert hold.plan.round == 2 and floor.done(Launch, C) == []
@@ -193,7 +194,7 @@ def test_a_learner_holds_what_the_ring_reduces_and_votes():
     assert state(floor, C) is ShareState.VOTED and floor.told(2) == [m.Vote(2, True, (1.0,))]
 
 
-def test_a_learner_applies_what_it_held():
+def test_a_tapping_catcher_applies_its_held_round():
     floor = tapped()
     floor.buckets(2, A, B)
     floor.measure(2)
@@ -204,7 +205,7 @@ def test_a_learner_applies_what_it_held():
 
 
 @pytest.mark.parametrize("how", ["lost", "ended"])
-def test_a_learner_whose_tap_breaks_says_no(how):
+def test_a_catcher_whose_tap_breaks_votes_no(how):
     """Schedule 8."""
     floor = tapped()
     if how == "lost":
@@ -216,7 +217,7 @@ def test_a_learner_whose_tap_breaks_says_no(how):
     assert how == "lost" or "ended the tap" in vote.report.reason
 
 
-def test_the_ring_does_not_notice_a_learner_that_dies():
+def test_the_death_of_a_tapping_catcher_does_not_affect_the_ring():
     floor = tapped()
     lose(floor, A, 2)
     floor.buckets(2, A, B)
@@ -225,7 +226,7 @@ def test_the_ring_does_not_notice_a_learner_that_dies():
     assert floor.done(PostTap, A) == [], "nothing more is sent to it"
 
 
-def test_a_learner_may_ask_before_the_plan_is_here():
+def test_a_catcher_may_open_its_tap_before_the_plan_arrives():
     floor = Floor(PAIR, (0, 1, 2))
     plan = train_plan(PAIR, 0, lives(0, 1), LEARNER)
     floor.begin(plan, 2)
@@ -237,7 +238,7 @@ def test_a_learner_may_ask_before_the_plan_is_here():
     assert state(floor, C) is ShareState.WHOLE
 
 
-def test_a_learner_that_asks_too_late_is_told_so():
+def test_a_catcher_that_opens_its_tap_too_late_is_told_that_it_has_ended():
     floor = tapped()
     outcome(floor, DROP, replica=0)
     out = floor.send(A, m.TapAck(2, 2, 1, 0), source=C)
@@ -245,7 +246,7 @@ def test_a_learner_that_asks_too_late_is_told_so():
     assert floor.send(A, m.TapAck(2, 2, 1, 3), source=C) == [], "an acknowledgement asks for nothing"
 
 
-def test_a_slow_learner_holds_up_nobody_and_is_told_when_the_buffer_goes():
+def test_a_slow_tapping_catcher_delays_no_contributor():
     floor = tapped()
     floor.held.add((A, C))
     floor.buckets(2, A, B)
@@ -267,7 +268,7 @@ def test_a_catcher_in_the_ring_sends_zeros_and_computes_nothing():
     assert [floor.told(r) for r in range(3)] == [[m.Vote(2, True, (1.0,))]] * 3
 
 
-def test_its_death_fails_the_round_of_its_neighbours():
+def test_the_death_of_a_catcher_in_the_ring_fails_its_neighbours_round():
     config = job(ranks_per_replica=1, catch_up={"window": 4, "mode": "zeros"})
     floor = pair(config, (Catcher(life(2), None, (), None),), (0, 1, 2))
     lose(floor, A, 2)
@@ -278,7 +279,7 @@ def test_its_death_fails_the_round_of_its_neighbours():
 # -- donors freeze first -----------------------------------------------------------------------
 
 
-def test_a_donor_freezes_before_anything_of_the_round_can_change_its_state():
+def test_a_donor_freezes_its_state_before_the_round_can_change_it():
     """Schedule 10."""
     floor = Floor(PAIR)
     catchers = (Catcher(life(2), target(PAIR, 0), lives(0), life(0)),)
@@ -290,7 +291,7 @@ def test_a_donor_freezes_before_anything_of_the_round_can_change_its_state():
 # -- odds and ends -----------------------------------------------------------------------------
 
 
-def test_the_window_to_a_neighbour_goes_on_into_the_next_round():
+def test_the_congestion_window_carries_over_to_the_next_round():
     floor = pair()
     floor.buckets(2)
     floor.measure(2)
@@ -309,13 +310,13 @@ def test_the_window_to_a_neighbour_goes_on_into_the_next_round():
     ("error_class", "restart"),
     [(ErrorClass.LOCAL_FATAL, True), (ErrorClass.TRANSIENT, True), (ErrorClass.JOB_FATAL, False)],
 )
-def test_an_error_of_its_own_ends_the_rank(error_class, restart):
+def test_a_local_error_ends_the_rank(error_class, restart):
     floor = pair()
     out = floor.act(A, lambda member, out: member.local_error(ErrorReport(error_class, "ECC"), out))
     assert out == [Exit("ECC", restart)]
 
 
-def test_timers():
+def test_stale_timers_are_ignored_and_unknown_ones_fail_an_assertion():
     floor = pair()
     member = floor.ranks[A]
     assert member.awaits("chunk", 2) and not member.awaits("chunk", 3)
@@ -328,7 +329,7 @@ def test_timers():
     assert not member.awaits("chunk", 2)
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_member_is_independent():
     floor = alone()
     copy = floor.ranks[A].clone()
     floor.buckets(2)

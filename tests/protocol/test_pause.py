@@ -1,4 +1,5 @@
-"""A replica whose script does other work: nobody waits for it, and it is not ended."""
+"""Tests a replica whose script pauses for other work: the others do not wait for it, and it is not
+restarted."""
 
 from __future__ import annotations
 
@@ -22,16 +23,16 @@ def planned(paused):
     return make_plan(CONFIG, HEAD, base(CONFIG, 2), lives(0, 1, 2), said(*records))
 
 
-def test_it_neither_trains_nor_catches_up():
+def test_a_paused_replica_neither_trains_nor_catches_up():
     plan = planned({1})
     assert (plan.contributors, plan.catchers) == (lives(0, 2), ())
 
 
-def test_if_all_pause_no_round_is_tried():
+def test_no_round_is_tried_while_all_replicas_pause():
     assert planned({0, 1, 2}).kind is Kind.CATCH_UP
 
 
-def test_it_gives_its_round_up_at_once_and_accuses_nobody():
+def test_a_pausing_replica_gives_its_round_up_at_once_and_accuses_no_peer():
     leader = chair()
     pause(leader)
     assert leader.asked(m.Seal) == [m.Seal(ROUND)]
@@ -40,7 +41,7 @@ def test_it_gives_its_round_up_at_once_and_accuses_nobody():
     assert (record.paused, record.stance.name, record.accuses) == (True, "NO", ())
 
 
-def test_a_plan_that_still_counts_on_it_is_declined_until_it_resumes():
+def test_a_paused_replica_declines_plans_until_it_resumes():
     leader = chair()
     pause(leader)
     leader.sealed(ROUND, complete=False)
@@ -51,7 +52,7 @@ def test_a_plan_that_still_counts_on_it_is_declined_until_it_resumes():
     assert leader.asked(m.Begin) and not leader.leader.session.draft.paused
 
 
-def test_an_order_waits_through_a_pause_and_then_has_its_time_once_more():
+def test_an_orders_timeout_is_suspended_during_a_pause_and_restarts_after_it():
     leader = chair("APPLYING")
     order = leader.leader._next_order
     for paused in (True, True, False):
@@ -62,7 +63,7 @@ def test_an_order_waits_through_a_pause_and_then_has_its_time_once_more():
     assert leader.exits()
 
 
-def test_the_last_state_is_kept_for_it_however_long_it_pauses():
+def test_the_last_state_is_kept_for_a_paused_replica_without_a_time_limit():
     final = replace(head_of(CONFIG, catch_up_plan(CONFIG, 2)), until=2)
     records = [word(CONFIG, life(r), 2, final.round) for r in (0, 2)]
     records.append(word(CONFIG, life(1), 1, 2, paused=True))

@@ -34,17 +34,17 @@ CHANGES = [
 ]
 
 
-def test_lineage_depends_on_every_part_of_what_is_committed():
+def test_lineage_depends_on_every_committed_field_of_a_plan():
     names = [lineage_after(*parts) for parts in [WHOLE, *CHANGES]]
     assert len(set(names)) == len(names)
     assert all(len(n) == 32 and set(n) <= set("0123456789abcdef") for n in names)
 
 
-def test_lineage_depends_on_nothing_else():
+def test_lineage_ignores_the_other_fields_of_a_plan():
     assert lineage_after(*WHOLE) == lineage_after(*WHOLE)
 
 
-def test_who_catches_up_does_not_enter_the_lineage():
+def test_catchers_do_not_change_the_lineage():
     """It does not enter the state either: equal lineage means equal bits, and no more than that."""
     config = job()
     head = head_at(config, 2)
@@ -59,7 +59,7 @@ JOBS = st.text(st.characters(exclude_characters="\0"), max_size=3)
 
 @pytest.mark.slow
 @given(JOBS, st.text(max_size=3), JOBS, st.text(max_size=3))
-def test_the_root_is_of_the_job_and_its_initial_state(job_a, digest_a, job_b, digest_b):
+def test_the_root_lineage_depends_on_the_job_and_its_initial_state(job_a, digest_a, job_b, digest_b):
     same = (job_a, digest_a) == (job_b, digest_b)
     assert (lineage_root(job_a, digest_a) == lineage_root(job_b, digest_b)) is same
 
@@ -74,7 +74,7 @@ def test_catchers_that_send_zeros_come_after_the_contributors(zeros, ring):
     assert plan.ring() == lives(*ring)
 
 
-def test_a_plan_is_asked_by_member():
+def test_a_plan_looks_up_catchers_and_sample_ranges_by_member():
     plan = train_plan(CONFIG, 3, lives(0, 1), CATCHERS[:1])
     assert plan.catcher(life(2)) == CATCHERS[0] and plan.catcher(life(0)) is None
     assert plan.catcher(life(2, 2)) is None
@@ -82,7 +82,7 @@ def test_a_plan_is_asked_by_member():
     assert plan.ranges_by_replica() == {0: (SampleRange(0, 12, 4),), 1: (SampleRange(1, 12, 4),)}
 
 
-def test_the_gist_is_what_anyone_does():
+def test_the_gist_ignores_round_number_reason_and_durations():
     plan = train_plan(CONFIG, 3, lives(0, 1), CATCHERS[:1])
 
     def other(**changes):

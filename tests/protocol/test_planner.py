@@ -1,4 +1,4 @@
-"""The planner: kinds, divisors, donors, and that everyone makes the same plan."""
+"""Tests the planner: kinds of plans, divisors and donors, and that all leaders compute the same plan."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def behind(replica, step=1, config=CONFIG, **changes):
 # -- what kind of plan, and whose --------------------------------------------------------------
 
 
-def test_those_who_hold_the_base_train_and_the_rest_catch_up():
+def test_replicas_with_the_base_state_train_and_the_rest_catch_up():
     plan = planned((0, 1, 2), [behind(3), behind(4)])
     assert (plan.kind, plan.round, plan.base) == (Kind.TRAIN, STEP + 2, base(CONFIG, STEP))
     assert plan.contributors == lives(0, 1, 2)
@@ -83,17 +83,17 @@ def test_fewer_than_min_replicas_do_not_train(holders, kind):
         (3, word(CONFIG, life(3), STEP, 8, ready=True), True),
     ],
 )
-def test_only_the_ready_join(replica, record, able):
+def test_only_warmed_up_replicas_become_contributors(replica, record, able):
     plan = planned((1, 2, replica), [record] if record else [])
     assert (life(replica) in plan.contributors) is able
 
 
-def test_a_holder_that_is_not_ready_has_nothing_to_fetch():
+def test_a_replica_with_the_base_state_that_is_not_warmed_up_fetches_nothing():
     plan = planned((0, 1, 2), [word(CONFIG, life(3), STEP, 8, ready=False)])
     assert plan.catcher(life(3)) == Catcher(life(3), None, (), life(0))
 
 
-def test_members_without_a_lease_or_of_an_earlier_life_catch_up_with_nobody():
+def test_unleased_or_replaced_members_are_not_planned_as_catchers():
     head = succeeded(head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 1, 2))), 4)
     members = Members((behind(3), behind(4)), frozenset(lives(0, 1, 2, 4)))
     plan = make_plan(CONFIG, head, base(CONFIG, STEP), lives(0, 1, 2), members)
@@ -104,7 +104,7 @@ def test_members_without_a_lease_or_of_an_earlier_life_catch_up_with_nobody():
 
 
 @pytest.mark.parametrize(("until", "left_out"), [(8, False), (9, True), (100, True)])
-def test_a_penalty_counts_until_its_round(until, left_out):
+def test_a_penalty_excludes_a_replica_until_its_round(until, left_out):
     head = head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 1, 2)), penalties=(Penalty(life(1), until, 1),))
     plan = planned((0, 1, 2), [word(CONFIG, life(1), STEP, 8)], head=head)
     assert (life(1) not in plan.contributors) is left_out
@@ -113,7 +113,7 @@ def test_a_penalty_counts_until_its_round(until, left_out):
 
 
 @pytest.mark.parametrize(("as_of", "left_out"), [(5, True), (6, False)])
-def test_who_hangs_stays_out_though_its_time_is_up(as_of, left_out):
+def test_a_hung_replica_stays_excluded_after_its_penalty_expires(as_of, left_out):
     """It failed round 5. Its word that it has left that round, at all its ranks, is what counts."""
     head = head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 2)), penalties=(Penalty(life(1), 7, 1),))
     record = word(CONFIG, life(1), STEP, 8, as_of=as_of)
@@ -126,7 +126,7 @@ def test_penalties_never_stop_the_job():
     assert planned((0, 1, 2), config=config, head=head).contributors == lives(0, 1, 2)
 
 
-def test_a_penalty_is_of_one_life():
+def test_a_penalty_applies_to_one_incarnation_only():
     head = head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 1, 2)), penalties=(Penalty(life(1, 9), 99, 1),))
     assert life(1) in planned((0, 1, 2), head=head).contributors
 
@@ -145,14 +145,16 @@ def test_a_penalty_is_of_one_life():
         ("contributors", "sqrt", 5, (20, 1.0)),
     ],
 )
-def test_divisor_and_learning_rate(divisor, lr_scaling, count, expected):
+def test_divisor_and_learning_rate_factor_follow_the_number_of_contributors(
+    divisor, lr_scaling, count, expected
+):
     config = job(replicas=5, divisor=divisor, lr_scaling=lr_scaling)
     head = head_of(config, train_plan(config, STEP))
     plan = planned(range(count), config=config, head=head)
     assert (plan.divisor, plan.lr_factor) == expected
 
 
-def test_the_lineage_is_of_the_whole_plan():
+def test_the_planned_lineage_is_the_hash_of_the_whole_plan():
     plan = planned((0, 1, 2))
     assert plan.lineage_after == lineage_after(
         name(CONFIG, STEP), plan.round, plan.contributors, plan.ranges, plan.divisor, plan.lr_factor
@@ -171,14 +173,14 @@ def test_each_contributor_gets_its_samples_from_the_cursor_on():
 
 
 @pytest.mark.parametrize("closes", [0, 1, 5, MAX_DOUBLINGS, MAX_DOUBLINGS + 3])
-def test_durations_double_up_to_a_limit(closes):
+def test_round_timeouts_double_after_each_close_up_to_a_limit(closes):
     seconds = CONFIG.timeouts.close * 2 ** min(closes, MAX_DOUBLINGS)
     assert durations(CONFIG, closes) == Durations(seconds)
     head = head_of(CONFIG, train_plan(CONFIG, STEP), closes=closes)
     assert planned((0, 1, 2), head=head).durations == Durations(seconds)
 
 
-def test_a_round_without_training_waits_no_longer_for_failed_steps():
+def test_a_catch_up_rounds_timeout_does_not_grow_with_failed_steps():
     config = job(replicas=5, min_replicas=4)
     head = head_of(config, train_plan(config, STEP), closes=4)
     assert planned((0, 1), config=config, head=head).durations == durations(config, 0)
@@ -198,7 +200,7 @@ def test_donors_are_spread_over_catchers():
 
 
 @pytest.mark.parametrize(("holders", "count"), [((0,), 1), ((0, 1), 2), ((0, 1, 2), 2)])
-def test_never_more_donors_than_holders_or_the_limit(holders, count):
+def test_a_catcher_gets_no_more_donors_than_there_are_holders_or_the_limit_allows(holders, count):
     catcher = planned(holders, [behind(3)]).catcher(life(3))
     assert len(set(catcher.donors)) == len(catcher.donors) == count
     assert set(catcher.donors) <= set(lives(*holders)) and list(catcher.donors) == sorted(catcher.donors)
@@ -247,7 +249,9 @@ OLD = target(CONFIG, 3)
         ),
     ],
 )
-def test_when_a_fetch_goes_on_and_when_it_begins_again(fetching, last, holders, fetch, donors):
+def test_a_fetch_continues_or_restarts_depending_on_its_target_and_holders(
+    fetching, last, holders, fetch, donors
+):
     catcher = going_on(fetching, last, held=0, holders=holders)
     assert (catcher.fetch, set(catcher.donors)) == (fetch, set(lives(*donors)))
 
@@ -264,7 +268,7 @@ def test_held_gradients_that_wait_to_be_applied_need_no_donor():
         (Target(0, name(CONFIG, 0)), (), True),
     ],
 )
-def test_a_restore_goes_on_while_what_it_loads_is_there(fetching, checkpoints, goes_on):
+def test_a_restore_continues_while_its_checkpoint_is_recorded(fetching, checkpoints, goes_on):
     config = job(replicas=5, catch_up={"window": 8, "donors": 2})
     last = Catcher(life(3), fetching, ())
     head = head_of(config, train_plan(config, STEP, lives(0, 1, 2), (last,)), checkpoints=checkpoints)
@@ -273,7 +277,7 @@ def test_a_restore_goes_on_while_what_it_loads_is_there(fetching, checkpoints, g
     assert (catcher.fetch == fetching and catcher.donors == ()) is goes_on
 
 
-def test_one_that_taps_what_leads_to_the_base_needs_no_fetch():
+def test_a_catcher_that_taps_the_round_leading_to_the_base_needs_no_fetch():
     record = behind(3, STEP - 1)
     assert planned((0, 1, 2), [record], tapping={life(3)}).catcher(life(3)).fetch is None
     assert planned((0, 1, 2), [record]).catcher(life(3)).fetch == NEW
@@ -297,7 +301,7 @@ def test_only_contributors_are_donors_while_there_is_training():
         (4, Stance.RUNNING, 8, 0),  # it contributes no more
     ],
 )
-def test_a_tap_stays_as_long_as_it_serves(last, stance, round, tap):
+def test_a_catcher_keeps_its_tap_source_while_that_works(last, stance, round, tap):
     catchers = () if last is None else (Catcher(life(3), NEW, (), life(last)),)
     head = head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 1, 2), catchers))
     record = word(CONFIG, life(3), 1, round, stance=stance)
@@ -317,7 +321,7 @@ def test_a_tap_stays_as_long_as_it_serves(last, stance, round, tap):
         (0, (), "initial", "initial"),
     ],
 )
-def test_nobody_holds_the_base(step, checkpoints, asked, restore):
+def test_all_replicas_restore_when_none_holds_the_base_state(step, checkpoints, asked, restore):
     head = head_at(CONFIG, step, checkpoints=checkpoints)
     members = said(*(behind(r, 1, held=word(CONFIG, life(r), 9, 0).held) for r in range(5)))
     plan = make_plan(CONFIG, head, base(CONFIG, step), (), members, asked)
@@ -337,7 +341,7 @@ def test_zeros_make_catchers_members_of_the_ring_after_the_contributors():
     assert plan.divisor == 12, "a replica that sends zeros is no contributor"
 
 
-def test_who_is_not_warm_or_was_accused_has_no_place_in_the_ring():
+def test_a_cold_or_accused_catcher_is_not_put_into_the_ring():
     """A ring that it is in fails with it, round after round."""
     config = job(replicas=5, catch_up={"window": 4, "mode": "zeros"})
     head = head_of(config, train_plan(config, STEP, lives(1, 3, 4)), penalties=(Penalty(life(2), 99, 1),))
@@ -347,7 +351,7 @@ def test_who_is_not_warm_or_was_accused_has_no_place_in_the_ring():
     assert plan.catchers == (Catcher(life(0)), Catcher(life(2)))
 
 
-def test_with_taps_the_ring_is_the_contributors():
+def test_in_tap_mode_the_ring_has_only_the_contributors():
     assert planned((0, 1, 2), [behind(3)]).ring() == lives(0, 1, 2)
 
 
@@ -362,7 +366,7 @@ def test_with_taps_the_ring_is_the_contributors():
         (1, [behind(3), behind(4)], "3 of 5 replicas hold step 6, try 2, catching up: 3.1, 4.1"),
     ],
 )
-def test_a_person_can_read_why(closes, records, reason):
+def test_a_plan_explains_its_members_in_its_reason(closes, records, reason):
     head = head_of(CONFIG, train_plan(CONFIG, STEP, lives(0, 1, 2)), closes=closes)
     assert planned((0, 1, 2), records, head=head).reason == reason
 
@@ -375,7 +379,7 @@ def test_a_person_can_read_why(closes, records, reason):
         ((), (), "step 6 needs 4 replicas; held by nobody"),
     ],
 )
-def test_a_person_can_read_why_nobody_trains(holders, checkpoints, reason):
+def test_a_catch_up_plan_explains_why_no_replica_trains(holders, checkpoints, reason):
     config = job(replicas=5, min_replicas=4)
     head = head_of(config, catch_up_plan(config, STEP), checkpoints=checkpoints)
     assert planned(holders, config=config, head=head).reason == reason
@@ -393,7 +397,7 @@ RECORDS = st.tuples(
 
 
 @given(st.lists(RECORDS, min_size=5, max_size=5), st.sets(st.integers(0, 4)), st.randoms(), st.booleans())
-def test_the_plan_depends_on_no_order(told, penalised, chance, zeros):
+def test_the_plan_does_not_depend_on_the_order_of_its_inputs(told, penalised, chance, zeros):
     config = job(replicas=5, min_replicas=2, catch_up={"window": 4, "mode": "zeros" if zeros else "tap"})
     penalties = tuple(Penalty(life(r), 99, 1) for r in sorted(penalised))
     head = head_of(config, train_plan(config, STEP, lives(0, 1)), penalties=penalties)
@@ -423,7 +427,7 @@ def test_the_plan_depends_on_no_order(told, penalised, chance, zeros):
 # -- what the store says of the members --------------------------------------------------------
 
 
-def test_members_are_live_while_leased_and_not_succeeded():
+def test_members_are_live_while_leased_and_not_replaced():
     head = succeeded(head_at(CONFIG, 1), 2)
     members = said(behind(1), no(CONFIG, life(2, 2), 1, 3), behind(0), leased=(*lives(0, 2), life(2, 2)))
     assert [members.live(head, m) for m in (life(0), life(1), life(2), life(2, 2))] == [1, 0, 0, 1]
@@ -433,6 +437,6 @@ def test_members_are_live_while_leased_and_not_succeeded():
     assert not members.said_no(life(2, 2), 4) and not members.said_no(life(0), 8)
 
 
-def test_the_last_word_counts():
+def test_a_later_yes_in_a_record_replaces_its_no():
     told = no(CONFIG, life(1), 1, 3)
     assert not said(msgspec.structs.replace(told, stance=Stance.YES)).said_no(life(1), 3)

@@ -1,4 +1,4 @@
-"""One process: a member, and at position 0 the leader beside it, behind one function."""
+"""Tests ``Rank``, the state machine of one process: a member, and at position 0 also the replica's leader."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ def leading(config=CONFIG, head=HEAD):
     return rank, out
 
 
-def test_position_0_leads_and_the_others_do_not():
+def test_only_the_rank_at_position_0_has_a_leader():
     assert Rank(CONFIG, 1, 0).leader is not None
     assert Rank(job(), 1, 1).leader is None
     assert Rank(job(), 1, 1).step(e.Started(), 0.0) == []
 
 
-def test_what_the_leader_orders_its_own_member_does_in_the_same_step():
+def test_the_leaders_own_member_carries_out_an_order_in_the_same_step():
     _, out = leading()
     kinds = [type(x) for x in out if isinstance(x, Connect | WarmUp | Launch)]
     assert kinds == [Connect, WarmUp, Launch]
 
 
-def test_orders_go_on_to_the_other_ranks_before_the_own_work():
+def test_orders_are_sent_to_the_other_ranks_before_the_own_work_starts():
     config = job(ranks_per_replica=3)
     _, out = leading(config, head_of(config, train_plan(config, 0, lives(0))))
     begins = [i for i, x in enumerate(out) if isinstance(x, Send) and isinstance(x.message, m.Begin)]
@@ -61,7 +61,7 @@ def test_orders_go_on_to_the_other_ranks_before_the_own_work():
     assert len(begins) == 2 and max(begins) < launch
 
 
-def test_a_whole_round_by_events_alone():
+def test_a_whole_round_runs_from_events_alone():
     rank, _ = leading()
     out = rank.step(e.BucketReady(ROUND, 0), 1.0)
     assert of(Measure, out) == [Measure(ROUND)]
@@ -77,7 +77,7 @@ def test_a_whole_round_by_events_alone():
     assert [x.plan.round for x in of(Launch, out)] == [ROUND + 1]
 
 
-def test_every_event_has_its_place():
+def test_every_event_type_has_a_handler():
     kinds = {kind for kind in vars(e).values() if isinstance(kind, type) and issubclass(kind, Event)}
     assert set(_EVENTS) | {e.Received, Event} == kinds
 
@@ -103,7 +103,7 @@ def test_every_event_has_its_place():
         e.StoreAnswer(99, store.PutDone(False)),
     ],
 )
-def test_what_concerns_nothing_that_is_under_way_does_nothing(event):
+def test_events_for_work_that_is_not_running_are_ignored(event):
     rank, _ = leading()
     assert rank.step(event, 1.0) == []
 
@@ -112,7 +112,7 @@ def test_what_concerns_nothing_that_is_under_way_does_nothing(event):
     "name",
     "store renew poll close grace rest round late silent order roll chunk range".split(),
 )
-def test_every_timer_has_its_place(name):
+def test_every_timer_name_has_a_handler(name):
     rank, _ = leading()
     assert not rank.awaits(name, 99) or name in ("renew", "poll")
     rank.step(e.TimerFired(name, 99), 1.0)
@@ -125,7 +125,7 @@ def unnumbered(effects):
     return [x for x in named if not (isinstance(x, SetTimer) and x.name == "store")]
 
 
-def test_a_simplified_rank_goes_on_as_the_rank_that_it_was():
+def test_a_simplified_rank_behaves_like_the_original():
     rank, out = leading()
     asked = {c.call: c.request for c in of(StoreCall, out + rank.step(e.TimerFired("close", ROUND), 1.0))}
     plain = rank.clone()
@@ -136,7 +136,7 @@ def test_a_simplified_rank_goes_on_as_the_rank_that_it_was():
         assert unnumbered(rank.step(event, 2.0)) == unnumbered(plain.step(event, 2.0))
 
 
-def test_notices_of_rounds_that_are_over_and_the_count_of_orders_are_forgotten():
+def test_simplify_drops_notices_of_ended_rounds_and_the_order_count():
     rank, _ = leading()
     rank.step(e.TimerFired("rest", ROUND), 1.0)
     rank.simplify(())
@@ -147,7 +147,7 @@ def test_notices_of_rounds_that_are_over_and_the_count_of_orders_are_forgotten()
     assert Rank(job(), 0, 1).simplify(()) == ()
 
 
-def test_orders_are_counted_on_while_a_roll_call_is_out():
+def test_simplify_keeps_the_order_count_during_a_roll_call():
     rank, _ = leading(head=head_of(CONFIG, train_plan(CONFIG, 0, lives(1, 2))))
     rank.leader._call_roll([])
     (number,) = {rank.leader._roll, rank.leader._next_order}
@@ -176,26 +176,26 @@ def test_only_leaders_talk_to_the_store(event):
         Rank(job(), 0, 1).step(event, 0.0)
 
 
-def test_warm_ranks_make_a_ready_replica():
+def test_a_replica_is_ready_when_its_ranks_have_warmed_up():
     rank, _ = leading()
     rank.step(e.Warm(), 1.0)
     assert rank.leader._prepared
 
 
-def test_an_error_of_its_own_ends_the_process():
+def test_a_local_error_ends_the_process():
     rank, _ = leading()
     report = ErrorReport(ErrorClass.LOCAL_FATAL, "uncorrectable ECC error")
     assert rank.step(e.LocalError(report), 1.0) == [Exit("uncorrectable ECC error", True)]
 
 
-def test_the_operators_word_reaches_the_session():
+def test_the_operators_confirmation_reaches_the_session():
     rank = Rank(CONFIG, 0, 0, nonce(0), 1)  # not the first life, and it has seen no head: that may be lost
     rank.step(e.Started(), 0.0)
     rank.step(e.Confirmed(), 1.0)
     assert rank.leader.session._confirmed
 
 
-def test_a_lost_peer_becomes_a_no_and_the_no_a_seal():
+def test_a_lost_peer_causes_a_no_vote_and_then_a_seal():
     config = job(ranks_per_replica=1, replicas=2)
     rank, _ = leading(config, head_of(config, train_plan(config, 0)))
     rank.step(e.PeerLost(1, 1, "reset"), 1.0)
@@ -203,7 +203,7 @@ def test_a_lost_peer_becomes_a_no_and_the_no_a_seal():
     assert rank.leader.session.said.accuses == (1,)
 
 
-def test_chunks_without_an_envelope_do_what_chunks_with_one_do():
+def test_the_chunk_fast_path_has_the_effects_of_a_received_event():
     config = job(ranks_per_replica=1, replicas=2)
     plan = train_plan(config, 0)
     one, _ = leading(config, head_of(config, plan))
@@ -216,7 +216,7 @@ def test_chunks_without_an_envelope_do_what_chunks_with_one_do():
     assert one.member.shares[ROUND].state is two.member.shares[ROUND].state
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_rank_is_independent():
     rank, _ = leading()
     copy = rank.clone()
     rank.step(e.BucketReady(ROUND, 0), 1.0)

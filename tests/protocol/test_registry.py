@@ -1,4 +1,4 @@
-"""Genesis and registration."""
+"""Tests a job's first head (genesis), and the registration of replicas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftruntime.protocol.registry import genesis, register
 from .builders import job, life
 
 
-def test_genesis_is_a_closed_round_and_one_that_waits():
+def test_genesis_has_the_root_lineage_and_an_empty_catch_up_plan():
     config = job()
     head = genesis(config)
     root = lineage_root(config.job, config.initial_digest)
@@ -27,12 +27,12 @@ def test_genesis_is_a_closed_round_and_one_that_waits():
     assert head.job == config.digest()
 
 
-def test_lineage_zero_names_the_job_and_its_initial_state():
+def test_the_root_lineage_depends_on_the_job_and_its_initial_state():
     roots = {lineage_root(j, d) for j, d in [("a", "1"), ("a", "2"), ("b", "1"), ("a1", ""), ("a", "\x001")]}
     assert len(roots) == 5
 
 
-def test_a_job_may_begin_where_another_one_has_come_to():
+def test_a_job_may_begin_at_another_jobs_step_and_ledger():
     config = job(streams=8, origin=Origin(40, tuple(range(8))))
     head = genesis(config)
     begins = Base(40, head.end.lineage, tuple(range(8)))
@@ -44,7 +44,7 @@ def test_a_job_may_begin_where_another_one_has_come_to():
         check(job(streams=9, origin=config.origin))
 
 
-def test_each_life_gets_the_next_incarnation_and_fences_the_one_before():
+def test_each_start_gets_the_next_incarnation_and_fences_the_previous_one():
     config = job()
     head, first = register(config, genesis(config), 1, "a")
     head, second = register(config, head, 1, "b")
@@ -54,28 +54,28 @@ def test_each_life_gets_the_next_incarnation_and_fences_the_one_before():
     assert head.incarnations == ((0, ""), (2, "b"), (0, ""))
 
 
-def test_registration_changes_nothing_else():
+def test_registration_changes_only_the_incarnations_in_the_head():
     config = job()
     before = genesis(config)
     head, _ = register(config, before, 0, "a")
     assert (head.round, head.plan, head.chain, head.status) == (1, before.plan, before.chain, before.status)
 
 
-def test_a_repeat_after_a_lost_answer_is_the_same_life():
+def test_a_registration_repeated_after_a_lost_answer_keeps_its_incarnation():
     config = job()
     head, incarnation = register(config, genesis(config), 1, "a")
     again, same = register(config, head, 1, "a")
     assert again is head and same == incarnation == 1
 
 
-def test_a_nonce_of_an_earlier_life_is_a_new_one():
+def test_registering_with_an_earlier_nonce_gives_a_new_incarnation():
     config = job()
     head, _ = register(config, genesis(config), 1, "a")
     head, _ = register(config, head, 1, "b")
     assert register(config, head, 1, "a")[1] == 3
 
 
-def test_a_life_that_the_store_forgot_lends_its_name_to_nobody():
+def test_an_incarnation_that_the_store_forgot_is_not_given_out_again():
     """The store came back from before the second life; the third process is the third life all the same."""
     config = job()
     older, _ = register(config, genesis(config), 1, "a", attempt=0)
@@ -84,7 +84,7 @@ def test_a_life_that_the_store_forgot_lends_its_name_to_nobody():
     assert register(config, ahead, 1, "c", attempt=1)[1] == 3, "nor does the head's count go back"
 
 
-def test_another_job_is_refused_and_both_are_named():
+def test_another_configuration_is_refused_with_both_digests():
     ours, theirs = job(), job(samples_per_step=8)
     with pytest.raises(ConfigError) as caught:
         register(theirs, genesis(ours), 2, "a")

@@ -1,4 +1,4 @@
-"""Each transition of the ring's tables, and each rule, at one rank."""
+"""Tests each transition and rule of the ring all-reduce at a single rank."""
 
 from __future__ import annotations
 
@@ -89,12 +89,12 @@ def with_calls(rank, *calls):
     return rank
 
 
-def test_every_transition_has_a_case():
+def test_every_ring_transition_has_a_test_case():
     assert set(CAUSES) | {(RingState.IDLE, Cause.START_ALONE)} == set(TRANSITIONS)
 
 
 @pytest.mark.parametrize(("state", "cause"), CAUSES)
-def test_transition(state, cause):
+def test_each_ring_transition_reaches_its_documented_state(state, cause):
     rank = SITUATIONS[state]()
     assert rank.ring.state is state
     CAUSES[state, cause](rank)
@@ -108,12 +108,12 @@ def test_a_ring_starts_once(state):
 
 
 @pytest.mark.parametrize(("state", "answer"), [(RingState.COMPLETE, True), (RingState.FINISHED, True)])
-def test_sealing_a_complete_ring_leaves_it_what_it_is(state, answer):
+def test_sealing_a_complete_ring_does_not_change_its_state(state, answer):
     rank = SITUATIONS[state]()
     assert rank.ring.seal() is answer and rank.ring.state is state
 
 
-def test_alone_no_message_is_sent():
+def test_a_ring_of_one_member_sends_no_message():
     rank = Rank(members=1, buckets=(3, 0))
     assert rank.do("start") == [] and rank.ring.state is RingState.RUNNING
     assert rank.do("bucket_ready", 0) == []
@@ -123,7 +123,7 @@ def test_alone_no_message_is_sent():
     assert rank.do("timer", now=999.0) == []
 
 
-def test_without_buckets_it_is_finished_at_once():
+def test_a_ring_without_buckets_finishes_at_once():
     rank = Rank(buckets=())
     assert rank.do("start") == [] and rank.ring.finished
 
@@ -131,7 +131,7 @@ def test_without_buckets_it_is_finished_at_once():
 # -- credits, slots, order -------------------------------------------------------------------------
 
 
-def test_start_joins_to_the_left_and_sets_the_clock():
+def test_start_sends_a_join_to_the_left_and_sets_the_timer():
     assert Rank().do("start") == [Send(TO_LEFT, Join(7, 2, 22)), SetTimer("chunk", 7, 60.0)]
 
 
@@ -144,7 +144,7 @@ def test_nothing_is_sent_before_the_join():
 
 
 @pytest.mark.parametrize("stale", [Join(6, 3, 33), Join(7, 3, 32), Join(7, 1, 33), Join(8, 3, 33)])
-def test_a_join_of_another_round_or_life_is_ignored(stale):
+def test_a_join_of_another_round_or_incarnation_is_ignored(stale):
     rank = Rank()
     rank.do("start")
     rank.do("bucket_ready", 0)
@@ -172,7 +172,7 @@ def test_stale_messages_change_nothing(source, message):
     assert (rank.ring.received, rank.ring.acked) == (0, 0)
 
 
-def test_a_clean_round():
+def test_a_round_without_faults_posts_and_acknowledges_every_chunk():
     rank = Rank()
     rank.do("start")
     rank.do("join", JOIN)
@@ -194,21 +194,21 @@ def test_chunks_wait_for_the_own_bucket():
     assert rank.do("bucket_ready", 0) == [post(-1, 0), post(0, 1), ack(1)]
 
 
-def test_the_window_limits_what_is_in_flight_and_its_last_chunk_pushes():
+def test_the_window_limits_chunks_in_flight_and_its_last_chunk_asks_for_an_ack():
     rank = Rank(window=Window(Tier.REGION, 4, 1)).running()
     assert rank.do("chunk", 0, False) == [post(0, 1, send=False)]
     assert rank.do("ack", 1) == [post(-1, 1, push=False, filled=True)]  # one window of acks: it has widened
     assert rank.ring.window.size == 2
 
 
-def test_a_full_window_of_one_pushes():
+def test_with_a_window_of_one_every_chunk_asks_for_an_ack():
     rank = Rank(window=Window(Tier.REGION, 4, 1))
     rank.do("start")
     rank.do("join", JOIN)
     assert rank.do("bucket_ready", 0) == [post(-1, 0, push=True)]
 
 
-def test_slots_limit_what_is_filled():
+def test_the_number_of_slots_limits_the_chunks_that_are_filled():
     rank = Rank(slots=2).running()
     assert rank.do("chunk", 0, False) == [post(0, 1, push=True), ack(1)]
     assert rank.do("chunk", 1, False) == []
@@ -229,7 +229,7 @@ def test_duplicates_are_acknowledged_again():
     assert rank.do("ack", 0) == [] and rank.answer is False
 
 
-def test_what_no_peer_sends_is_refused():
+def test_impossible_peer_messages_are_refused():
     rank = Rank().complete()
     with pytest.raises(ProtocolError, match="chunk 4 of a round that has 4"):
         rank.do("chunk", 4, False)
@@ -266,14 +266,14 @@ def test_a_rank_sealed_before_its_bucket_stays_incomplete():
     assert rank.do("bucket_ready", 0) == [] and not rank.ring.complete
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_ring_is_independent():
     rank = Rank().running()
     twin = copy.copy(rank.ring)
     rank.do("chunk", 0, False)
     assert (twin.received, twin.filled, rank.ring.received, rank.ring.filled) == (0, 1, 1, 2)
 
 
-def test_an_image_is_all_but_the_position():
+def test_a_rings_image_has_every_field_except_its_addresses():
     """A field that ``image`` or ``become`` forgot would let rings that differ pass for equal."""
     fields = [*FLOW_SLOTS, *TIMEOUT_SLOTS, *RING_SLOTS]
     one, other = Rank().ring, Rank().ring
@@ -310,7 +310,7 @@ def test_an_ack_from_before_the_reconnect_counts():
     assert rank.do("ack", 2) == [] and rank.ring.in_flight == 0
 
 
-def test_a_gap_breaks_the_link_and_the_fresh_one_starts_from_the_ack():
+def test_a_gap_in_the_chunks_breaks_the_link_and_the_new_one_resumes_at_the_ack():
     rank = Rank().running()
     rank.do("chunk", 0, False)
     assert rank.do("chunk", 2, False) == [Reconnect(1)] and rank.answer is False
@@ -318,7 +318,7 @@ def test_a_gap_breaks_the_link_and_the_fresh_one_starts_from_the_ack():
     assert rank.do("reconnected", 1) == [ack(1), Send(TO_LEFT, Join(7, 2, 22, 1))]
 
 
-def test_a_single_slot_keeps_no_copy_of_a_chunk_that_came_to_nothing():
+def test_a_resend_request_fails_a_single_slot_ring_that_no_longer_has_the_chunk():
     rank = Rank(slots=1).running()
     rank.do("sent", 1)
     assert rank.do("join", Join(7, 3, 33, 1)) == [] and rank.ring.failure is None, "it has come, and waits"
@@ -326,7 +326,7 @@ def test_a_single_slot_keeps_no_copy_of_a_chunk_that_came_to_nothing():
     assert rank.ring.failure is not None and rank.ring.failure.accused == ()
 
 
-def test_a_repeated_join_wants_again_what_is_not_acknowledged():
+def test_a_repeated_join_resends_the_unacknowledged_chunks():
     rank = Rank().running()
     assert rank.do("join", JOIN) == [post(-1, 0, filled=True)]
 
@@ -342,7 +342,7 @@ def test_retries_are_bounded(peer):
     assert rank.ring.failure.reason == f"replica {peer} failed after 1 retries: flap"
 
 
-def test_others_are_no_business_of_the_ring():
+def test_link_events_about_non_neighbours_are_ignored():
     rank = Rank().running()
     for call in (("transient", 9, "x"), ("reconnected", 9), ("reconnected", 3), ("peer_lost", 9, 1, "x")):
         assert rank.do(*call) == [] and rank.answer is False
@@ -358,7 +358,7 @@ def test_a_lost_neighbour_fails_a_running_ring(peer, incarnation):
     assert rank.ring.failure.reason == f"replica {peer} is lost: reset"
 
 
-def test_a_lost_neighbour_that_is_not_needed_may_go():
+def test_losing_a_neighbour_that_is_no_longer_needed_is_no_failure():
     rank = Rank().complete()
     rank.do("peer_lost", 1, 11, "reset")
     assert rank.ring.failure is None
@@ -375,13 +375,13 @@ def test_only_the_first_failure_is_reported():
 # -- patience --------------------------------------------------------------------------------------
 
 
-def test_every_mood_change_is_meant():
+def test_the_wait_state_table_covers_every_state_and_event():
     assert {(m, s) for m in (WaitState.ON_TIME, WaitState.LATE) for s in WaitEvent} - {
         (WaitState.ON_TIME, WaitEvent.PROGRESS)
     } == set(WAIT_MOVES)
 
 
-def test_the_clock_starts_anew_with_progress():
+def test_progress_restarts_the_chunk_timeout():
     rank = Rank().running()
     rank.do("chunk", 0, False, now=40.0)
     assert (
@@ -396,7 +396,7 @@ def test_the_clock_starts_anew_with_progress():
     ]
 
 
-def test_a_rank_that_is_not_ready_accuses_no_one():
+def test_a_rank_whose_bucket_is_not_ready_accuses_no_peer():
     rank = Rank()
     rank.do("start")
     for now in (60.0, 120.0, 180.0):
@@ -412,35 +412,35 @@ def accusation(rank, *between):
     return rank.ring.failure.accused, rank.ring.failure.reason
 
 
-def test_right_never_joined():
+def test_a_right_neighbour_that_never_joined_is_accused():
     rank = with_calls(Rank(), ("start",), ("bucket_ready", 0))
     assert accusation(rank) == ((3,), "replica 3 never joined round 7")
 
 
-def test_left_never_joined():
+def test_a_left_neighbour_that_never_joined_is_accused():
     assert accusation(Rank().running()) == ((1,), "replica 1 never joined round 7")
 
 
-def test_left_joined_and_stalled():
+def test_a_left_neighbour_that_joined_and_stalled_is_accused():
     rank = with_calls(Rank().running(), ("chunk", 0, False))
     assert accusation(rank) == ((1,), "replica 1 joined and stalled at chunk 1 of 4")
 
 
-def test_left_is_alive_and_names_itself():
+def test_a_left_neighbour_that_reports_waiting_for_itself_is_accused():
     named = accusation(Rank().running(), ("waiting", 1, Waiting(7, 11, 1)))
     assert named == ((1,), "replica 1 joined and stalled at chunk 0 of 4")
 
 
-def test_right_joined_and_stalled():
+def test_a_right_neighbour_that_joined_and_stalled_is_accused():
     assert accusation(Rank().complete()) == ((3,), "replica 3 joined and stalled at chunk 0 of 4")
 
 
-def test_the_culprit_that_a_neighbour_names():
+def test_the_culprit_that_a_waiting_neighbour_names_is_accused():
     named = accusation(Rank().running(), ("waiting", 1, Waiting(7, 11, 9)))
     assert named == ((9,), "replica 9 stalled at chunk 0 of 4, says replica 1")
 
 
-def test_a_neighbour_that_names_this_rank_is_told_again_and_then_accused():
+def test_a_neighbour_that_blames_this_rank_gets_a_resend_and_is_then_accused():
     rank = Rank().running()
     rank.do("timer", now=60.0)
     assert rank.do("waiting", 1, Waiting(7, 11, 2)) == [Send(TO_LEFT, Join(7, 2, 22))]
@@ -448,13 +448,13 @@ def test_a_neighbour_that_names_this_rank_is_told_again_and_then_accused():
     assert rank.ring.failure.accused == (1,)
 
 
-def test_acks_are_missed_from_the_right():
+def test_missing_acks_cause_a_probe_to_the_right():
     rank = Rank(slots=2).running()
     with_calls(rank, ("chunk", 0, False), ("chunk", 1, False))
     assert rank.do("timer", now=60.0)[0] == Send(TO_RIGHT, Probe(7, 22))
 
 
-def test_a_slow_rank_names_itself():
+def test_a_slow_rank_answers_a_probe_with_its_own_name():
     rank = Rank()
     rank.do("start")
     slow = Send(TO_RIGHT, Waiting(7, 22, 2))
@@ -462,7 +462,7 @@ def test_a_slow_rank_names_itself():
     assert Send(TO_LEFT, Waiting(7, 22, 2)) in rank.do("probe", 1, Probe(7, 11))
 
 
-def test_a_waiting_rank_asks_on_and_passes_the_name_back():
+def test_a_waiting_rank_forwards_a_probe_and_relays_the_culprits_name():
     rank = Rank().running()
     asked = [Send(TO_RIGHT, Waiting(7, 22, 1)), Send(TO_LEFT, Probe(7, 22))]
     assert rank.do("probe", 3, Probe(7, 33)) == asked
@@ -471,7 +471,7 @@ def test_a_waiting_rank_asks_on_and_passes_the_name_back():
     assert rank.do("probe", 3, Probe(7, 33)) == [Send(TO_RIGHT, Waiting(7, 22, 9))]
 
 
-def test_names_are_passed_on_a_bounded_number_of_times():
+def test_culprit_names_are_relayed_a_bounded_number_of_times():
     rank = Rank().running()
     rank.do("probe", 3, Probe(7, 33))
     relayed = [rank.do("waiting", 1, Waiting(7, 11, culprit)) for culprit in range(10, 20)]

@@ -1,4 +1,4 @@
-"""The ring by brute force: every member gets the same, right sums, in any order of events."""
+"""Runs whole rings with events in random order. Every member must get the same, correct sums."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def finish(world, timers=False):
 @pytest.mark.parametrize("members", [2, 3, 4, 12])
 @pytest.mark.parametrize("slots", [1, 2, 3, 4, 5, 6, 7, 8])
 @pytest.mark.parametrize("chunks", [1, 2, 3, 5, 64])
-def test_no_deadlock_and_right_sums(members, slots, chunks):
+def test_a_ring_finishes_with_correct_sums_in_any_event_order(members, slots, chunks):
     if chunks == 64 and members == 12 and slots not in (1, 8):
         chunks = 17
     for seed in range(3 if chunks < 10 else 1):
@@ -42,7 +42,9 @@ def test_no_deadlock_and_right_sums(members, slots, chunks):
     tier=st.sampled_from(Tier),
     seed=SEEDS,
 )
-def test_any_geometry_in_any_order(buckets, members, chunk_bytes, slots, tier, seed):
+def test_random_geometries_give_correct_sums_in_any_event_order(
+    buckets, members, chunk_bytes, slots, tier, seed
+):
     finish(World(buckets, members, chunk_bytes, slots, seed=seed, tier=tier))
 
 
@@ -56,7 +58,7 @@ def test_any_geometry_in_any_order(buckets, members, chunk_bytes, slots, tier, s
     zeros=st.integers(0, 2),
     seed=SEEDS,
 )
-def test_lost_connections_are_mended(members, slots, size, losses, zeros, seed):
+def test_a_ring_recovers_from_lost_connections(members, slots, size, losses, zeros, seed):
     """All that is on a link is lost, and one or both ends are told. What nobody hears of, a Probe heals. A
     single slot may have nothing to send again: then the round is given up, and nobody is blamed."""
     world = World((size, 5), members, 2, slots, seed=seed, zeros=min(zeros, members - 1))
@@ -106,7 +108,9 @@ def test_a_sealed_rank_never_changes_its_answer(members, slots, moves, seed):
     jitter=st.sampled_from([0, 0.05]),
     seed=SEEDS,
 )
-def test_whoever_hangs_is_named_by_all_who_miss_it(members, slots, size, moves, ready, jitter, seed):
+def test_a_hung_member_is_accused_by_all_members_that_wait_for_it(
+    members, slots, size, moves, ready, jitter, seed
+):
     """Rank h stops at some point (before it starts, or later), dead or merely never ready."""
     world = World((size, 9), members, 2, slots, seed=seed, jitter=jitter)
     h = world.chance.randrange(members)

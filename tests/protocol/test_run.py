@@ -1,4 +1,4 @@
-"""A contributor's round: its table, and nothing but its table."""
+"""Tests the transition table of a contributor's round."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize(("here", "there"), list(itertools.product(RunState, repeat=2)))
-def test_a_run_moves_as_the_table_says(here, there):
+def test_a_run_follows_its_transition_table(here, there):
     run = Run(PLAN)
     run.state = here
     if (here, there) in TABLE:
@@ -41,12 +41,12 @@ def test_a_run_moves_as_the_table_says(here, there):
             run.move(there)
 
 
-def test_the_table_is_whole():
+def test_the_transition_table_is_complete():
     assert set(MOVES) == set(RunState)
     assert {(a, b) for a, after in MOVES.items() for b in after} == TABLE
 
 
-def test_what_was_dropped_is_never_applied():
+def test_no_transition_applies_a_dropped_round():
     """Schedules 4 and 17: whatever the head says afterwards."""
     reached, todo = set(), [RunState.DROPPED]
     while todo:
@@ -56,11 +56,11 @@ def test_what_was_dropped_is_never_applied():
     assert RunState.APPLYING not in reached
 
 
-def test_only_whole_rounds_are_applied():
+def test_only_complete_rounds_can_be_applied():
     assert {a for a, after in MOVES.items() if RunState.APPLYING in after} == set(WHOLE)
 
 
-def test_a_new_run():
+def test_a_new_run_is_running_and_accuses_only_after_a_report():
     run = Run(PLAN)
     assert (run.round, run.state, run.scalars, run.yes, run.accused) == (4, RunState.RUNNING, (), False, ())
     run.report = ErrorReport(ErrorClass.PEER_LOST, "reset", (2,))

@@ -1,4 +1,4 @@
-"""A leader's session with the store: each row of its table, lost answers, and a store that is lost."""
+"""Tests a leader's session with the store: each row of its table, and lost answers."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from .desk import CLOSE, COMMIT, CONFIG, GONE, HEAD, Desk, active
 # -- registration ------------------------------------------------------------------------------
 
 
-def test_it_begins_by_reading():
+def test_a_session_begins_by_reading_the_store():
     desk = Desk().start()
     assert desk.requests() == [store.Read(linearizable=True)]
     assert SetTimer("poll", 0, CONFIG.timeouts.poll) in desk.out
 
 
-def test_the_first_process_founds_the_job_in_an_empty_store():
+def test_the_first_process_creates_the_job_in_an_empty_store():
     desk = Desk(attempt=0).start()
     desk.read(None)
     assert desk.requests() == [store.Cas(0, 0, genesis(CONFIG))]
@@ -50,7 +50,7 @@ def test_the_first_process_founds_the_job_in_an_empty_store():
     assert SetTimer("renew", 0, CONFIG.timeouts.lease / 3) in desk.out
 
 
-def test_who_loses_the_race_to_found_it_registers_with_the_winner():
+def test_the_loser_of_the_race_to_create_the_job_registers_in_the_winners_head():
     desk = Desk(attempt=0).start()
     desk.read(None)
     theirs, _ = register(CONFIG, genesis(CONFIG), 0, nonce(0))
@@ -59,7 +59,7 @@ def test_who_loses_the_race_to_found_it_registers_with_the_winner():
     assert request == store.Cas(*theirs.order, register(CONFIG, theirs, 1, nonce(1))[0])
 
 
-def test_a_process_that_was_started_anew_founds_nothing_and_says_that_it_holds_nothing():
+def test_a_restarted_process_does_not_create_the_job_and_reports_that_it_holds_nothing():
     desk = Desk(attempt=1).start()
     desk.read(None)
     (request,) = desk.requests()
@@ -71,7 +71,7 @@ def test_a_process_that_was_started_anew_founds_nothing_and_says_that_it_holds_n
 
 
 @pytest.mark.parametrize("incarnation", [1, 2])
-def test_the_lost_answer_to_a_registration(incarnation):
+def test_a_registration_whose_answer_was_lost_is_completed(incarnation):
     """What became of it is read: it was carried out, or it is tried again with the same nonce."""
     before = HEAD if incarnation == 2 else after(HEAD, incarnations=((1, nonce(0)), (0, ""), (1, nonce(2))))
     desk = Desk(attempt=incarnation - 1, incarnation=incarnation).start()
@@ -97,7 +97,7 @@ def test_a_registration_waits_for_its_answer():
 
 
 @pytest.mark.parametrize("attempt", [0, 1, 2])
-def test_a_process_that_was_taken_for_dead_does_not_register_after_its_successor(attempt):
+def test_a_replaced_process_does_not_register_after_its_successor(attempt):
     """The third life is there already: only a fourth process may register."""
     third = after(HEAD, incarnations=((1, nonce(0)), (3, nonce(1, 3)), (1, nonce(2))))
     desk = Desk(attempt=attempt, incarnation=attempt + 10).start()
@@ -106,7 +106,7 @@ def test_a_process_that_was_taken_for_dead_does_not_register_after_its_successor
     assert desk.exits() == [Exit("a later process of this replica has registered", True)]
 
 
-def test_another_job_ends_the_process():
+def test_a_store_with_another_jobs_head_ends_the_process():
     desk = Desk(config=job(samples_per_step=8)).start()
     desk.read(HEAD)
     (exit,) = desk.exits()
@@ -114,7 +114,7 @@ def test_another_job_ends_the_process():
     assert desk.phase is Phase.GONE
 
 
-def test_a_replica_that_the_job_does_not_have_is_told_of_its_configuration():
+def test_a_replica_number_outside_the_job_gets_a_configuration_error():
     """It died of an index out of range."""
     desk = Desk().start()
     desk.read(genesis(job(replicas=1)))
@@ -125,7 +125,7 @@ def test_a_replica_that_the_job_does_not_have_is_told_of_its_configuration():
 # -- the phase table ---------------------------------------------------------------------------
 
 
-def test_the_phase_table_is_what_the_docstring_says():
+def test_the_phase_table_matches_the_docstring():
     table = {
         Phase.REGISTERING: {Phase.ACTIVE, Phase.GONE},
         Phase.ACTIVE: {Phase.HEADLESS, Phase.GONE},
@@ -141,7 +141,7 @@ def test_a_higher_incarnation_ends_the_process():
     assert desk.exits() == [Exit(GONE, False)] and desk.phase is Phase.GONE
 
 
-def test_the_higher_incarnation_of_another_replica_is_no_concern():
+def test_a_higher_incarnation_of_another_replica_is_ignored():
     desk = active()
     desk.see(succeeded(HEAD, 0))
     assert desk.phase is Phase.ACTIVE and desk.out == []
@@ -158,7 +158,7 @@ def test_a_refused_write_ends_the_process(kind, answer):
     assert desk.exits() == [Exit(GONE, False)] and desk.phase is Phase.GONE
 
 
-def test_who_is_gone_does_nothing_and_never_registers_again():
+def test_an_ended_session_does_nothing_and_never_registers_again():
     """Schedule 18."""
     desk = active()
     desk.session.publish(no(CONFIG, life(1), 2, 4), desk.out)
@@ -180,7 +180,7 @@ def test_who_is_gone_does_nothing_and_never_registers_again():
 # -- records -----------------------------------------------------------------------------------
 
 
-def test_a_record_is_written_when_it_says_something_new():
+def test_a_record_is_written_only_when_it_has_changed():
     desk = active()
     desk.publish(word(CONFIG, life(1), 2, 4))
     assert desk.requests() == []
@@ -188,7 +188,7 @@ def test_a_record_is_written_when_it_says_something_new():
     assert desk.requests() == [store.Put(no(CONFIG, life(1), 2, 4))]
 
 
-def test_an_unanswered_record_is_written_again_in_its_newest_form_for_ever():
+def test_an_unanswered_record_is_retried_with_its_newest_content_without_limit():
     desk = active()
     desk.publish(no(CONFIG, life(1), 2, 4))
     newest = word(CONFIG, life(1), 2, 4, stance=Stance.YES)
@@ -199,7 +199,7 @@ def test_an_unanswered_record_is_written_again_in_its_newest_form_for_ever():
         assert [e.name for e in desk.out if isinstance(e, SetTimer)] == ["store"]
 
 
-def test_a_new_life_has_said_nothing_yet():
+def test_a_new_incarnation_starts_without_a_written_record():
     desk = Desk(attempt=1, incarnation=2).start()
     desk.read(None)
     desk.answer(store.Put, store.PutDone(False))
@@ -222,7 +222,7 @@ def test_the_lease_is_renewed_whether_or_not_the_last_renewal_was_answered():
     assert desk.requests() == []
 
 
-def test_the_head_is_read_anew_from_time_to_time():
+def test_the_head_is_polled_periodically():
     desk = active()
     desk.session.poll(desk.out)
     assert desk.requests() == [store.Read(linearizable=True)]
@@ -255,7 +255,7 @@ def test_other_intents_read_the_head_and_then_the_records_first(intent):
     assert isinstance(request, store.Cas) and request.head.round == intent.round + 1
 
 
-def test_nothing_is_wanted_while_an_answer_is_awaited():
+def test_no_intent_is_pursued_while_an_answer_is_awaited():
     desk = active()
     desk.pursue(COMMIT)
     desk.pursue(COMMIT)
@@ -264,7 +264,7 @@ def test_nothing_is_wanted_while_an_answer_is_awaited():
     assert desk.requests() == []
 
 
-def test_the_lost_answer_to_a_commit_ends_in_what_became_of_the_round():
+def test_a_commit_whose_answer_was_lost_learns_its_rounds_fate():
     """Schedules 4, 5 and 16: it is looked into, and never committed twice."""
     desk = active()
     desk.pursue(COMMIT)
@@ -288,7 +288,7 @@ def test_a_failed_cas_is_tried_again_for_the_same_round():
     assert desk.requests() == []
 
 
-def test_while_the_store_is_away_every_request_is_looked_into_for_ever():
+def test_every_request_is_retried_without_limit_while_the_store_is_away():
     desk = active()
     desk.pursue(COMMIT)
     desk.unanswered(store.Cas)
@@ -303,7 +303,7 @@ def test_while_the_store_is_away_every_request_is_looked_into_for_ever():
     assert isinstance(request, store.Cas), "and then the commit goes on"
 
 
-def test_an_unanswered_fresh_read_is_asked_again_by_whoever_still_wants_it():
+def test_an_unanswered_fresh_read_is_repeated_when_the_intent_is_pursued_again():
     desk = active()
     desk.pursue(CLOSE)
     desk.unanswered(store.Read)
@@ -322,7 +322,7 @@ def not_yet():
     return desk, intent
 
 
-def test_what_is_too_early_is_put_off_until_the_store_changes():
+def test_an_intent_that_cannot_be_granted_yet_is_deferred():
     desk, intent = not_yet()
     (note,) = [e for e in desk.out if isinstance(e, Note)]
     assert (note.what, note.detail) == ("not-yet", "0.1 has not promised in round 5")
@@ -333,7 +333,7 @@ def test_what_is_too_early_is_put_off_until_the_store_changes():
 
 
 @pytest.mark.parametrize("change", ["record", "poll"])
-def test_and_taken_up_again_then(change):
+def test_a_deferred_intent_is_retried_when_the_store_changes(change):
     desk, intent = not_yet()
     if change == "record":
         desk.watch(store.RecordChanged(word(CONFIG, life(0), 2, 5)))

@@ -1,4 +1,5 @@
-"""The store is lost: it came back empty or older, and what was seen of it is said until it is whole again."""
+"""Tests a store that comes back empty or older: leaders report the newest head that they saw until it is
+rebuilt."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ from .desk import COMMIT, CONFIG, GONE, HEAD, Desk, active, headless
 # -- the store is lost -------------------------------------------------------------------------
 
 
-def test_an_empty_store_is_mourned():
+def test_a_leader_that_finds_the_store_empty_reports_its_last_head_and_stops_committing():
     desk = headless(None)
     assert desk.phase is Phase.HEADLESS
     assert "store-lost" in [e.what for e in desk.out if isinstance(e, Note)]
@@ -43,7 +44,7 @@ def tell_all(desk, *seen):
         desk.watch(store.RecordChanged(word(CONFIG, member, 2, 4, seen=head)))
 
 
-def test_the_head_is_rebuilt_when_all_have_said_what_they_have_seen():
+def test_the_head_is_rebuilt_when_all_replicas_have_reported_their_last_head():
     desk = headless(None)
     newest = committed(CONFIG, HEAD)
     for member, head in zip(lives(0, 1), (newest, HEAD), strict=True):
@@ -58,7 +59,7 @@ def test_the_head_is_rebuilt_when_all_have_said_what_they_have_seen():
     assert desk.phase is Phase.ACTIVE
 
 
-def test_a_word_that_the_store_has_lost_again_is_said_again():
+def test_a_report_is_written_again_if_the_store_loses_it():
     desk = headless(None)
     desk.answer(store.Put, store.PutDone(False))
     said = desk.session.said
@@ -73,7 +74,7 @@ def test_a_word_that_the_store_has_lost_again_is_said_again():
     assert desk.requests() == [], "it is there"
 
 
-def test_whoever_is_behind_learns_of_a_newer_epoch_from_the_words_of_others():
+def test_a_lagging_leader_adopts_a_newer_epoch_from_other_reports():
     desk = headless(None)
     desk.answer(store.Put, store.PutDone(False))
     newer = after(head_at(CONFIG, 4), epoch=2)
@@ -82,7 +83,7 @@ def test_whoever_is_behind_learns_of_a_newer_epoch_from_the_words_of_others():
     assert put.record.member == life(1) and put.record.seen == newer
 
 
-def test_the_operators_word_replaces_the_missing():
+def test_the_operators_confirmation_replaces_missing_reports():
     desk = headless(None)
     desk.watch(store.RecordChanged(word(CONFIG, life(1), 2, 4, seen=HEAD)))
     assert desk.requests() == []
@@ -90,7 +91,7 @@ def test_the_operators_word_replaces_the_missing():
     assert isinstance(desk.requests()[-1], store.Cas)
 
 
-def test_the_operators_word_is_about_one_loss():
+def test_the_operators_confirmation_applies_to_one_loss_only():
     """The next time all must report again, or the operator must say so again."""
     desk = headless(None)
     desk.session.confirm(desk.out)
@@ -103,7 +104,7 @@ def test_the_operators_word_is_about_one_loss():
     assert not [r for r in desk.requests() if isinstance(r, store.Cas)]
 
 
-def test_a_word_that_comes_before_the_loss_means_nothing():
+def test_a_confirmation_given_before_the_loss_is_ignored():
     """Nobody can know what the next loss will take."""
     desk = active()
     desk.session.confirm(desk.out)
@@ -127,7 +128,7 @@ def test_a_store_that_came_back_older_is_suspended_first():
     assert (request.head.epoch, request.head.chain) == (2, HEAD.chain)
 
 
-def test_one_that_came_back_one_change_older_takes_no_commit_with_it():
+def test_a_store_that_lost_only_its_last_change_loses_no_commit():
     """Suspended, it has the version of the newest head, and not its commit."""
     newest = committed(CONFIG, HEAD)
     desk = headless(HEAD, seen=newest)
@@ -141,14 +142,14 @@ def test_one_that_came_back_one_change_older_takes_no_commit_with_it():
     assert request.head.end.step == 3
 
 
-def test_a_suspended_store_is_news_to_those_who_have_seen_no_more():
+def test_a_leader_that_sees_a_suspended_store_reports_that_head():
     desk = active()
     desk.see(suspend(HEAD))
     assert desk.phase is Phase.HEADLESS
     assert desk.session.said.seen == suspend(HEAD)
 
 
-def test_it_is_rebuilt_by_one_request_at_a_time():
+def test_only_one_rebuild_request_is_outstanding_at_a_time():
     desk = headless(None)
     tell_all(desk, HEAD, HEAD, HEAD)
     assert len(desk.asked(store.Cas)) == 1
@@ -156,7 +157,7 @@ def test_it_is_rebuilt_by_one_request_at_a_time():
     assert len(desk.asked(store.Cas)) == 1
 
 
-def test_losing_the_race_to_rebuild_is_as_good_as_winning():
+def test_a_leader_that_loses_the_race_to_rebuild_continues_with_the_winners_head():
     desk = headless(None)
     tell_all(desk, HEAD, HEAD, HEAD)
     theirs = recovering(HEAD, epoch=2)
@@ -164,7 +165,7 @@ def test_losing_the_race_to_rebuild_is_as_good_as_winning():
     assert desk.phase is Phase.ACTIVE and desk.session.client.head == theirs
 
 
-def test_nobody_registers_in_a_suspended_store():
+def test_no_replica_registers_in_a_suspended_store():
     desk = Desk(attempt=1, incarnation=2).start()
     desk.read(suspend(HEAD))
     (request,) = desk.requests()
@@ -188,7 +189,7 @@ def unregistered(standing, *records, attempt=1):
     return desk
 
 
-def test_nobody_registers_in_a_store_that_fell_behind_what_the_watch_has_shown():
+def test_no_replica_registers_in_a_store_older_than_its_watch_has_shown():
     desk = Desk(attempt=1, incarnation=2).start()
     desk.read(HEAD)
     assert desk.phase is Phase.REGISTERING
@@ -200,13 +201,13 @@ def test_nobody_registers_in_a_store_that_fell_behind_what_the_watch_has_shown()
     assert isinstance(desk.requests()[0], store.Cas), "it has been rebuilt"
 
 
-def test_the_first_process_founds_nothing_when_a_word_knows_of_a_job():
+def test_the_first_process_does_not_create_the_job_if_a_record_reports_a_head():
     desk = unregistered(None, word(CONFIG, life(0), 2, 4, seen=HEAD), attempt=0)
     (put,) = desk.requests()
     assert put == store.Put(msgspec.structs.replace(NEWBORN, seen=HEAD)), "and remembers what it heard of"
 
 
-def test_the_last_word_of_the_dead_stops_a_store_that_is_older():
+def test_a_dead_replicas_report_makes_a_new_process_suspend_an_older_store():
     """It was written, and its author died before it could suspend the store."""
     old = head_at(CONFIG, 1)
     desk = unregistered(old, word(CONFIG, life(0), 2, 4, seen=HEAD))
@@ -215,7 +216,7 @@ def test_the_last_word_of_the_dead_stops_a_store_that_is_older():
     assert cas == store.Cas(*old.order, suspend(old))
 
 
-def test_the_word_of_another_shows_a_member_that_the_store_is_older():
+def test_another_replicas_report_shows_a_member_that_the_store_is_older():
     desk = active()
     desk.watch(store.RecordChanged(word(CONFIG, life(0), 2, 4, seen=committed(CONFIG, HEAD))))
     assert desk.phase is Phase.HEADLESS
@@ -244,7 +245,7 @@ def polls(desk, view, count, leased=()):
     return [r for r in desk.requests() if isinstance(r, store.Cas)]
 
 
-def test_those_who_were_all_restarted_rebuild_the_head_of_which_a_word_is_left():
+def test_restarted_replicas_rebuild_a_reported_head_after_the_grace_period():
     desk, view = all_restarted()
     enough = int(CONFIG.timeouts.rollback_grace / CONFIG.timeouts.poll)
     assert polls(desk, view, enough - 1) == []
@@ -252,19 +253,19 @@ def test_those_who_were_all_restarted_rebuild_the_head_of_which_a_word_is_left()
     assert (cas.head.epoch, cas.head.chain) == (2, HEAD.chain)
 
 
-def test_they_leave_it_to_whoever_has_a_lease():
+def test_restarted_replicas_leave_the_rebuild_to_a_leased_member():
     desk, view = all_restarted()
     assert polls(desk, view, 100, leased=lives(2)) == []
     assert polls(desk, view, 2) == []
 
 
-def test_they_need_not_wait_when_the_operator_says_so():
+def test_restarted_replicas_rebuild_at_once_when_the_operator_confirms():
     desk, _ = all_restarted()
     desk.session.confirm(desk.out)
     assert [r.head.chain for r in desk.requests() if isinstance(r, store.Cas)] == [HEAD.chain]
 
 
-def test_a_suspended_store_of_which_nobody_knows_more_is_opened_by_the_operator():
+def test_the_operator_reopens_a_suspended_store_when_no_replica_knows_a_newer_head():
     stopped = suspend(HEAD)
     desk = unregistered(stopped)
     own = desk.session.said
@@ -278,7 +279,7 @@ def test_a_suspended_store_of_which_nobody_knows_more_is_opened_by_the_operator(
     assert (cas.head.epoch, cas.head.status, cas.head.chain) == (2, Status.RECOVERING, HEAD.chain)
 
 
-def test_what_was_heard_is_said_again_when_the_store_loses_it_too():
+def test_a_head_learned_from_a_report_is_reported_again_after_another_loss():
     desk = unregistered(None, word(CONFIG, life(0), 2, 4, seen=HEAD))
     desk.answer(store.Put, store.PutDone(False))
     desk.session.poll(desk.out)
@@ -288,13 +289,13 @@ def test_what_was_heard_is_said_again_when_the_store_loses_it_too():
     assert put.record.seen == HEAD
 
 
-def test_a_successor_that_the_rebuilt_head_knows_ends_the_process():
+def test_a_later_incarnation_in_the_rebuilt_head_ends_the_process():
     desk = headless(None)
     desk.see(succeeded(recovering(HEAD, epoch=2), 1))
     assert desk.exits() == [Exit(GONE, False)]
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_session_is_independent():
     desk = active()
     copy = desk.session.clone()
     desk.see(succeeded(HEAD, 1))

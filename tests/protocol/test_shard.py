@@ -1,4 +1,4 @@
-"""A rank's shard: the phases of its table, and how a state comes from and goes to others."""
+"""Tests a rank's shard of the state: its phases, and fetching, restoring, serving and saving it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ TABLE = {(Phase.NEW, Phase.IDLE), (Phase.IDLE, Phase.CHANGING), (Phase.CHANGING,
 
 
 @pytest.mark.parametrize(("here", "there"), list(itertools.product(Phase, repeat=2)))
-def test_a_shard_moves_as_the_table_says(here, there):
+def test_a_shard_follows_its_transition_table(here, there):
     member = Floor(ONE).ranks[A]
     member.phase = here
     if (here, there) in TABLE:
@@ -60,7 +60,7 @@ def test_a_shard_moves_as_the_table_says(here, there):
 # -- warm-up -----------------------------------------------------------------------------------
 
 
-def test_enlisting_connects_to_the_neighbours_to_come_and_warms_up():
+def test_enlisting_connects_to_the_future_neighbours_and_warms_up():
     floor = Floor(CONFIG, (1,))
     member = floor.ranks[1, 0]
     member.phase = Phase.NEW
@@ -137,7 +137,7 @@ def test_a_replica_has_fetched_when_its_last_rank_has():
     assert floor.told() == [m.Fetched(1, True)]
 
 
-def test_donors_change_and_nothing_that_arrived_is_lost():
+def test_changing_donors_keeps_the_ranges_that_have_arrived():
     floor = fetching(donors=lives(1, 2))
     give(floor, 0)
     floor.links.clear()
@@ -148,7 +148,7 @@ def test_donors_change_and_nothing_that_arrived_is_lost():
 
 
 @pytest.mark.parametrize("how", ["not here", "lost"])
-def test_without_any_donor_the_leader_hears_whom_it_could_not_reach(how):
+def test_a_rank_without_donors_reports_the_unreachable_ones_to_its_leader(how):
     floor = fetching(donors=lives(1, 2))
     if how == "not here":
         for donor in (1, 2):
@@ -160,7 +160,7 @@ def test_without_any_donor_the_leader_hears_whom_it_could_not_reach(how):
     assert floor.told() == [m.Fetched(1, False, "no donor can be had", accused)]
 
 
-def test_a_late_donor_is_struck_out_in_time():
+def test_a_late_donor_is_dropped_after_its_timeout():
     floor = fetching()
     for now in (20.0, 40.0, 60.0):
         floor.act(A, lambda member, out, t=now: member.timer("range", 1, t, out))
@@ -179,14 +179,14 @@ def test_ranges_have_more_time_after_a_fetch_that_was_too_slow():
 
 
 @pytest.mark.parametrize("at", [(0, 1), (0, 2)])
-def test_one_rank_that_cannot_is_enough(at):
+def test_a_fetch_fails_for_the_replica_if_it_fails_at_one_rank(at):
     floor = fetching(config=CONFIG)
     floor.send(at, m.NotHere("L2", 1, 1), source=(1, at[1]))
     floor.run()
     assert floor.told() == [m.Fetched(1, False, "no donor can be had", ())]
 
 
-def test_what_is_stopped_is_thrown_away_and_nothing_late_has_an_effect():
+def test_a_stopped_fetch_discards_its_data_and_ignores_late_answers():
     floor = fetching()
     give(floor, 0)
     floor.order(m.StopFetch())
@@ -197,7 +197,7 @@ def test_what_is_stopped_is_thrown_away_and_nothing_late_has_an_effect():
     assert floor.told() == [] and len(floor.done(Unstage)) == 1
 
 
-def test_another_number_is_another_fetch():
+def test_a_new_fetch_number_starts_a_new_fetch():
     floor = fetching()
     give(floor, 0)
     floor.links.clear()
@@ -210,7 +210,7 @@ def test_another_number_is_another_fetch():
     assert floor.told() == [m.Fetched(2, True)]
 
 
-def test_a_childs_answer_of_an_earlier_fetch_means_nothing():
+def test_a_childs_answer_for_an_earlier_fetch_is_ignored():
     floor = fetching(number=2, config=CONFIG)
     for index in (0, 1):
         give(floor, index)
@@ -223,7 +223,7 @@ def test_a_childs_answer_of_an_earlier_fetch_means_nothing():
     assert floor.told() == [m.Fetched(2, True)]
 
 
-def test_an_answer_counts_for_the_fetch_it_was_given_in():
+def test_answers_given_before_a_fetch_was_restarted_do_not_count():
     """Half of the subtree had answered when the fetch was stopped and begun again under the same number."""
     floor = fetching(config=CONFIG)
     floor.send(A, m.Fetched(1, True), source=(0, 1))
@@ -235,7 +235,7 @@ def test_an_answer_counts_for_the_fetch_it_was_given_in():
     assert floor.told() == []
 
 
-def test_the_timer_of_a_fetch():
+def test_the_range_timer_is_awaited_only_while_its_fetch_runs():
     floor = fetching(number=4)
     member = floor.ranks[A]
     assert member.awaits("range", 4) and not member.awaits("range", 3)
@@ -252,7 +252,7 @@ def restored(floor, lineage="L2", ok=True, reason=""):
 
 
 @pytest.mark.parametrize("checkpoint", ["step-2", "initial"])
-def test_a_shard_comes_from_a_checkpoint(checkpoint):
+def test_a_shard_is_restored_from_a_checkpoint(checkpoint):
     floor = fetching(donors=(), checkpoint=checkpoint)
     assert floor.done(Restore) == [Restore(checkpoint, 2, "L2")] and asked(floor) == []
     floor.order(m.StartFetch(1, 2, "L2", (), checkpoint))
@@ -263,7 +263,7 @@ def test_a_shard_comes_from_a_checkpoint(checkpoint):
     assert floor.ranks[A].staging == target(ONE, 2)
 
 
-def test_a_checkpoint_that_cannot_be_read():
+def test_an_unreadable_checkpoint_fails_the_restore():
     floor = fetching(donors=(), checkpoint="step-2")
     restored(floor, ok=False, reason="no such file")
     assert floor.told() == [m.Fetched(1, False, "no such file")]
@@ -271,7 +271,7 @@ def test_a_checkpoint_that_cannot_be_read():
     assert len(floor.done(Restore)) == 2, "it may be tried again"
 
 
-def test_of_a_subtree_every_rank_restores():
+def test_a_restore_succeeds_only_when_every_rank_of_the_subtree_has_restored():
     floor = fetching(donors=(), checkpoint="step-2", config=CONFIG)
     floor.act((0, 1), lambda member, out: member.restored("L2", True, "", out))
     floor.act((0, 0), lambda member, out: member.restored("L2", True, "", out))
@@ -282,7 +282,7 @@ def test_of_a_subtree_every_rank_restores():
     assert floor.told() == [m.Fetched(1, True)]
 
 
-def test_a_restore_of_another_state_or_of_none_means_nothing():
+def test_the_result_of_another_or_a_stopped_restore_is_ignored():
     floor = fetching(donors=(), checkpoint="step-2")
     restored(floor, lineage="L1")
     floor.order(m.StopFetch())
@@ -303,7 +303,7 @@ def test_a_restore_that_is_stopped_leaves_no_buffer_behind(finished):
 # -- install -----------------------------------------------------------------------------------
 
 
-def test_what_is_staged_becomes_the_state_at_the_leaders_word():
+def test_the_staged_state_is_installed_when_the_leader_orders_it():
     floor = fetching(config=CONFIG)
     for at in floor.ranks:
         for index in (0, 1):
@@ -324,14 +324,14 @@ def test_what_is_staged_becomes_the_state_at_the_leaders_word():
         assert member.staging is None
 
 
-def test_only_what_is_staged_is_installed():
+def test_only_a_staged_state_can_be_installed():
     floor = fetching()
     give(floor, 0)
     with pytest.raises(AssertionError, match="only what is staged at every rank"):
         floor.order(m.Install(9, 2, "L2"))
 
 
-def test_nothing_else_comes_while_the_state_changes():
+def test_no_other_order_is_accepted_while_the_state_is_changing():
     floor = fetching()
     for index in (0, 1):
         give(floor, index)
@@ -340,7 +340,7 @@ def test_nothing_else_comes_while_the_state_changes():
         floor.order(m.Install(10, 2, "L2"))
 
 
-def test_an_answer_to_no_order_is_a_fault_of_the_driver():
+def test_an_applied_event_without_an_order_fails_an_assertion():
     with pytest.raises(AssertionError, match="an answer to no order"):
         Floor(ONE).applied(-1)
 
@@ -366,13 +366,13 @@ def test_a_donor_freezes_and_serves_what_the_plan_names():
     assert request(floor) == [SendRange(C, STATE.lineage, 0)]
 
 
-def test_it_refuses_an_older_life_and_a_state_that_it_has_not():
+def test_a_donor_refuses_an_older_incarnation_and_a_state_that_it_lacks():
     floor = donor((Catcher(life(2, 2), STATE, lives(0)), Catcher(life(1), target(ONE, 7), lives(0))))
     assert request(floor) == [Send(C, m.NotHere(STATE.lineage, 0, 1))]
     assert request(floor, "L7", replica=1) == [Send(B, m.NotHere("L7", 0, 1))]
 
 
-def test_it_serves_the_frozen_state_after_its_own_has_moved_on():
+def test_a_donor_serves_the_frozen_state_after_its_own_has_advanced():
     """Schedule 10."""
     floor = Floor(ONE)
     floor.begin(train_plan(ONE, 0, lives(0), CATCHER))
@@ -386,7 +386,7 @@ def test_it_serves_the_frozen_state_after_its_own_has_moved_on():
     assert request(floor, index=1) == [SendRange(C, STATE.lineage, 1)]
 
 
-def test_a_copy_that_no_plan_names_is_released():
+def test_a_frozen_copy_that_no_plan_names_is_released():
     floor = donor()
     floor.begin(catch_up_plan(ONE, 0, round=3))
     assert floor.done(Release) == [Release(STATE.lineage)]
@@ -395,7 +395,7 @@ def test_a_copy_that_no_plan_names_is_released():
     assert Send(C, m.NotHere(STATE.lineage, 0, 1)) in floor.log[A]
 
 
-def test_a_request_may_come_before_the_plan():
+def test_a_range_request_may_arrive_before_the_plan():
     floor = Floor(ONE)
     assert request(floor) == []
     floor.begin(catch_up_plan(ONE, 0, CATCHER))
@@ -404,7 +404,7 @@ def test_a_request_may_come_before_the_plan():
     assert kinds == [Freeze, SendRange]
 
 
-def test_a_rank_that_never_was_a_donor_keeps_no_books():
+def test_a_rank_that_never_was_a_donor_has_no_donor_state():
     floor = Floor(ONE)
     floor.begin(catch_up_plan(ONE, 0))
     assert floor.ranks[A]._donor is None
@@ -418,7 +418,7 @@ def saved(floor, at, name="step-0", ok=True):
     floor.run()
 
 
-def test_a_checkpoint_is_written_when_every_rank_has_its_shard():
+def test_a_checkpoint_is_complete_when_every_rank_has_written_its_shard():
     floor = Floor(CONFIG)
     floor.order(m.WriteCheckpoint(3, "step-0"))
     floor.run()
@@ -434,7 +434,7 @@ def test_a_checkpoint_is_written_when_every_rank_has_its_shard():
     assert floor.told() == []
 
 
-def test_a_shard_that_could_not_be_written_is_told_of_at_once():
+def test_a_shard_that_could_not_be_written_is_reported_at_once():
     floor = Floor(ONE)
     floor.order(m.WriteCheckpoint(3, "step-0"))
     saved(floor, A, ok=False)
@@ -444,7 +444,7 @@ def test_a_shard_that_could_not_be_written_is_told_of_at_once():
     assert floor.told() == [m.Done(4)]
 
 
-def test_a_checkpoint_that_failed_is_forgotten_with_the_next():
+def test_a_failed_checkpoint_is_forgotten_when_the_next_one_starts():
     floor = Floor(CONFIG)
     for order in (3, 5, 8):
         floor.order(m.WriteCheckpoint(order, f"step-{order}"))
@@ -459,7 +459,7 @@ def test_a_checkpoint_that_failed_is_forgotten_with_the_next():
     assert floor.told() == [m.Done(9)] and floor.ranks[A]._calls == {}
 
 
-def test_a_late_word_on_a_checkpoint_that_was_given_up_is_not_kept():
+def test_a_late_answer_for_an_abandoned_checkpoint_is_not_kept():
     floor = Floor(CONFIG)
     floor.order(m.WriteCheckpoint(3, "step-3"))
     floor.run()
@@ -474,7 +474,7 @@ def test_a_late_word_on_a_checkpoint_that_was_given_up_is_not_kept():
     assert floor.told() == [m.Done(5)] and floor.ranks[A]._calls == {}
 
 
-def test_a_copy_is_independent():
+def test_a_clone_of_a_shard_is_independent():
     floor = fetching()
     copy = floor.ranks[A].clone()
     give(floor, 0)

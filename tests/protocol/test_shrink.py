@@ -60,7 +60,7 @@ def test_a_constant_batch_moves_microbatches_to_the_others():
     assert (shares(plan), plan.divisor, plan.lr_factor) == ([18, 12, 18], 48, 1.0)
 
 
-def test_a_share_is_whole_microbatches_of_the_shrunk_layout():
+def test_a_shrunk_replicas_share_is_a_whole_number_of_its_microbatches():
     assert shares(planned({1: ShrunkLayout((2,), 0.75, microbatch=5)})) == [16, 10, 16]
 
 
@@ -70,7 +70,7 @@ def test_timeouts_grow_when_even_one_microbatch_takes_too_long():
     assert plan.durations.close_after == 2 * planned({}).durations.close_after
 
 
-def test_the_layout_of_another_life_does_not_count():
+def test_the_shrunk_layout_of_another_incarnation_is_ignored():
     earlier = word(job(), life(1, 0), STEP, STEP + 1, layout=THREE_OF_FOUR)
     assert shares(planned({}, more_records=[earlier])) == [16, 16, 16]
 
@@ -91,7 +91,7 @@ def test_the_streams_of_shrunk_replicas_lag_no_more_than_others_may(seed):
 
 
 @pytest.mark.parametrize(("seconds", "slowdowns"), [(16.0, {}), (32.0, {1: 2.0})])
-def test_it_is_a_straggler_only_if_slower_than_its_layout_explains(seconds, slowdowns):
+def test_a_shrunk_replica_is_a_straggler_only_if_slower_than_its_layout_explains(seconds, slowdowns):
     config = job(samples_per_step=16, stragglers="ease")
 
     def record(replica, samples, seconds, **more):
@@ -115,7 +115,7 @@ def growing_leader():
     return c
 
 
-def test_it_finishes_its_round_before_it_restarts():
+def test_a_growing_replica_finishes_its_round_before_it_restarts():
     c = growing_leader()
     (record,) = c.puts()
     assert (record.growing, record.layout, c.exits()) == (True, THREE_OF_FOUR, [])
@@ -127,7 +127,7 @@ def test_it_finishes_its_round_before_it_restarts():
 
 
 @pytest.mark.parametrize("plan", [None, catch_up_plan(CONFIG, HEAD.plan.base.step + 1)])
-def test_it_stays_while_it_is_needed_to_train_or_to_hold_the_state(plan):
+def test_a_growing_replica_stays_while_it_is_needed_to_train_or_to_hold_the_state(plan):
     c = growing_leader()
     c.yes(ROUND)
     c.see(committed(CONFIG, HEAD, plan))
@@ -135,7 +135,7 @@ def test_it_stays_while_it_is_needed_to_train_or_to_hold_the_state(plan):
     assert not c.exits()
 
 
-def test_a_whole_life_ignores_an_order_to_grow():
+def test_a_replica_with_all_ranks_ignores_an_order_to_grow():
     c = chair()
     c._happens(c.leader.grow)
     assert not c.puts() and not c.exits()

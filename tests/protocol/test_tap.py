@@ -1,4 +1,5 @@
-"""Both ends of the tap: tables, every order of a small one, random big ones."""
+"""Tests both ends of a tap, which forwards sums to a catcher: each transition, every event order of a small
+round, and random large ones."""
 
 from __future__ import annotations
 
@@ -64,12 +65,12 @@ def posts(to, *indices: int) -> list[Effect]:
 # -- source ---------------------------------------------------------------------------------
 
 
-def test_nothing_is_posted_to_a_learner_that_has_not_opened():
+def test_nothing_is_sent_to_a_catcher_that_has_not_opened_its_tap():
     source = make_source()
     assert finished(source, 5) == []
 
 
-def test_open_first_then_chunks_flow_within_the_window():
+def test_chunks_flow_within_the_window_after_the_tap_is_opened():
     source = make_source()
     assert acked(source, ack(L, 0)) == []
     assert finished(source, 1) == posts(TO_L, 0)
@@ -79,13 +80,13 @@ def test_open_first_then_chunks_flow_within_the_window():
     assert finished(source, 5) == posts(TO_L, 4)
 
 
-def test_a_late_opener_gets_everything_from_the_first_chunk():
+def test_a_tap_opened_late_gets_all_chunks_from_the_first():
     source = make_source(window=9)
     finished(source, 3)
     assert acked(source, ack(L, 0)) == posts(TO_L, 0, 1, 2)
 
 
-def test_learners_do_not_wait_for_each_other():
+def test_tapping_catchers_do_not_wait_for_each_other():
     source = make_source((L, M))
     acked(source, ack(L, 0))
     acked(source, ack(M, 0))
@@ -98,14 +99,14 @@ def test_learners_do_not_wait_for_each_other():
     [ack(L, 0, round=ROUND - 1), ack(MemberId(0, 1), 0), ack(MemberId(0, 3), 0), ack(M, 0), ack(L, 1)],
     ids=["round", "earlier-life", "later-life", "unknown", "more-than-posted"],
 )
-def test_stale_or_senseless_acks_have_no_effect(message):
+def test_stale_or_invalid_acks_are_ignored(message):
     source = make_source()
     finished(source, 5)
     assert acked(source, message) == []
     assert acked(source, ack(L, 0)) == posts(TO_L, 0, 1), "nothing was opened or counted by it"
 
 
-def test_a_repeated_ack_grants_nothing():
+def test_a_repeated_ack_grants_no_further_credit():
     source = make_source()
     acked(source, ack(L, 0))
     finished(source, 3)
@@ -115,7 +116,7 @@ def test_a_repeated_ack_grants_nothing():
     assert finished(source, 5) == posts(TO_L, 3), "and takes nothing back"
 
 
-def test_the_end_is_told_to_those_that_miss_something_and_to_nobody_else():
+def test_the_end_of_a_tap_is_sent_only_to_catchers_that_miss_chunks():
     source = make_source((L, M, MemberId(2, 1)), window=5)
     acked(source, ack(L, 0))
     finished(source, 5)
@@ -129,14 +130,14 @@ def test_the_end_is_told_to_those_that_miss_something_and_to_nobody_else():
     assert ended(slow) == [], "told once"
 
 
-def test_a_round_that_is_dropped_half_way_ends_even_a_fast_learner():
+def test_a_round_dropped_half_way_ends_even_a_catcher_that_kept_up():
     source = make_source(window=9)
     acked(source, ack(L, 0))
     finished(source, 3)
     assert ended(source) == [Send(TO_L, END)]
 
 
-def test_after_the_end_nothing_is_posted_and_an_opener_is_told():
+def test_an_ended_tap_sends_no_chunks_and_answers_an_open_with_the_end():
     source = make_source()
     finished(source, 5)
     ended(source)
@@ -148,7 +149,7 @@ def test_after_the_end_nothing_is_posted_and_an_opener_is_told():
     assert acked(half, ack(L, 2)) == []
 
 
-def test_a_lost_learner_is_forgotten_and_a_stale_loss_is_not_believed():
+def test_a_lost_catcher_is_forgotten_and_a_stale_loss_is_ignored():
     source = make_source((L, M))
     acked(source, ack(L, 0))
     source.learner_lost(L.replica, L.incarnation - 1)
@@ -183,7 +184,7 @@ def received(sink: TapSink, *messages: Tap, source: int = SOURCE.replica) -> lis
     return out
 
 
-def test_a_sink_opens_stores_in_order_and_acknowledges_twice_in_a_window_and_at_the_end():
+def test_a_sink_stores_chunks_in_order_and_acknowledges_twice_a_window_and_at_the_end():
     sink = make_sink(window=4)
     out: list[Effect] = []
     sink.start(out)
@@ -224,7 +225,7 @@ def test_stale_chunks_have_no_effect(message, source):
     assert received(sink, message, source=source) == [] and sink.broken is None and sink.stored == 0
 
 
-def test_duplicates_are_ignored_and_a_gap_breaks():
+def test_a_sink_ignores_duplicates_and_breaks_at_a_gap():
     sink = make_sink(window=8)
     assert received(sink, tap(0), tap(0), tap(1)) == [StoreTap(ROUND, 0), StoreTap(ROUND, 1)]
     assert received(sink, tap(3)) == []
@@ -247,7 +248,7 @@ STALE = {
 
 @pytest.mark.parametrize("event", BREAKS)
 @pytest.mark.parametrize("chunks", range(6))
-def test_end_and_loss_break_whatever_is_not_complete(event, chunks):
+def test_an_end_or_a_lost_source_breaks_an_incomplete_sink(event, chunks):
     sink = make_sink()
     received(sink, *(tap(index) for index in range(chunks)))
     BREAKS[event](sink)
@@ -256,14 +257,14 @@ def test_end_and_loss_break_whatever_is_not_complete(event, chunks):
 
 
 @pytest.mark.parametrize("event", STALE)
-def test_stale_ends_and_losses_break_nothing(event):
+def test_stale_ends_and_losses_do_not_break_a_sink(event):
     sink = make_sink()
     received(sink, tap(0))
     STALE[event](sink)
     assert sink.broken is None and received(sink, tap(1))[0] == StoreTap(ROUND, 1)
 
 
-def test_clones_are_independent():
+def test_clones_of_tap_ends_are_independent():
     source, sink = make_source(), make_sink()
     acked(source, ack(L, 0))
     twin_source, twin_sink = source.clone(), sink.clone()
@@ -378,7 +379,7 @@ def new_world(learners: tuple[MemberId, ...], window: int, total: int) -> World:
 
 
 @pytest.mark.parametrize(("window", "total"), [(1, 2), (2, 2), (2, 3), (3, 1)])
-def test_every_order_of_a_small_round_leaves_no_learner_in_doubt(window, total):
+def test_every_event_order_of_a_small_round_leaves_each_sink_complete_or_broken(window, total):
     """Late opening, slow learner, and the end of the buffer at every point."""
     todo, complete, broken = [new_world((L,), window, total)], 0, 0
     while todo:
@@ -402,7 +403,7 @@ def test_every_order_of_a_small_round_leaves_no_learner_in_doubt(window, total):
     patient=st.booleans(),
     data=st.data(),
 )
-def test_random_orders(learners, window, total, patient, data):
+def test_random_event_orders_leave_each_sink_complete_or_broken(learners, window, total, patient, data):
     """With a patient ring, which reuses its buffer last, every learner completes."""
     world = new_world(tuple(MemberId(replica, 1) for replica in range(learners)), window, total)
     while moves := world.moves():

@@ -1,4 +1,4 @@
-"""What a plan asks of each replica."""
+"""Tests the task that a plan assigns to each replica."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def own(replica):
     return (SampleRange(replica, STEP * 4, 4),)
 
 
-def test_contributors_stand_in_a_ring_and_serve_learners_and_donors():
+def test_contributors_get_ring_neighbours_and_serve_taps_and_fetches():
     assert task_of(plan(), life(0)) == Task(
         Part.CONTRIBUTE,
         3,
@@ -55,7 +55,7 @@ def test_contributors_stand_in_a_ring_and_serve_learners_and_donors():
 
 
 @pytest.mark.parametrize(("replica", "tap"), [(3, 0), (4, 1), (5, 0)])
-def test_catchers_learn_beside_the_ring(replica, tap):
+def test_tapping_catchers_are_outside_the_ring(replica, tap):
     assert task_of(plan(), life(replica)) == Task(Part.LEARN, 3, tap=life(tap))
 
 
@@ -75,11 +75,11 @@ def test_a_ring_of_one_is_its_own_neighbour():
 
 
 @pytest.mark.parametrize("member", [life(3, 2), life(0, 9)])
-def test_another_life_has_no_part(member):
+def test_another_incarnation_gets_no_task(member):
     assert task_of(plan(), member) == Task(Part.BYSTANDER, 3)
 
 
-def test_without_training_there_are_donors_and_bystanders():
+def test_a_catch_up_round_has_only_donors_and_idle_replicas():
     waiting = catch_up_plan(CONFIG, STEP, (Catcher(life(3), FETCH, lives(0, 1)),))
     assert task_of(waiting, life(3)) == Task(Part.BYSTANDER, 0)
     assert task_of(waiting, life(2)) == Task(Part.BYSTANDER, 0)
@@ -93,7 +93,7 @@ def test_two_catchers_of_one_state_share_its_frozen_copy():
     assert task_of(both, life(0)).wanted == ((FETCH.lineage, lives(3, 4)),)
 
 
-def test_every_task_of_a_plan_fits_the_others():
+def test_neighbours_and_taps_are_consistent_across_all_tasks_of_a_plan():
     """Left of right is oneself, and whoever taps is somebody's learner."""
     tasks = {r: task_of(plan(), life(r)) for r in range(6)}
     for r in range(3):

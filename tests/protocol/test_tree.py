@@ -52,7 +52,7 @@ def test_depth_is_the_longest_way_to_the_root(ranks, fan_out):
         (5, 1, 4),
     ],
 )
-def test_depths_that_people_rely_on(ranks, fan_out, expected):
+def test_tree_depths_match_the_expected_values_for_common_sizes(ranks, fan_out, expected):
     assert depth(ranks, fan_out) == expected
 
 

@@ -33,7 +33,7 @@ def taken(line: str) -> None:
     command.make_context(command.name, words, parent=context)
 
 
-def test_every_command_is_taken_as_it_stands(tmp_path, monkeypatch):
+def test_every_documented_command_line_still_parses(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("docs").mkdir()  # for one that writes there
     refused = []
@@ -46,7 +46,7 @@ def test_every_command_is_taken_as_it_stands(tmp_path, monkeypatch):
     assert not [file for line in LINES for file in FILE.findall(line) if not (ROOT / file).exists()]
 
 
-def test_a_command_that_is_not_taken_is_seen():
+def test_a_command_line_that_no_longer_parses_is_detected():
     for line in ("fthsdp emulate --stepz 3", "fthsdp replay", "python -m ftruntime.launch --folders x -- y"):
         with pytest.raises((click.ClickException, SystemExit)):
             taken(line)

@@ -1,4 +1,4 @@
-"""Whether a timeout is written 20 or 20.0 makes no other job, also for jobs that 0.1.0 began."""
+"""Tests that writing a timeout as 20 or 20.0 gives the same job digest, also for jobs that 0.1.0 began."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ RELEASED = ["d747a3548e9c466e", "0fc9cd48687a2234", "ae8307f3f2ca7d71"]  # compu
 
 
 @pytest.mark.parametrize("stored", RELEASED)
-def test_a_stored_job_resumes_with_any_spelling_and_no_other_value(stored):
+def test_a_stored_job_resumes_with_any_spelling_of_its_timeouts_but_no_other_value(stored):
     head = replace(genesis(JobConfig()), job=stored)
     for timeouts in SPELLINGS:
         assert JobConfig(timeouts=timeouts).digest() == RELEASED[1]

@@ -1,4 +1,5 @@
-"""A file of a newer format is refused in one line that names file, number and mend, and is left as it is."""
+"""Tests that a file of a newer format is left unchanged, and refused in one line with file, number and
+remedy."""
 
 from __future__ import annotations
 
@@ -68,7 +69,7 @@ def test_checkpoints_say_their_format_and_those_without_a_number_are_read(tmp_pa
     assert manifest(tmp_path / "one").step == 3
 
 
-def test_the_newest_checkpoint_is_not_passed_over_for_its_format(tmp_path):
+def test_a_newest_checkpoint_with_a_newer_format_is_refused_and_not_skipped(tmp_path):
     for step, number in ((4, 1), (8, NEWER)):
         folder = tmp_path / f"step-{step}"
         folder.mkdir()
@@ -79,11 +80,11 @@ def test_the_newest_checkpoint_is_not_passed_over_for_its_format(tmp_path):
 
 
 @pytest.mark.parametrize("number", [0, -1, True, "1", 1.0, None])
-def test_what_is_no_number_is_told(number):
+def test_an_invalid_format_number_is_reported(number):
     assert refusal(number, 1).endswith("is no number of a format; write 1")
 
 
-def test_what_has_no_number_is_of_the_first_format():
+def test_a_file_without_a_number_has_the_first_format():
     assert refusal_of_json(b'{"a": 1}', 1) == refusal_of_json(b"[3]", 1) == refusal_of_json(b"{", 1) == ""
 
 

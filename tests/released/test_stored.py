@@ -1,4 +1,5 @@
-"""What the first release stored is opened whole, and says the same (``store_all.py`` wrote it)."""
+"""Tests that the data which release 033fc3d stored opens completely, with the same results (``store_all.py``
+wrote it)."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ def said(*words, status=0):
     return found.stdout
 
 
-def test_journals_of_real_processes_are_judged_as_they_were(stored):
+def test_stored_journals_get_the_same_verdict_as_in_their_release(stored):
     then, now = SAID["job"], json.loads(said("check", "--json", stored / "job"))
     assert now["ok"] and then["ok"] and now["steps_committed"] == then["steps_committed"] == 20
     exercised = {name for name, found in then["invariants"].items() if found["checked"]}
@@ -57,7 +58,7 @@ def test_journals_of_real_processes_are_judged_as_they_were(stored):
     assert then["entries"] == {name: len(list(LogReader(journals / name))) for name in then["entries"]}
 
 
-def test_a_store_whose_log_was_shortened_is_the_one_that_it_was(stored):
+def test_a_compacted_store_log_restores_the_same_state(stored):
     register = Register()
     for carried in history_of(stored / "job/store"):
         register.execute(carried.request, carried.time)
@@ -77,19 +78,19 @@ def test_a_store_whose_log_was_shortened_is_the_one_that_it_was(stored):
 
 
 @pytest.mark.parametrize("name", SAID["runs"])
-def test_a_run_is_repeated_to_the_bit(stored, name):
+def test_a_stored_run_replays_to_the_same_trace(stored, name):
     then = SAID["runs"][name]
     assert said("replay", stored / name, "-q") == f"same trace: {then['trace_hash']}\n"
 
 
-def test_every_kind_of_fault_is_read_and_written_alike(stored):
+def test_a_stored_schedule_of_every_fault_kind_survives_a_round_trip(stored):
     text = (stored / "every-kind.json").read_text(encoding="utf-8")
     schedule = faultinject.loads(text)
     assert len(schedule.faults) == SAID["schedules"]["every-kind.json"]
     assert json.loads(faultinject.dumps(schedule)) == json.loads(text)
 
 
-def test_a_failure_of_a_campaign_is_run_again(stored):
+def test_a_stored_fuzz_case_can_be_replayed(stored):
     file = stored / "fuzz/failures/000002/case.json"
     assert json.loads(msgspec.json.encode(read_case(file))) == SAID["fuzz"]["000002"]
     assert "wrong: nothing" in said("fuzz", "--replay", file)
@@ -98,7 +99,7 @@ def test_a_failure_of_a_campaign_is_run_again(stored):
     assert {point["name"]: point["reached"] for point in reached if point["name"] in then} == then
 
 
-def test_the_answer_to_a_job_file_has_what_it_had(stored):
+def test_a_stored_validation_keeps_its_keys_and_its_trace(stored):
     answer = json.loads((stored / "validation/summary.json").read_text(encoding="utf-8"))
     assert answer.keys() <= set(Answer.__struct_fields__)
     now = msgspec.to_builtins(msgspec.structs.replace(read_job(stored / "job.yaml"), recorded=()))
@@ -109,7 +110,7 @@ def test_the_answer_to_a_job_file_has_what_it_had(stored):
 
 
 @pytest.mark.parametrize("name", SAID["failures"])
-def test_a_record_of_failures_is_read_alike(stored, name):
+def test_a_stored_failure_record_gives_the_same_events(stored, name):
     """When, for which cause where one is named, and which of them struck the same host."""
     read = [msgspec.to_builtins(event)[:3] for event in read_events(stored / name)]
     found = []
@@ -120,7 +121,7 @@ def test_a_record_of_failures_is_read_alike(stored, name):
     assert found[0] == found[1]
 
 
-def test_a_report_of_conformance_can_be_compared(stored):
+def test_a_stored_conformance_report_can_be_compared(stored):
     file = stored / "report/report.json"
     report = load_report(file)
     outcomes = [check.outcome for check in report.checks]
@@ -129,7 +130,7 @@ def test_a_report_of_conformance_can_be_compared(stored):
 
 
 @pytest.mark.slow
-def test_a_job_goes_on_where_it_was(stored, tmp_path):
+def test_a_stored_job_continues_from_its_last_state(stored, tmp_path):
     """From its folder alone: store, checkpoint, lives. The checker judges old and new journals as one."""
     folder = shutil.copytree(stored / "job", tmp_path / "job")
     shape = ["--replicas", "2", "--ranks", "2", "--folder", str(folder)]

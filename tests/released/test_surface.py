@@ -72,7 +72,7 @@ def _required(call: ast.arguments) -> set[str]:
         ("()", "", "cannot be called"),
     ],
 )
-def test_a_change_that_breaks_calls_is_seen(old, new, lost):
+def test_a_signature_change_that_breaks_calls_is_detected(old, new, lost):
     assert _lost_by(old, new) == lost
 
 
@@ -87,12 +87,12 @@ def _name_lost(path: str, called: str) -> str:
     return _lost_by(called, now)
 
 
-def test_every_name_is_there_and_takes_what_it_took(released):
+def test_every_released_name_exists_and_accepts_its_released_arguments(released):
     lost = {path: why for path, called in released["names"].items() if (why := _name_lost(path, called))}
     assert not lost, "\n".join(f"{path}: {why}" for path, why in lost.items())
 
 
-def test_nothing_more_is_asked_of_parts_that_others_have_written(released):
+def test_third_party_back_ends_need_no_new_methods(released):
     """A third party's store, device or all-reduce has only the methods that its release called."""
     asked = []
     for path in released["names"]:
@@ -146,15 +146,15 @@ def _tables_lost(old: dict[str, dict[str, str]], new: dict[str, dict[str, str]])
     return found
 
 
-def test_every_command_takes_what_it_took(released):
+def test_every_command_accepts_its_released_options(released):
     assert not _tables_lost(released["commands"], _commands())
 
 
-def test_every_key_of_a_file_may_still_be_written(released):
+def test_every_released_key_of_a_settings_file_is_still_accepted(released):
     assert not _tables_lost(released["files"], surface.files())
 
 
-def test_a_key_that_is_gone_or_narrower_is_seen():
+def test_a_removed_or_narrowed_key_is_detected():
     old = {"f": {"a": "", "b": "x|y", "c": "value repeated", "d": "flag"}}
     assert _tables_lost(old, old) == []
     new = {"f": {"b": "x", "c": "value", "d": "value", "e": "required"}}
@@ -173,17 +173,17 @@ def test_a_key_that_is_gone_or_narrower_is_seen():
         ("metrics", surface.metrics),
     ],
 )
-def test_every_word_is_still_known(released, what, now):
+def test_released_fault_points_options_variables_and_metrics_still_exist(released, what, now):
     assert set(released[what]) <= set(now())
 
 
-def test_the_live_page_is_where_it_was(released):
+def test_the_live_page_keeps_its_routes_and_frame_keys(released):
     now = surface.live_page()
     for route, sent in released["live page"].items():
         assert set(sent.split()) <= set(now[route].split())
 
 
-def test_an_installation_has_what_it_had(released):
+def test_released_scripts_extras_and_entry_points_still_exist(released):
     now = surface.packaged(ROOT)
     # The entry point has a new name. "-p conformance.plugin" still works: tests/test_pytest_plugin.py.
     assert "fthsdp.pytest_plugin" in now["pytest11"]

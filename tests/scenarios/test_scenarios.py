@@ -9,7 +9,7 @@ from .harness import Harness
 
 
 @pytest.mark.parametrize("path", script.files(), ids=lambda path: path.stem)
-def test_scenario(path, request):
+def test_each_scenario_produces_its_recorded_output(path, request):
     expected = path.read_text(encoding="utf-8")
     shown = script.play(expected, Harness().run)
     if request.config.getoption("--rewrite", default=False):
@@ -19,7 +19,7 @@ def test_scenario(path, request):
 
 
 @pytest.mark.parametrize("path", script.files(), ids=lambda path: path.stem)
-def test_scenario_begins_with_words(path):
+def test_each_scenario_begins_with_a_description(path):
     first = path.read_text(encoding="utf-8").split("\n\n")[0].splitlines()
     assert len(first) > 2 and all(line.startswith("#") for line in first)
 
@@ -44,13 +44,13 @@ def test_a_block_without_a_rule_is_refused(text, line):
         ("job replicas=3", "the job has begun"),
     ],
 )
-def test_a_command_that_cannot_work_names_the_line(command, words):
+def test_an_invalid_scenario_command_is_reported_with_its_line(command, words):
     harness = Harness()
     harness.run(script.Block(1, ["job replicas=2", "log none", "start 0 1", "until step 1"]))
     with pytest.raises(ValueError, match="line 9: .*" + words):
         harness.run(script.Block(9, [command]))
 
 
-def test_words_and_blocks_survive_a_rewrite():
+def test_descriptions_and_blocks_survive_a_rewrite():
     text = "# words\n\njob replicas=2\n----\n\n# more\nstart 0 1\nsettle\n----\nout\n\n"
     assert script.play(text, lambda block: block.expected) == text

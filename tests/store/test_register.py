@@ -1,4 +1,4 @@
-"""The register by itself: what each request does to it, and that nobody else is needed for it."""
+"""Tests the effect of each request on the register, the store's state machine, in isolation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def founded(lives=1):
     return kept
 
 
-def test_each_request_has_its_answer():
+def test_each_kind_of_request_gets_its_kind_of_answer():
     kept = founded()
     assert kept.execute(store.Put(record(OLD)), 0.0) == store.PutDone(False)
     assert kept.execute(store.Renew(OLD, 5.0), 1.0) == store.Renewed(False)
@@ -42,14 +42,14 @@ def test_each_request_has_its_answer():
         kept.execute(store.Expired(), 3.0)
 
 
-def test_a_head_is_taken_only_by_who_has_seen_the_one_that_stands():
+def test_a_cas_succeeds_only_against_the_current_head():
     kept = founded()
     head = kept.head
     assert kept.execute(store.Cas(0, 0, head), 0.0) == store.CasDone(False, head)
     assert kept.head is head
 
 
-def test_a_life_that_was_succeeded_is_refused_and_has_lost_its_lease():
+def test_a_replaced_incarnation_is_refused_and_loses_its_lease():
     kept = founded()
     kept.execute(store.Renew(OLD, 5.0), 0.0)
     entered, _ = register(JOB, kept.head, 0, "another", 0)
@@ -60,7 +60,7 @@ def test_a_life_that_was_succeeded_is_refused_and_has_lost_its_lease():
     assert kept.execute(store.Renew(NEW, 5.0), 1.0) == store.Renewed(False)
 
 
-def test_changes_come_in_the_order_of_happening_and_leases_end_in_time():
+def test_changes_are_reported_in_order_and_leases_expire_on_time():
     kept = founded()
     kept.changes.clear()
     kept.execute(store.Put(record(OLD)), 0.0)
@@ -73,7 +73,7 @@ def test_changes_come_in_the_order_of_happening_and_leases_end_in_time():
     assert kept.changes == [store.RecordChanged(record(OLD)), taken, ended]
 
 
-def test_a_clone_goes_its_own_way():
+def test_a_clone_of_the_register_is_independent():
     kept = founded()
     twin = kept.clone()
     twin.execute(store.Put(record(OLD)), 0.0)
@@ -83,7 +83,7 @@ def test_a_clone_goes_its_own_way():
     assert kept.head is not None and twin.head is None
 
 
-def test_a_store_can_come_back_as_old_as_its_backups():
+def test_a_store_can_be_reset_to_one_of_its_backups():
     kept = founded(lives=2)
     newest = kept.head
     kept.go_back(2)

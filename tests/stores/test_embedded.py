@@ -1,4 +1,4 @@
-"""The embedded store: what every store must do, and what only this one can get wrong."""
+"""Runs the store conformance suite on the embedded store, with further tests of its log."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def _same(one, other):
     assert one.seats == other.seats
 
 
-def test_the_register_comes_back_from_its_log(tmp_path):
+def test_the_register_is_restored_from_its_log(tmp_path):
     _same(_written(tmp_path), DurableRegister(tmp_path))
 
 
@@ -99,21 +99,21 @@ def test_a_file_that_is_no_log_is_refused(tmp_path):
         DurableRegister(tmp_path)
 
 
-def test_a_log_that_grew_begins_anew_with_what_stands(tmp_path, monkeypatch):
+def test_a_large_log_is_compacted_to_the_current_state(tmp_path, monkeypatch):
     monkeypatch.setattr(durable_file, "COMPACT", 500)
     written = _written(tmp_path)
     assert (tmp_path / "store.wal").stat().st_size < 500
     _same(written, DurableRegister(tmp_path))
 
 
-def test_history_is_all_that_changed(tmp_path, monkeypatch):
+def test_the_history_contains_every_change(tmp_path, monkeypatch):
     monkeypatch.setattr(durable_file, "COMPACT", 500)
     _written(tmp_path, history=True)
     kinds = [type(carried.request) for carried in history_of(tmp_path)]
     assert kinds == [s.Cas, s.Cas, s.Cas, s.Put, s.Renew]
 
 
-def test_a_folder_keeps_its_history_whoever_opens_it_again(tmp_path, monkeypatch):
+def test_a_folder_keeps_its_history_when_reopened_without_the_history_option(tmp_path, monkeypatch):
     monkeypatch.setattr(durable_file, "COMPACT", 500)
     _written(tmp_path, history=True)
     again = DurableRegister(tmp_path)
@@ -132,7 +132,7 @@ def test_a_renewal_that_changes_nothing_is_not_written(tmp_path):
     assert (tmp_path / "store.wal").stat().st_size == size
 
 
-def test_a_later_life_of_a_rank_takes_its_seat(tmp_path):
+def test_a_later_start_of_a_rank_replaces_its_address(tmp_path):
     kept, endpoint = DurableRegister(tmp_path), Endpoint("127.0.0.1", 1)
     assert kept.sit(RankEndpoint(0, 0, 1, endpoint))
     assert not kept.sit(RankEndpoint(0, 0, 1, endpoint))
@@ -146,7 +146,7 @@ def test_a_store_without_a_token_does_not_serve(tmp_path, monkeypatch, capsys):
     assert "token has 0 characters" in capsys.readouterr().err
 
 
-def test_changes_that_became_durable_together_are_torn_together(tmp_path):
+def test_changes_committed_together_are_dropped_together_when_torn(tmp_path):
     """The disk may have the later ones and not the first."""
     written = _written(tmp_path)
     path = tmp_path / "store.wal"
@@ -162,7 +162,7 @@ def test_changes_that_became_durable_together_are_torn_together(tmp_path):
     _same(written, DurableRegister(tmp_path))
 
 
-def test_a_log_that_began_anew_has_no_history(tmp_path, monkeypatch):
+def test_a_compacted_log_has_no_history(tmp_path, monkeypatch):
     monkeypatch.setattr(durable_file, "COMPACT", 500)
     _written(tmp_path)
     with pytest.raises(ConfigError, match="was shortened since the job began: run it with --history"):
@@ -179,7 +179,7 @@ def test_a_record_of_another_version_is_refused_in_one_line(tmp_path, monkeypatc
     assert "store.wal is of another version" in capsys.readouterr().err
 
 
-def test_a_store_whose_disk_is_full_knows_all_that_it_told_and_goes_on_when_there_is_room(tmp_path):
+def test_a_full_disk_loses_no_acknowledged_change_and_the_store_resumes_with_room(tmp_path):
     with small_disk(tmp_path / "disk") as disk:
         kept, reported = DurableRegister(disk), None
         ballast = fill(disk)
@@ -232,7 +232,7 @@ def test_a_file_system_without_locks_can_be_used(tmp_path, monkeypatch, capsys):
     )
 
 
-def test_a_store_that_cannot_serve_lets_go_of_its_folder(tmp_path, monkeypatch, capsys):
+def test_a_store_that_fails_to_start_releases_its_folder(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(claim, "PATIENCE_S", 0.0)
     monkeypatch.setenv("FTHSDP_TOKEN", TOKEN)
     with socket.create_server(("127.0.0.1", 0)) as taken:

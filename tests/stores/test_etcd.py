@@ -1,4 +1,4 @@
-"""The register in etcd: what every store must do, and what only a cluster or a history can get wrong."""
+"""Runs the store conformance suite on etcd, with further tests of clusters and compaction."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def one(tmp_path):
     server.close()
 
 
-def test_a_watch_that_comes_back_after_a_compaction_is_told_what_stands(one):
+def test_a_watch_that_resumes_after_a_compaction_gets_the_current_state(one):
     relay, lease = Relay(one.served.endpoint), MemberId(0, 1)
     member, watcher, line = one.member(), one.member(relay.endpoint), heads(5)
     member.ask(cas(None, line[0]))
@@ -71,7 +71,7 @@ def test_a_watch_that_comes_back_after_a_compaction_is_told_what_stands(one):
     relay.close()
 
 
-def test_a_cluster_that_lost_its_past_is_noticed_although_it_goes_on_counting(one):
+def test_a_cluster_that_lost_its_data_is_detected_although_its_revision_grows(one):
     """Its revisions say nothing: the head that was told is not in its history."""
     member, lease = one.member(), MemberId(0, 1)
     first, second, third = heads(3)
@@ -101,7 +101,7 @@ def test_another_token_reads_nothing_and_is_told_why(one):
 
 
 @pytest.mark.parametrize("key", ["lease/00000000/00000009", "life/no/number"])
-def test_what_a_stranger_wrote_is_refused_until_it_is_deleted(one, key):
+def test_a_value_written_without_the_token_is_refused_until_it_is_deleted(one, key):
     """Also where the key alone says everything."""
     member, own = one.member(), MemberId(0, 1)
     assert member.ask(s.Renew(own, TTL)) == s.Renewed(False)
@@ -115,7 +115,7 @@ def test_what_a_stranger_wrote_is_refused_until_it_is_deleted(one, key):
 
 
 @pytest.mark.parametrize("kind", ["lease", "life", "record"])
-def test_a_stranger_fences_nobody(one, kind):
+def test_a_writer_without_the_token_cannot_fence_a_replica(one, kind):
     from ftruntime.stores.etcd import EtcdBackend
 
     backend = EtcdBackend(one.server.endpoints, TOKEN.encode(), "job")
@@ -127,7 +127,7 @@ def test_a_stranger_fences_nobody(one, kind):
     backend.close()
 
 
-def test_a_head_that_names_many_new_lives_fences_all_of_them(one):
+def test_a_head_with_many_new_incarnations_fences_all_their_predecessors(one):
     member, count = one.member(), 100
     first = genesis(JobConfig(replicas=count, ranks_per_replica=1))
     assert member.ask(cas(None, first)).taken
@@ -140,7 +140,7 @@ def test_a_head_that_names_many_new_lives_fences_all_of_them(one):
 
 
 @pytest.mark.slow
-def test_members_swap_on_while_the_leader_of_a_cluster_is_killed(tmp_path):
+def test_compare_and_set_stays_correct_while_the_etcd_leader_is_killed(tmp_path):
     """Each head is taken once, and who watches hears of all of them in their order."""
     cluster, line, numbers = Etcd(tmp_path, 3), heads(40), itertools.count()
 
@@ -196,7 +196,7 @@ def test_a_cluster_that_asks_for_certificates_gets_them(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_who_watches_a_server_that_hangs_goes_on_to_the_next(tmp_path):
+def test_a_watcher_of_a_hung_server_moves_on_to_the_next(tmp_path):
     """No connection breaks then."""
     cluster = Etcd(tmp_path, 3)
     hangs = next(number for number in range(3) if number != cluster.leader())

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.real_time
 
 @pytest.mark.slow
 @needs_etcd
-def test_status_tells_a_wait_whose_report_is_too_large_and_a_denied_access(tmp_path):
+def test_status_reports_a_wait_with_an_oversized_report_and_a_denied_access(tmp_path):
     with contextlib.closing(Etcd(tmp_path)) as etcd:
         etcd.set_small_requests(True)
         with contextlib.closing(Launched(tmp_path, f"etcd://{etcd.endpoints[0]}")) as job:

@@ -57,7 +57,7 @@ def test_the_server_behind_the_gate_cannot_be_reached():
         assert answers("127.0.0.1", client.port) and not answers(*guarded.private_address)
 
 
-def test_the_gate_can_be_opened(monkeypatch):
+def test_the_gate_can_be_disabled(monkeypatch):
     monkeypatch.setenv("FTHSDP_OPEN_TCPSTORE", "1")
     with served() as (_, client):
         assert answers("127.0.0.1", client.port)
@@ -79,7 +79,7 @@ def test_a_sponsor_needs_the_token():
         assert not answers("127.0.0.1", client.port)
 
 
-def test_large_values_pass_and_idle_connections_keep_nobody_out():
+def test_large_values_pass_and_idle_connections_block_no_client():
     with served(descendants=True) as (_, client), contextlib.ExitStack() as stack:
         at = ("127.0.0.1", client.port)
         idle = [stack.enter_context(socket.create_connection(at, 60)) for _ in range(UNPROVED + 10)]

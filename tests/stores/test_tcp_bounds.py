@@ -1,4 +1,4 @@
-"""torch waits for the answer of a TCPStore as long as the connection is there. Here nobody waits for ever."""
+"""Tests that calls to a TCPStore time out, although torch itself waits as long as the connection is open."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def way():
     ],
     ids=["check", "get", "add", "compare_set", "multi_get"],
 )
-def test_a_call_ends_when_the_host_of_the_store_stands_still(way, call):
+def test_a_call_times_out_when_the_stores_host_stalls(way, call):
     store = line.dial("127.0.0.1", way.port, 2.0)  # far longer than an answer takes on a busy machine
     store.set("key", "value")
     assert store.check(["key"])
@@ -69,7 +69,7 @@ def test_a_call_ends_when_the_host_of_the_store_stands_still(way, call):
         call(store)
 
 
-def test_a_host_that_stands_still_cannot_be_dialled(way, monkeypatch):
+def test_dialling_a_stalled_host_fails_in_bounded_time(way, monkeypatch):
     monkeypatch.setattr(line, "DIAL_S", 0.2)
     way.stands.set()
     with pytest.raises(RuntimeError):

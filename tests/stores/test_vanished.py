@@ -1,4 +1,4 @@
-"""A host that vanishes says nothing: no packet tells that its processes are gone."""
+"""Tests hosts that vanish without sending any packet to close their connections."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .served import TOKEN, start_store
 pytestmark = pytest.mark.real_time
 
 
-def test_a_store_whose_host_has_vanished_is_dialled_anew(tmp_path, monkeypatch):
+def test_a_store_whose_host_has_vanished_is_dialled_again(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "SILENT_S", 0.3)
     callbacks = StoreCallbacks(lambda *_: None, lambda _: None, lambda _: None)
     with namespace() as network:
@@ -40,7 +40,7 @@ def test_a_store_whose_host_has_vanished_is_dialled_anew(tmp_path, monkeypatch):
             process.stdout.close()
 
 
-def test_both_ends_ask_whether_a_silent_peer_is_there():
+def test_both_ends_probe_a_silent_peer_with_keepalives():
     pair = Pair().up()
     for end in (pair.near, pair.far):
         assert end.sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1

@@ -1,4 +1,5 @@
-"""What a power cut may leave of a log, and what cannot have come from one."""
+"""Tests which damage to the write-ahead log counts as a torn write after a power cut, and which is
+refused."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def _replayed(path, content):
 
 
 @pytest.mark.parametrize("zeros", [1, 8, 9, PAGE])
-def test_a_length_without_its_bytes_is_cut_off(tmp_path, zeros):
+def test_a_record_with_a_length_but_no_body_is_cut_off(tmp_path, zeros):
     path = tmp_path / "log"
     content = _log(path, b"one", b"two")
     assert _replayed(path, content + bytes(zeros)) == [b"one", b"two"]
@@ -52,14 +53,14 @@ def test_a_file_of_which_only_the_length_was_written_is_a_new_log(tmp_path):
     assert _replayed(tmp_path / "log", bytes(8)) == []
 
 
-def test_a_log_that_became_zeros_is_no_new_one(tmp_path):
+def test_a_log_overwritten_with_zeros_is_not_taken_for_a_new_one(tmp_path):
     """Somebody was told of what stood there."""
     with pytest.raises(DamagedLog, match="log is not a log of a store: move it away"):
         _replayed(tmp_path / "log", bytes(PAGE))
 
 
 @pytest.mark.parametrize("at", range(11))
-def test_what_a_whole_record_follows_was_not_torn(tmp_path, at):
+def test_damage_before_a_complete_record_is_refused_and_not_cut_off(tmp_path, at):
     """Also a length that points beyond the end, or to nothing."""
     path = tmp_path / "log"
     content = bytearray(_log(path, b"one", b"two", b"three"))

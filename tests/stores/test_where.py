@@ -1,4 +1,4 @@
-"""What FTHSDP_STORE may say, and the one line that comes of what it may not."""
+"""Tests the valid values of FTHSDP_STORE, and the one-line errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from ftruntime.wire import Endpoint
         ("tcp://127.0.0.1:29500", Where((Endpoint("127.0.0.1", 29500),), "tcp")),
     ],
 )
-def test_a_store_is_named_by_kind_and_place(text, found):
+def test_a_store_address_gives_its_kind_and_location(text, found):
     assert where(text) == found
     assert where(str(found)) == found
 
 
-def test_the_servers_of_an_etcd_keep_their_names():
+def test_etcd_servers_keep_their_host_names():
     pytest.importorskip("aetcd")
     text = "etcd://etcd-0.somewhere:2379,[fd00::1]:2379"
     assert where(text) == Where((Endpoint("etcd-0.somewhere", 2379), Endpoint("fd00::1", 2379)), "etcd")
@@ -43,7 +43,7 @@ def test_the_servers_of_an_etcd_keep_their_names():
         ("tcp://127.0.0.1:99999", "'127.0.0.1:99999' is no HOST:PORT"),
     ],
 )
-def test_what_is_no_store_is_told_in_one_line(text, reason, capsys, tmp_path):
+def test_an_invalid_store_address_gives_a_one_line_error(text, reason, capsys, tmp_path):
     with pytest.raises(ConfigError) as reported:
         where(text)
     assert reason in str(reported.value) and "\n" not in str(reported.value)

@@ -1,4 +1,5 @@
-"""Where a rank trains. What needs a GPU skips where there is none, and has not been run yet."""
+"""Tests the device on which a rank trains. Tests that need a GPU are skipped without one, and have not been
+run yet."""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ def test_a_state_is_copied_to_the_host_and_back(device):
     assert there_and_back(device, parts) == [list(range(7)), list(b"extras")]
 
 
-def test_a_helping_thread_waits_for_its_own_device_and_not_for_what_is_computed_by_now(device, monkeypatch):
+def test_a_helper_thread_uses_the_ranks_device_and_waits_only_for_its_marker(device, monkeypatch):
     asked = []
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda *of: asked.append(of) or far.Stream())
     changed, part = device.mark(), torch.arange(7, dtype=torch.uint8)
@@ -61,7 +62,7 @@ def test_a_helping_thread_waits_for_its_own_device_and_not_for_what_is_computed_
     assert device.fetch(part, changed).tolist() == list(range(7)) and len(asked) == 1
 
 
-def test_pinned_memory_that_cannot_be_had_is_a_lack_of_memory(monkeypatch):
+def test_a_failure_to_pin_memory_is_a_memory_error(monkeypatch):
     def full(*size, **how):
         raise RuntimeError("CUDA error: out of memory\nCompile with TORCH_USE_CUDA_DSA")
 
@@ -70,7 +71,7 @@ def test_pinned_memory_that_cannot_be_had_is_a_lack_of_memory(monkeypatch):
         accelerator.pinned(8)
 
 
-def test_a_norm_counts_what_is_on_the_device_and_what_was_held_on_the_host(device):
+def test_the_norm_counts_sums_on_the_device_and_sums_held_on_the_host(device):
     blocks = [torch.tensor([3.0, 0.0]).view(torch.uint8), np.array([4], np.float32).view(np.uint8)]
     assert device.norm(blocks, "float32") == OnHost().norm([device.fetch(b) for b in blocks], "float32") == 25
 
@@ -91,7 +92,7 @@ def test_the_device_is_that_of_the_local_rank(monkeypatch):
     assert accelerator.backend_of(torch.device("cuda", 2)) == "cpu:gloo,cuda:nccl"
 
 
-def test_a_checkpoint_has_the_ranks_of_the_devices_on_their_hosts():
+def test_the_checkpoint_mesh_mirrors_the_device_mesh_on_the_cpu():
     devices = SimpleNamespace(
         device_type="cuda", mesh=torch.arange(2), mesh_dim_names=("shard",), get_rank=lambda: 1
     )
@@ -100,14 +101,14 @@ def test_a_checkpoint_has_the_ranks_of_the_devices_on_their_hosts():
     assert accelerator.host_mesh(found) is found
 
 
-def test_who_sums_is_chosen_by_a_variable():
+def test_an_environment_variable_chooses_the_all_reduce():
     assert environment(ENVIRONMENT).sums == ""
     assert environment({**ENVIRONMENT, "FTHSDP_SUMS": "nccl"}).sums == "nccl"
     with pytest.raises(ConfigError, match="FTHSDP_SUMS is 'mpi': it must be one of ring, ftar, nccl"):
         environment({**ENVIRONMENT, "FTHSDP_SUMS": "mpi"})
 
 
-def test_the_ring_does_not_sum_on_a_gpu(device, monkeypatch):
+def test_the_socket_ring_is_refused_on_a_gpu(device, monkeypatch):
     for name, value in {**ENVIRONMENT, "FTHSDP_SUMS": "ring"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda given: device)
@@ -124,7 +125,7 @@ def test_a_state_on_a_gpu_is_copied_to_pinned_memory_and_back():
 
 
 @GPU
-def test_a_norm_on_a_gpu_is_that_of_the_host():
+def test_a_norm_on_a_gpu_equals_that_on_the_host():
     place = accelerator.place_of(local_device())
     numbers = torch.arange(1000, dtype=torch.float32)
     on_host = OnHost().norm([numbers.view(torch.uint8).numpy()], "float32")

@@ -22,7 +22,7 @@ from .test_accelerator import ENVIRONMENT, Samples, device  # noqa: F401
 
 
 @pytest.mark.slow
-def test_a_slow_rank_is_named_and_eased_and_the_model_is_that_of_an_undisturbed_job(tmp_path):
+def test_a_slow_rank_gets_less_work_and_the_model_equals_an_undisturbed_jobs(tmp_path):
     subprocess.run(
         [sys.executable, "-m", "tests.train.slow_rank", tmp_path], cwd=ROOT, check=True, timeout=400
     )

@@ -1,4 +1,5 @@
-"""A step that runs behind a copy of the state: the copy is of the old state, the step has the same bits."""
+"""Tests an update that overlaps a copy of the state: the copy has the old state, and the update gives the
+same bits."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ class Own(torch.optim.SGD):
 @pytest.mark.parametrize(
     ("optimizer", "more"), [(torch.optim.AdamW, {}), (Own, {}), (torch.optim.AdamW, {"offload": True})]
 )
-def test_a_copy_that_is_made_during_a_step_is_of_the_state_before_it(optimizer, more):
+def test_a_copy_made_during_an_update_has_the_state_from_before_it(optimizer, more):
     one, other = make(optimizer, max_norm=0.5), make(optimizer, max_norm=0.5, **more)
     for step in range(3):
         sums, before = sums_of(one, step), state_of(other)
@@ -58,7 +59,7 @@ def test_a_copy_that_is_made_during_a_step_is_of_the_state_before_it(optimizer, 
         assert state_of(one) == state_of(other) != before
 
 
-def test_hooks_of_a_step_run_once_for_each_step():
+def test_optimizer_step_hooks_run_once_for_each_step():
     trainee, seen = make(), []
     trainee.optimizer.register_step_post_hook(lambda *_: seen.append(1))
     sums = sums_of(trainee)
@@ -66,7 +67,7 @@ def test_hooks_of_a_step_run_once_for_each_step():
     assert len(seen) == 1
 
 
-def test_each_view_is_changed_in_its_turn():
+def test_each_view_is_updated_only_after_it_was_released_by_the_copy():
     trainee = make()
     views, seen = trainee.state(), []
     before = [bytes(view) for view in views]
@@ -81,7 +82,7 @@ def test_each_view_is_changed_in_its_turn():
     assert seen == [*trainee.turns()[1:], len(views) - 1]
 
 
-def test_who_waits_for_a_copy_that_fails_goes_on():
+def test_an_update_that_waits_for_a_failing_copy_continues():
     class Full(Pool):
         def take(self, size):
             raise MemoryError

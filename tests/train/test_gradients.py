@@ -110,7 +110,7 @@ def test_buckets_are_sent_during_backward_once_it_is_known_when_they_are_full(bo
     assert [rank.step(body), rank.step(body)] == [0, early]
 
 
-def test_a_second_backward_pass_is_refused_unless_the_first_was_said_not_to_be_last():
+def test_a_second_backward_pass_is_refused_unless_the_first_was_marked_as_not_last():
     def announced(model):
         for last in (False, True):
             rank.gradients.set_last(last)
@@ -137,7 +137,7 @@ def test_unused_experts_and_layers_count_as_zeros(sharded):
     rank.step(lambda model: model(X, repeats=0).backward())
 
 
-def test_an_unused_expert_beside_gradients_accumulated_in_float32():
+def test_an_unused_expert_works_with_gradients_accumulated_in_float32():
     def body(model):
         for last in (False, True):
             rank.model.set_requires_gradient_sync(last)

@@ -1,4 +1,4 @@
-"""Lines that are left from an ordinary loop are refused in one line, before any update."""
+"""Tests that leftover lines of an ordinary training loop are refused in one line, before any update."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ LINES = {
 
 
 @pytest.mark.parametrize("reason", LINES)
-def test_a_line_is_refused_with_its_remedy(reason):
+def test_a_leftover_line_is_refused_with_its_remedy(reason):
     with pytest.raises(ConfigError, match=reason) as refused:
         run_with(LINES[reason])
     assert "\n" not in str(refused.value)
@@ -84,7 +84,7 @@ def test_clipping_is_refused_under_fsdp_where_it_would_have_no_effect(mesh, line
         run_with(line, mesh)
 
 
-def test_a_constant_may_be_overwritten_with_its_own_values():
+def test_a_constant_buffer_may_be_overwritten_with_its_own_values():
     job, _ = run_with(lambda it: it.model.large.zero_())
     assert job.step == 1
 
@@ -151,7 +151,7 @@ def test_samples_do_not_count_as_trained_without_a_backward_pass():
         (nn.BatchNorm1d(8), torch.sum, "changed buffer 1.running_mean"),
     ],
 )
-def test_a_source_is_refused_what_needs_weights(middle, loss, reason):
+def test_features_that_need_weights_are_refused_for_a_byte_source(middle, loss, reason):
     model, backward = network(middle), torch.autograd.backward
     with pytest.raises(ConfigError, match=reason):
         for _ in Trainer(model, two_optimizers(model), Samples(), samples_per_step=4).steps(until=1):

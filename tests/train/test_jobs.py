@@ -73,7 +73,7 @@ def replayed(folder, updates):
 
 
 @pytest.mark.slow
-def test_ordinary_habits_survive_kills_and_pauses(tmp_path):
+def test_ordinary_training_scripts_survive_kills_and_pauses(tmp_path):
     run(tmp_path, "habits", "pause", "resumed", "break", "resharded")
     folder = tmp_path / "habits"
     assert "takes the job's initial state" in output(folder, starts=(1, 2))
@@ -95,7 +95,7 @@ def test_ordinary_habits_survive_kills_and_pauses(tmp_path):
 
 
 @pytest.mark.slow
-def test_mistakes_end_the_job_and_are_named(tmp_path):
+def test_script_mistakes_end_the_job_and_are_named(tmp_path):
     run(tmp_path, "drift", "mistake", "refused")
     text = output(tmp_path / "drift", 1)
     assert "differ in 2.bias at step 4" in text and "corruption" not in text
@@ -113,7 +113,7 @@ def both(folder, file, load=torch.load):
 
 
 @pytest.mark.slow
-def test_the_examples_end_as_if_undisturbed(tmp_path):
+def test_the_examples_give_undisturbed_results_despite_failures(tmp_path):
     run(tmp_path, "gpt", "resnet", "llama")
     assert_close(*both(tmp_path / "resnet", "resnet.pt"), rtol=0, atol=0)
     # The bias of keys has no gradient but rounding errors, which Adam scales up.
@@ -141,7 +141,7 @@ def test_lora_on_a_model_from_the_hub_ends_as_if_undisturbed(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["gpt", "fsdp2"])
-def test_at_most_twelve_lines_differ_from_the_plain_twin(name):
+def test_an_example_differs_from_its_plain_version_by_at_most_twelve_lines(name):
     plain, tolerant = ((ROOT / f"examples/{name}{end}.py").read_text().splitlines() for end in ("", "_ft"))
     signs = [line[0] for line in difflib.ndiff(plain, tolerant) if line[1:].strip()]
     assert 0 < signs.count("+") <= 12 and signs.count("-") <= 12

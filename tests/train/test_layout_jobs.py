@@ -21,12 +21,12 @@ def benchmark(command):
     return done.stdout
 
 
-def test_layouts_train_what_one_process_trains_through_a_kill_and_a_change_of_layout():
+def test_parallel_layouts_match_a_single_process_through_a_kill_and_a_layout_change():
     output = benchmark("benchmarks.training.layouts pp,tp fsdp,ep --kills 1 --then cp")
     assert output.count("1 kills; replicas equal: True; bits of the undisturbed run: True") == 2
     assert output.count("resumed as cp") == 2
 
 
 @pytest.mark.skipif(find_spec("torchtitan") is None, reason="needs torchtitan")
-def test_torchtitan_with_experts_has_its_own_loss_curve_through_a_kill():
+def test_torchtitan_with_experts_keeps_its_loss_curve_through_a_kill():
     assert "4 steps, 1 kills" in benchmark("benchmarks.training.titan deepseek_v3,fsdp,ep --wait")

@@ -1,4 +1,4 @@
-"""A replica that asks the store how often it has lived, and one that the job does not have."""
+"""Tests how a replica learns its number of earlier starts from the store, and refuses a job that lacks it."""
 
 from __future__ import annotations
 
@@ -50,17 +50,17 @@ def known(monkeypatch):
     serve(monkeypatch, register(JOB, genesis(JOB), 1, "nonce", attempt=1)[0])
 
 
-def test_a_job_that_nobody_has_founded_knows_no_life(monkeypatch):
+def test_a_job_that_was_never_created_reports_no_earlier_starts(monkeypatch):
     serve(monkeypatch, None)
     assert lives.lives_before(environment(ENVIRONMENT), "job") == 0
 
 
-def test_a_replica_hears_how_often_it_has_lived(known):
+def test_a_replica_learns_its_number_of_earlier_starts_from_the_store(known):
     assert lives.lives_before(environment(ENVIRONMENT), "job") == 2
 
 
 @pytest.mark.parametrize("replica", [0, 4])
-def test_a_replica_of_a_larger_job_is_told_so_in_one_line(known, replica):
+def test_a_replica_number_outside_the_job_is_refused_in_one_line(known, replica):
     """It was told of an index that is out of range."""
     me = msgspec.structs.replace(environment(ENVIRONMENT), replica=replica, replicas=5)
     with pytest.raises(
@@ -69,7 +69,7 @@ def test_a_replica_of_a_larger_job_is_told_so_in_one_line(known, replica):
         lives.lives_before(me, "job")
 
 
-def test_ranks_agree_on_fresh_keys_whatever_earlier_lives_left_in_the_store():
+def test_ranks_agree_on_fresh_keys_whatever_earlier_starts_left_in_the_store():
     """The restart counts of torchrun differ between nodes, so they cannot name a life."""
     store, prefixes = lives.dist.HashStore(), []
     store.set("fthsdp/request/2", "of a rank that died while it asked")

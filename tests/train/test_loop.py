@@ -183,7 +183,7 @@ def with_everything(until, optimizers):
 
 @pytest.mark.parametrize("optimizers", [two_optimizers, lambda model: [Master(model.parameters())]])
 @pytest.mark.slow
-def test_a_checkpoint_has_everything(optimizers, tmp_path, monkeypatch):
+def test_a_checkpoint_contains_the_whole_training_state(optimizers, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     whole = with_everything(6, optimizers)
     (half,) = tmp_path.glob("checkpoints-*/*/step-3-*")
@@ -200,7 +200,7 @@ def test_master_weights_begin_as_their_parameters():
 
 
 @pytest.mark.slow
-def test_an_optimizer_keeps_the_state_that_it_comes_with():
+def test_an_optimizer_keeps_its_existing_state():
     model = network()
     optimizer = torch.optim.AdamW(model.parameters())
     for _ in range(2):
@@ -209,7 +209,7 @@ def test_an_optimizer_keeps_the_state_that_it_comes_with():
 
 
 @pytest.mark.slow
-def test_plain_values_grow_as_far_as_there_is_room():
+def test_plain_values_in_the_state_may_grow_up_to_the_reserved_size():
     def grow(**settings):
         model, own = network(), {}
         more = lambda update: own.update({update.step: "x" * 30_000})  # noqa: E731
@@ -233,7 +233,7 @@ def test_due_is_never_true_in_the_warm_up():
     assert due == [False, True, False, True]
 
 
-def test_half_a_share_counts_as_half_a_replica(monkeypatch):
+def test_a_shrunk_replica_with_half_the_samples_counts_as_half_in_the_divisor(monkeypatch):
     monkeypatch.setattr(Members, "layouts", lambda self, among: {0: ShrunkLayout((1,), 0.5, microbatch=4)})
     first = {}
     for divisor in ("contributors", "replicas"):

@@ -1,4 +1,5 @@
-"""Optimizer state that lies elsewhere: the same bits, and each bucket's is there in time."""
+"""Tests optimizer state offloaded to the host: it gives the same bits, and each bucket's state arrives in
+time."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ def small_buckets(monkeypatch):
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop])
-def test_the_state_has_the_bits_that_it_has_without(optimizer):
+def test_offloading_gives_the_same_bits_as_no_offloading(optimizer):
     one, other = make(optimizer, max_norm=0.5), make(optimizer, max_norm=0.5, offload=True)
     assert len(one.groups) == 4
     for step in range(4):
@@ -35,7 +36,7 @@ def test_the_state_has_the_bits_that_it_has_without(optimizer):
         assert state_of(one) == state_of(other)
 
 
-def test_what_was_brought_is_forgotten_when_another_state_is_installed():
+def test_prefetched_optimizer_state_is_discarded_when_another_state_is_installed():
     one, other = make(), make(offload=True)
     for step in range(2):
         sums = sums_of(one, step)
@@ -70,7 +71,7 @@ class Slow:
         return types.SimpleNamespace(before_next=arrive, wait=arrive)
 
 
-def test_the_first_bucket_comes_before_the_step_and_the_next_ones_during_it(monkeypatch):
+def test_the_first_bucket_is_prefetched_before_the_update_and_the_next_during_it(monkeypatch):
     trainee, lane = make(), Slow()
     buckets = [[piece.param for piece in group.pieces] for group in trainee.groups]
     offload, steps = Offload(trainee.optimizer, buckets, lane), []
@@ -110,13 +111,13 @@ def train(steps):
     return one, other
 
 
-def test_a_stream_gives_the_same_bits_and_no_race(streams):
+def test_offloading_on_a_side_stream_gives_the_same_bits_and_no_race(streams):
     one, other = train(3)
     assert state_of(one) == state_of(other)
     assert not streams.races, streams.races[0]
 
 
-def test_a_step_does_not_wait_for_what_goes_home_and_who_reads_it_does(streams):
+def test_an_update_does_not_wait_for_the_copy_back_but_reading_the_state_does(streams):
     _, other = train(1)
     streams.host_reads(other.tensors[-1])
     assert len(streams.races) == 1, "it is still on its way"
@@ -128,7 +129,7 @@ def test_a_step_does_not_wait_for_what_goes_home_and_who_reads_it_does(streams):
 @pytest.mark.parametrize(
     "waits", [(Stream, "wait_event"), (lanes._OnStream, "before_next")], ids=["the lane", "who computes"]
 )
-def test_without_waiting_there_are_races(streams, monkeypatch, waits):
+def test_offloading_has_races_if_its_waits_are_removed(streams, monkeypatch, waits):
     """So the tests above would see one."""
     monkeypatch.setattr(*waits, lambda *_: None)
     train(2)

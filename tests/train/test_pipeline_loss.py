@@ -61,7 +61,7 @@ def check(loss_fn, weight):
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_mean_is_refused(name):
+def test_a_mean_in_a_pipelines_loss_function_is_refused(name):
     with pytest.raises(ConfigError, match="returns a mean"):
         check(*WRONG[name])
 
@@ -71,7 +71,7 @@ def test_a_loss_that_fits_its_weight_is_accepted(name):
     check(*RIGHT[name])
 
 
-def test_the_trainer_refuses_it_in_the_warm_up(request):
+def test_the_trainer_refuses_a_pipelines_mean_loss_in_the_warm_up(request):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     request.addfinalizer(dist.destroy_process_group)
     model, data = torch.nn.Linear(3, 3), DataLoader(TensorDataset(torch.ones(4, 3), LABELS), 4)

@@ -22,7 +22,7 @@ def test_a_larger_state_has_more_ranges(monkeypatch, given):
     assert made.config.catch_up.ranges == max(given, -(-made.driver.device.state.size_bytes // (1 << 10)))
 
 
-def test_ranges_that_no_connection_takes_are_refused_at_the_start():
+def test_ranges_too_large_for_a_connection_are_refused_at_the_start():
     check_ranges(8 << 30, CatchUp(ranges=8))
     with pytest.raises(ConfigError, match=r"^catch_up.ranges is 8: .* of 40960 MiB .* make it 40 at least"):
         check_ranges(40 << 30, CatchUp(ranges=8))

@@ -1,4 +1,5 @@
-"""Schedules go on in a replica that joined as they do in the others; those that could not are refused."""
+"""Tests that learning-rate schedules continue identically in a replica that rejoined, and that others are
+refused."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ MADE = [
 
 
 @pytest.mark.parametrize("scheduled", MADE)
-def test_a_schedule_that_was_installed_goes_on_to_the_bit(scheduled):
+def test_an_installed_scheduler_state_continues_bit_for_bit(scheduled):
     """MultiStepLR never went down again: its steps had become words."""
     one, other = make(scheduled=scheduled), make(scheduled=scheduled)
     sums = sums_of(one)
@@ -64,7 +65,7 @@ def test_a_schedule_that_was_installed_goes_on_to_the_bit(scheduled):
 
 
 @pytest.mark.parametrize("scheduled", [MADE[0], MADE[1], MADE[6]])
-def test_a_checkpoint_in_json_goes_on_to_the_bit(scheduled):
+def test_a_scheduler_restored_from_json_continues_bit_for_bit(scheduled):
     """As checkpoints were before plain values were packed."""
     one, other = make(scheduled=scheduled), make(scheduled=scheduled)
     sums = sums_of(one)
@@ -89,7 +90,7 @@ def test_a_checkpoint_in_json_goes_on_to_the_bit(scheduled):
         [math.inf, -0.0, 1 << 64, -(1 << 200), (1 << 63) - 1],
     ],
 )
-def test_plain_values_come_back_as_what_they_were(value):
+def test_plain_values_are_restored_with_their_types(value):
     assert repr(unpack(pack(value, "it"))) == repr(value)
 
 
@@ -110,12 +111,12 @@ class Counting(torch.optim.SGD):
         ({"scheduled": lambda of: schedules.StepLR(of, range(3))}, r"^StepLR.step_size is a range"),
     ],
 )
-def test_what_would_not_go_on_alike_is_refused_by_name(settings, reason):
+def test_a_scheduler_that_cannot_be_restored_exactly_is_refused_by_name(settings, reason):
     with pytest.raises(ConfigError, match=reason):
         make(**settings)
 
 
-def test_a_rate_that_is_a_tensor_stays_one():
+def test_a_learning_rate_that_is_a_tensor_stays_a_tensor():
     trainee = make(functools.partial(torch.optim.AdamW, foreach=False), scheduled=None)
     rate = trainee.optimizer.param_groups[0]["lr"] = torch.tensor(0.5)
     trainee.installed()

@@ -1,4 +1,4 @@
-"""Checkpoints of torch models: others can read them, and nothing that is not whole is taken for one."""
+"""Tests checkpoints of torch models: other tools can read them, and an incomplete one is never accepted."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def kept(tmp_path):
     return trainee, shelf, tmp_path / "job/step-3-abc"
 
 
-def test_a_state_comes_back_to_the_bit(kept):
+def test_a_state_is_restored_bit_for_bit(kept):
     trainee, shelf, _ = kept
     state = flat(trainee)
     trained(1)
     assert np.array_equal(shelf.read("step-3-abc", len(state)), state)
 
 
-def test_torch_alone_reads_model_and_optimizer_under_their_names(kept):
+def test_plain_torch_reads_model_and_optimizer_under_their_names(kept):
     trainee, _, path = kept
     other = make(scheduled=False)
     for param in other.params:
@@ -66,7 +66,7 @@ def test_torch_alone_reads_model_and_optimizer_under_their_names(kept):
     assert [g["lr"] for g in other.optimizer.param_groups] == [0.1 * 0.5**3]
 
 
-def test_tied_parameters_and_buffers_have_their_names_too(tmp_path):
+def test_tied_parameters_and_buffers_are_saved_under_their_names(tmp_path):
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4, bias=False))
     model[1].weight = model[0].weight
     model.register_buffer("scale", torch.full((2,), 3.0))
@@ -107,7 +107,7 @@ def test_a_rank_whose_disk_fails_tells_the_others_so(kept, monkeypatch):
         shelf.write("step-4-def", flat(trainee))
 
 
-def test_a_new_job_begins_with_the_newest_that_is_whole(kept):
+def test_a_new_job_begins_with_the_newest_complete_checkpoint(kept):
     trainee, shelf, older = kept
     shelf.write("step-4-def", flat(trainee))
     newer = older.parent / "step-4-def"
@@ -124,7 +124,7 @@ def test_a_new_job_begins_with_the_newest_that_is_whole(kept):
 
 @pytest.mark.parametrize("file", [".metadata", "__0_0.distcp", "sums-00000.json"])
 @pytest.mark.parametrize("harm", ["torn", "flipped", "missing"])
-def test_what_is_not_whole_is_refused(kept, file, harm):
+def test_an_incomplete_checkpoint_is_refused(kept, file, harm):
     trainee, shelf, path = kept
     content = (path / file).read_bytes()
     if harm == "missing":

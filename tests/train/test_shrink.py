@@ -85,7 +85,7 @@ def test_three_ranks_read_the_batches_of_four_once_each():
     assert read == [[0, 6, 12], [2, 8, 14], [4, 10]]
 
 
-def test_positions_change_their_state_together_and_answer_a_watchdog_alone():
+def test_positions_of_a_process_update_together_but_answer_probes_separately():
     joint, seen = JointWorker(2), []
 
     def order(name, changes):
@@ -138,7 +138,7 @@ def rules_for(monkeypatch):
         ("dp=2,tp=-1", 8, (1, 3)),
     ],
 )
-def test_what_leaves_with_position_1(rules_for, mesh, heads, left_out):
+def test_losing_position_1_leaves_out_the_ranks_that_the_mesh_requires(rules_for, mesh, heads, left_out):
     assert rules_for(mesh, heads) == left_out
 
 
@@ -160,7 +160,7 @@ class Normalised(torch.optim.SGD):
         ("tp=-1", {"more": lambda m: {"warm_up": False}}, "warm_up is False"),
     ],
 )
-def test_what_cannot_shrink_is_refused(rules_for, mesh, given, reason):
+def test_scripts_that_cannot_shrink_are_refused(rules_for, mesh, given, reason):
     with pytest.raises(ConfigError, match=reason):
         rules_for(mesh, **given)
 
@@ -180,7 +180,7 @@ def test_a_hook_may_use_anything_but_parameters():
     assert total == 3 and torch.equal(model.weight, before)
 
 
-def test_gradients_may_differ_by_rounding_only():
+def test_shrunk_gradients_may_differ_from_whole_ones_by_rounding_only():
     check_gradients("ab", [[1.0, 2.0], [0.0, 1e-9]], [[1.01, 1.98], [1e-9, 0.0]], [1.5, 1e-9])
     for wrong in ([0.75, 1.5], [2.0, 1.0], [torch.nan, 2.0]):
         with pytest.raises(ConfigError, match="gradient of a differs"):

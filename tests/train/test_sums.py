@@ -65,12 +65,12 @@ def contributors(log):
     return {len(e[8]["contributors"]) for e in log if e[0] == "head" and e[8] is not None}
 
 
-def test_with_interpreted_kernels_and_one_sided_writes(tmp_path):
+def test_training_survives_a_kill_with_ftar_kernels_and_one_sided_writes(tmp_path):
     pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
     pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
     log = trained(tmp_path, "ftar", replicas=3, steps=20, script=held(1, 2))
     assert {2, 3} <= contributors(log), "the two that were left have summed without the third"
 
 
-def test_with_a_collective_library_and_a_model_that_the_host_cannot_look_into(tmp_path):
+def test_training_survives_a_kill_with_a_collective_library_and_device_memory(tmp_path):
     trained(tmp_path, "nccl", replicas=1, steps=4, script=["-m", "tests.train.far"], killed=False)

@@ -124,7 +124,7 @@ def job(tmp_path):
     made.close()
 
 
-def test_torchrun_starts_a_replica_again_and_all_end_well(job):
+def test_torchrun_restarts_a_killed_replica_and_all_exit_cleanly(job):
     """The second time by a torchrun that knows of no life before."""
     await_registered(job.folder / "1-0-1.log")  # its second life knows that it is one
     job.torchruns[1].terminate()

@@ -87,7 +87,7 @@ OPTIMIZERS = [
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_an_update_is_what_the_optimizer_makes_of_the_mean(optimizer):
+def test_an_update_equals_the_optimizers_step_on_the_mean_gradient(optimizer):
     trainee = make(optimizer)
     sums = sums_of(trainee)
     for _ in range(3):
@@ -97,7 +97,7 @@ def test_an_update_is_what_the_optimizer_makes_of_the_mean(optimizer):
         assert torch.equal(got, wanted)
 
 
-def test_a_profile_shows_what_the_training_thread_is_at():
+def test_the_profiler_shows_the_phases_of_the_training_thread():
     trainee = make()
     sums = sums_of(trainee)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
@@ -107,14 +107,14 @@ def test_a_profile_shows_what_the_training_thread_is_at():
     assert {"fthsdp.apply", "fthsdp.install"} <= names
 
 
-def test_making_the_optimizers_state_changes_nothing():
+def test_initializing_the_optimizers_state_changes_no_parameter():
     assert state_of(make()) == state_of(make())
     torch.manual_seed(3)
     fresh = torch.nn.Linear(8, 16)
     assert torch.equal(next(iter(make().model.parameters())), fresh.weight)
 
 
-def test_a_state_that_was_installed_goes_on_to_the_bit():
+def test_training_continues_bit_for_bit_from_an_installed_state():
     one, other = make(), make()
     sums = sums_of(one)
     for _ in range(2):
@@ -137,7 +137,7 @@ def test_a_norm_that_is_not_finite_skips_the_update_and_not_the_schedule():
     assert trainee.optimizer.param_groups[0]["lr"] == 0.05
 
 
-def test_gradients_are_clipped_to_the_norm_over_all():
+def test_gradients_are_clipped_by_the_global_norm():
     trainee = make(torch.optim.SGD, max_norm=0.5)
     sums = sums_of(trainee)
     (square,) = norm_of(sums)
@@ -147,7 +147,7 @@ def test_gradients_are_clipped_to_the_norm_over_all():
         torch.testing.assert_close(got, wanted)
 
 
-def test_the_plans_factor_scales_one_step_only():
+def test_the_plans_learning_rate_factor_scales_one_step_only():
     trainee, still = make(torch.optim.SGD), make(torch.optim.SGD)
     sums = sums_of(trainee)
     trainee.apply(sums, plan(lr_factor=0.0), norm_of(sums))
@@ -163,7 +163,7 @@ def test_a_plain_model_is_cut_into_buckets(monkeypatch):
     assert [piece.start for piece in groups[0].pieces] == [0, 4]
 
 
-def test_what_cannot_be_trained_is_refused_with_the_reason():
+def test_an_unsupported_model_or_optimizer_is_refused_with_the_reason():
     optimizer = torch.optim.SGD
     for model, reason in [
         (torch.nn.Linear(2, 2, dtype=torch.float16), "parameter weight is torch.float16"),
@@ -192,12 +192,12 @@ def test_the_environment_of_torchrun_is_understood():
         ({"FTHSDP_STORE": "somewhere"}, "give it as HOST:PORT"),
     ],
 )
-def test_a_wrong_environment_is_one_clear_line(change, reason):
+def test_an_invalid_environment_gives_a_one_line_error(change, reason):
     with pytest.raises(ConfigError, match=reason):
         environment({**ENVIRONMENT, **change})
 
 
-def test_a_comparison_names_a_rate_and_a_scheduler():
+def test_a_state_comparison_names_a_differing_rate_or_scheduler():
     one, other = make(), make()
     other.apply(sums_of(other), plan(), (float("nan"),))
     pairs = zip(one.compared(), other.compared(), strict=True)
@@ -205,7 +205,7 @@ def test_a_comparison_names_a_rate_and_a_scheduler():
     assert differ == ["lr of parameter group 0", "ExponentialLR"]
 
 
-def test_every_part_of_the_state_has_a_name_that_people_know():
+def test_every_part_of_the_state_has_a_recognizable_name():
     trainee = make()
     names = trainee.names()
     assert len(names) == len(trainee.state()) == len(set(names))

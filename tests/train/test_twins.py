@@ -23,7 +23,7 @@ for name in ("gpt", "fsdp2", "fsdp2_ft"):
 """
 
 
-def test_they_run_and_learn(tmp_path):
+def test_the_plain_versions_of_the_examples_run_and_learn(tmp_path):
     alone = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     environment = {**os.environ, **alone, "PYTHONPATH": str(ROOT), "RES_OPTIONS": "timeout:1 attempts:1"}
     command = [sys.executable, "-c", SCRIPTS, str(ROOT / "examples")]

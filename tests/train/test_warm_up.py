@@ -55,7 +55,7 @@ def test_the_body_runs_once_before_the_process_joins_and_changes_nothing(trainer
     assert state_of(trainer.trainee) == before
 
 
-def test_a_body_that_cannot_train_is_told_before_anybody_counts_on_it(trainer):
+def test_a_failing_loop_body_is_reported_before_the_replica_joins(trainer):
     with pytest.raises(ConfigError, match="no parameter has a gradient"):
         for step in trainer.steps(until=5):
             assert step.warm_up

@@ -22,7 +22,7 @@ def _ack(count):
     return m.Ack(7, 1, count)
 
 
-def test_messages_come_in_order_both_ways():
+def test_messages_arrive_in_order_in_both_directions():
     pair = Pair().up()
     for count in range(500):
         pair.near.send(Frame(_ack(count)))
@@ -33,7 +33,7 @@ def test_messages_come_in_order_both_ways():
 
 
 @pytest.mark.parametrize("size", [1, 8, 65_535, 65_536, 65_537, 9_000_001])
-def test_a_payload_lands_where_the_receiver_says(size):
+def test_a_payload_lands_in_the_buffer_that_the_receiver_chooses(size):
     pair, content = Pair().up(), random.Random(size).randbytes(size)
     memory = bytearray(size)
     pair.far.landing = lambda message, length: memoryview(memory)[:length]
@@ -53,7 +53,7 @@ def test_an_unwanted_payload_is_thrown_away_with_its_message():
     assert [message.count for message, _ in pair.heard["far"]] == [2]
 
 
-def test_what_has_not_begun_can_be_withdrawn():
+def test_a_frame_can_be_withdrawn_before_its_sending_begins():
     pair = Pair().up()
     memory = bytearray(32 << 20)
     pair.far.landing = lambda message, length: memoryview(memory)[:length]
@@ -68,7 +68,7 @@ def test_what_has_not_begun_can_be_withdrawn():
     assert done == [0] and pair.near.queued == 0
 
 
-def test_a_reset_is_seen_once_and_not_from_within_send():
+def test_a_reset_is_reported_once_and_not_from_within_send():
     pair = Pair().up()
     pair.far.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     pair.far.close()
@@ -81,7 +81,7 @@ def test_a_reset_is_seen_once_and_not_from_within_send():
     assert len(pair.lost["near"]) == 1 and not pair.near.open
 
 
-def test_a_peer_that_ends_is_seen():
+def test_a_peer_that_closes_is_detected():
     pair = Pair().up()
     pair.far.close()
     pair.until(lambda: pair.lost["near"])
@@ -96,7 +96,7 @@ def test_a_peer_that_ends_is_seen():
         (b"\1\0\0\0\0\0\0\0\x90", "no message"),
     ],
 )
-def test_bytes_that_make_no_sense_end_the_connection(content, reason):
+def test_malformed_bytes_end_the_connection(content, reason):
     pair = Pair().up()
     pair.far.sock.sendall(content)
     pair.until(lambda: pair.lost["near"])
@@ -112,7 +112,7 @@ def test_random_bytes_never_raise():
         pair.until(lambda pair=pair: pair.lost["near"])
 
 
-def test_a_frame_that_is_too_large_is_refused_here():
+def test_a_frame_that_is_too_large_is_refused_by_the_sender():
     with pytest.raises(FrameError, match="larger than a frame can be"):
         Frame(m.Chunk(1, 1, 0, False, bytes(65 << 20)))
 
@@ -142,7 +142,7 @@ def _tcp_pair():
 
 
 @pytest.mark.parametrize(("limit", "asked"), [(212_992, False), (SOCKET_BUFFER, True)])
-def test_buffers_are_left_to_the_kernel_where_little_may_be_asked_for(monkeypatch, limit, asked):
+def test_socket_buffers_are_left_to_the_kernel_if_its_limit_is_small(monkeypatch, limit, asked):
     monkeypatch.setattr("ftruntime.wire.connection.allowed", lambda name: limit)
     with socket.socket() as sock, socket.socket() as plain:
         usual = plain.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
@@ -163,12 +163,12 @@ def test_congestion_control_is_changed_only_for_a_peer_at_the_same_address(sourc
         assert algorithm(sock) == (b"reno" if source == "127.0.0.1" else algorithm(server))
 
 
-def test_a_machine_that_does_not_tell_its_limits_is_left_alone(tmp_path):
+def test_sockets_are_not_tuned_if_the_kernels_limits_are_unknown(tmp_path):
     (tmp_path / "rmem_max").write_text("212992\n")
     assert allowed("rmem_max", tmp_path) == 212_992 and allowed("wmem_max", tmp_path) == 0
 
 
-def test_who_has_much_to_send_gives_others_their_turn():
+def test_a_connection_with_much_to_send_does_not_starve_others():
     pair = Pair().up()
     pair.near.turn = 4096
     frames = [Frame(_ack(count)) for count in range(2000)]
@@ -180,7 +180,7 @@ def test_who_has_much_to_send_gives_others_their_turn():
     assert pair.near.queued == 0
 
 
-def test_a_long_payload_leaves_others_their_turn():
+def test_a_long_payload_does_not_starve_other_connections():
     """A joiner that took in whole ranges at a time heard of rounds when they were over, and never got in."""
     pair, turn = Pair().up(), 1 << 16
     memory, seen = np.zeros(5_000_000, np.uint8), [0]

@@ -55,7 +55,7 @@ def _sockets(process):
     return [name for name in found if name.startswith("socket:[") and name[8:-1] in known]
 
 
-def test_a_parent_hears_on_after_it_forked():
+def test_a_parent_still_receives_after_it_forked():
     """The child closes its copy of what the loop waits on, and takes nothing out of it."""
     from ftruntime.wire import Dial
 

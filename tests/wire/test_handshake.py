@@ -1,4 +1,4 @@
-"""Who may talk: tokens, jobs, replays, and peers that say nothing."""
+"""Tests the handshake against wrong tokens, other jobs, replays and silent peers."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from .pair import TOKEN, Pair
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_both_ends_know_who_the_other_is(host):
+def test_both_ends_learn_each_others_identity(host):
     pair = Pair(host).up()
     assert (pair.who["near"].replica, pair.who["far"].replica) == (1, 0)
     assert pair.near.limit == h.MAX_BODY
 
 
-def test_another_token_gets_nothing():
+def test_a_peer_with_another_token_gets_no_data():
     pair = Pair(near_token=b"a token of somebody else")
     pair.until(lambda: pair.failed)
     assert "it refuses the token: set FTHSDP_TOKEN" in pair.failed[0]
     assert pair.near is None and pair.far is None
 
 
-def test_an_acceptor_without_the_token_is_not_believed():
+def test_an_acceptor_without_the_token_is_rejected():
     pair = Pair(far_token=b"a token of somebody else")
     pair.until(lambda: pair.failed)
     assert pair.near is None
@@ -42,7 +42,7 @@ def test_another_job_is_refused():
     assert pair.far is None
 
 
-def test_a_proof_is_for_one_role_one_nonce_and_one_identity():
+def test_a_proof_is_valid_for_one_role_nonce_and_identity_only():
     who, a, b = h.PeerIdentity("rank", "job", 1), os.urandom(16), os.urandom(16)
     proof = h.prove(TOKEN, "dialer", a, b, who)
     others = [
@@ -54,7 +54,7 @@ def test_a_proof_is_for_one_role_one_nonce_and_one_identity():
     assert proof not in others and len(set(others)) == 4
 
 
-def test_a_peer_that_says_nothing_is_cut_off(monkeypatch):
+def test_a_silent_peer_is_disconnected(monkeypatch):
     monkeypatch.setattr(h, "PATIENCE_S", 0.05)
     pair = Pair().up()
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as silent:
@@ -62,7 +62,7 @@ def test_a_peer_that_says_nothing_is_cut_off(monkeypatch):
         pair.until(lambda: _is_over(silent))
 
 
-def test_before_the_proof_a_long_body_is_not_taken_in():
+def test_a_long_body_is_not_read_before_authentication():
     pair = Pair().up()
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as liar:
         liar.sendall(HEADER.pack(h.LIMIT + 1, 0))
@@ -70,7 +70,7 @@ def test_before_the_proof_a_long_body_is_not_taken_in():
         pair.until(lambda: _is_over(liar))
 
 
-def test_before_the_proof_no_payload_is_taken_in():
+def test_no_payload_is_read_before_authentication():
     pair = Pair().up()
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as liar:
         hello = bytes(Frame(h.Hello(h.PeerIdentity("rank", "job"), b"", b"")).views[0])[HEADER.size :]
@@ -80,7 +80,7 @@ def test_before_the_proof_no_payload_is_taken_in():
     assert pair.heard["far"] == []
 
 
-def test_messages_before_the_proof_are_not_heard():
+def test_messages_before_authentication_are_not_delivered():
     pair = Pair().up()
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as liar:
         liar.sendall(bytes(Frame(h.Welcome(h.PeerIdentity("rank", "job"), b"")).views[0]))

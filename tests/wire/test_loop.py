@@ -1,4 +1,4 @@
-"""The loop: what other threads hand over, timers, and sleep."""
+"""Tests the event loop: calls from other threads, timers, and sleeping."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ftruntime.wire import Loop
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_what_threads_hand_over_comes_in_each_threads_order():
+def test_calls_from_other_threads_run_in_each_threads_order():
     loop, heard = Loop(), []
 
     def hand_over(name):
@@ -53,7 +53,7 @@ def test_a_loop_with_nothing_to_do_sleeps():
     assert time.thread_time() - used < 0.1
 
 
-def test_a_stopped_loop_takes_no_offence():
+def test_a_call_to_a_stopped_loop_does_not_raise():
     loop = Loop()
     loop.call(loop.stop)
     loop.run()

@@ -1,4 +1,4 @@
-"""Who is dialled by name: looked up anew each time, at every address that the name has."""
+"""Tests that a host name is resolved at each dial, and that all of its addresses are tried."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_name_is_looked_up_at_each_dial_and_all_its_addresses_are_tried(known)
     assert _dial(pair) == []
 
 
-def test_the_next_address_is_tried_when_somebody_else_answers_at_the_first(known):
+def test_the_next_address_is_tried_when_another_service_answers_at_the_first(known):
     pair = Pair().up()
     with socket.create_server(("127.0.0.2", pair.listener.endpoint.port)) as other:
         known[:] = ["127.0.0.2", "127.0.0.1"]
@@ -56,7 +56,7 @@ def test_the_next_address_is_tried_when_somebody_else_answers_at_the_first(known
         assert _dial(pair) == []
 
 
-def test_an_interface_that_is_named_needs_no_address_of_the_store(known):
+def test_a_named_interface_needs_no_address_of_the_store(known):
     assert local_address("127.0.0.1", Endpoint(NAME, 1)) == "127.0.0.1"
     with pytest.raises(UnknownHost, match="has no address") as reported:
         local_address("", Endpoint(NAME, 1))

@@ -1,4 +1,4 @@
-"""Who does not know the token can neither end a process that listens nor keep its peers out."""
+"""Tests that a peer without the token can neither crash a listening process nor lock its members out."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _another_member(pair):
 
 
 @pytest.mark.parametrize("body", [DEEP, NO_TEXT, b""])
-def test_a_body_that_cannot_be_read_costs_its_sender_the_connection_and_nobody_else(pair, body):
+def test_an_unreadable_body_ends_only_its_senders_connection(pair, body):
     with _dialled(pair) as liar:
         liar.sendall(HEADER.pack(len(body), 0) + body)
         _cut_off(pair, liar)
@@ -82,13 +82,13 @@ BODIES = (
 
 @settings(max_examples=100)
 @given(body=BODIES)
-def test_no_bytes_before_the_proof_end_a_listener(pair, body):
+def test_no_bytes_sent_before_authentication_crash_a_listener(pair, body):
     with _dialled(pair) as stranger:
         stranger.sendall(HEADER.pack(len(body), 0) + body)
         _cut_off(pair, stranger)
 
 
-def test_strangers_who_say_nothing_keep_no_member_out(pair, monkeypatch):
+def test_silent_unauthenticated_connections_lock_no_member_out(pair, monkeypatch):
     monkeypatch.setattr(ends, "UNPROVED", 3)
     monkeypatch.setattr(h, "PATIENCE_S", 600.0)
     strangers = [_dialled(pair) for _ in range(9)]
@@ -98,7 +98,7 @@ def test_strangers_who_say_nothing_keep_no_member_out(pair, monkeypatch):
         stranger.close()
 
 
-def test_a_process_without_descriptors_rests_before_it_takes_in_more(pair, monkeypatch):
+def test_a_process_out_of_descriptors_pauses_before_accepting_more(pair, monkeypatch):
     """Its loop would else spin, as somebody is always waiting."""
     tried = []
 
@@ -115,7 +115,7 @@ def test_a_process_without_descriptors_rests_before_it_takes_in_more(pair, monke
     _another_member(pair)
 
 
-def test_a_process_without_descriptors_fails_to_dial_and_goes_on(pair, monkeypatch):
+def test_a_process_out_of_descriptors_fails_to_dial_and_keeps_running(pair, monkeypatch):
     def full(*_):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 

@@ -1,4 +1,4 @@
-"""Go or no-go, from runs that are made up: each thing that is asked for can turn the answer."""
+"""Tests the GO or NO-GO verdict on constructed runs. Each acceptance criterion can turn it."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ def test_a_good_job_is_a_go():
         (GOOD, run(failures=["fencing: violated"]), "safety: drill: fencing: violated"),
     ],
 )
-def test_whatever_is_not_good_enough_is_a_no_go_with_its_reason(runs, drill, reason):
+def test_each_missed_criterion_gives_a_no_go_with_its_reason(runs, drill, reason):
     found = _answer(*runs, drill=drill)
     assert not found.go and reason in " ".join(found.reasons)
 
 
-def test_the_published_figures_come_out_of_failures_as_published():
+def test_published_failure_rates_reproduce_the_published_figures():
     synchronous, memory, published, torchft, limit, ours = systems(PAPER, 0.95, 0.04, 1080.0)
     assert synchronous.effective == pytest.approx(0.44, rel=0.1)
     assert published.effective == pytest.approx(0.80, rel=0.1)
@@ -67,7 +67,7 @@ def test_a_restart_takes_what_was_published_for_the_size_of_the_job():
     assert away_seconds(large) == pytest.approx(600, rel=0.05)
 
 
-def test_slow_storage_makes_checkpoints_dear():
+def test_slow_storage_makes_checkpoints_expensive():
     usual, slow = (
         systems(changed(PAPER, "checkpoints.storage_gbytes", speed), 0.95, 0.04, 1080.0)[0].effective
         for speed in (2000.0, 100.0)
@@ -80,7 +80,7 @@ def test_the_parts_of_the_published_stall_add_up():
     assert parts(GOOD)[0].ours == pytest.approx(0.01 * 1080)
 
 
-def test_each_saving_names_a_test_that_there_is():
+def test_each_claimed_saving_names_an_existing_test():
     named = [part.test for part in parts(GOOD) if part.test]
     assert len(named) >= 4
     for name in named:
@@ -90,11 +90,11 @@ def test_each_saving_names_a_test_that_there_is():
         }
 
 
-def test_what_a_failure_costs_does_not_depend_on_how_many_struck():
+def test_the_cost_of_a_failure_does_not_depend_on_the_number_of_failures():
     assert each_costs([50, 100, 150], [1, 2, 3]).mean == each_costs([50], [1]).mean == 50
 
 
-def test_few_failures_leave_much_open():
+def test_fewer_failures_give_a_wider_confidence_interval():
     halves = [
         each_costs([50.0 * n] * runs, [n] * runs).half for runs, n in ((1, 1), (1, 4), (4, 4), (20, 100))
     ]
@@ -102,7 +102,7 @@ def test_few_failures_leave_much_open():
     assert halves[0] > 500 and halves[1] > 50 and 0 < halves[3] < 2
 
 
-def test_an_interval_holds_the_true_value():
+def test_the_confidence_interval_contains_the_true_value():
     """Failures whose costs are distributed exponentially: some cost hardly anything, some a lot."""
     rng, held = Random(1), 0
     for _ in range(400):
@@ -112,12 +112,12 @@ def test_an_interval_holds_the_true_value():
     assert held > 370
 
 
-def test_the_time_that_is_left_stays_a_share():
+def test_the_effective_training_time_stays_between_zero_and_one():
     found = share_left(Spread(50.0, -1.0, 120.0), 100.0)
     assert (found.low, found.mean, found.high) == (0, 0.5, 1)
 
 
-def test_where_nothing_struck_a_failure_costs_what_a_restart_takes():
+def test_without_emulated_failures_each_is_assumed_to_cost_a_restart():
     quiet = History(DAY, 12, [], [], [], [])
     found = _answer(run(effective=0.999, history=quiet), run(1, effective=0.999, history=quiet))
     assert 0 < found.effective.low < found.effective.mean < 1

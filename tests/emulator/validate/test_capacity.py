@@ -50,7 +50,7 @@ def _mended(job, check):
 
 
 @pytest.mark.parametrize("path", sorted(JOBS.glob("*.yaml")), ids=lambda path: path.stem)
-def test_the_examples_fit(path):
+def test_the_example_jobs_fit_their_clusters(path):
     assert [check.name for check in capacity(read_job(path)) if not check.ok] == []
 
 
@@ -70,7 +70,7 @@ def test_the_examples_fit(path):
         (_but(layout__spare_hosts=1), spare_hosts),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_told_the_nearest_setting_that_does(job, check):
+def test_a_job_that_does_not_fit_gets_the_nearest_setting_that_does(job, check):
     assert not check(job).ok
     assert check(_mended(job, check)).ok, check(job).mend
 
@@ -85,11 +85,11 @@ def check_replicas(job):
     return _mended(job, gpu_memory).layout.replicas
 
 
-def test_too_little_memory_for_any_layout_is_said():
+def test_too_little_memory_for_any_layout_is_reported():
     assert "use more GPUs" in gpu_memory(_but(model__activations_gib=90)).mend
 
 
-def test_memory_is_what_a_mock_gpu_takes():
+def test_the_memory_estimate_equals_the_mock_gpus_use():
     """While one of four replicas fails and comes back."""
     settings = RunSettings(replicas=4, ranks_per_replica=2, steps=12, restart_seconds=60.0)
     schedule = Schedule(job=settings.shape(), faults=(Crash(rank=(2, 1), at=70.0),))

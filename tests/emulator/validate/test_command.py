@@ -46,7 +46,7 @@ def folder(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_it_leaves_a_report_figures_and_a_run_that_can_be_replayed(folder, capsys):
+def test_validate_writes_a_report_figures_and_a_replayable_run(folder, capsys):
     assert {path.name for path in (folder / "out").iterdir()} == {
         "report.html", "summary.json", "seed-0", "seeds"
     }  # fmt: skip
@@ -69,14 +69,14 @@ def _inline(tasks):
     return ((number, run_seed(*task)) for number, task in enumerate(tasks))
 
 
-def test_what_was_done_is_not_done_again(folder, capsys, monkeypatch):
+def test_finished_runs_are_reused_and_not_repeated(folder, capsys, monkeypatch):
     monkeypatch.setattr("fthsdp.validate.runs.run_seed", None)  # whoever calls it fails
     status, out, _ = _fthsdp(capsys, "validate", folder / "job.yaml", "--out", folder / "out", "-q")
     assert status == 0 and out.startswith("GO")
 
 
 @pytest.mark.slow
-def test_who_reads_only_a_part_gets_the_same_exit_status(folder):
+def test_a_closed_pipe_keeps_the_exit_status_and_a_full_disk_is_one_line(folder):
     """A pipe that nobody reads, and a full disk."""
     start = "from fthsdp.cli import main; main()"
     words = [sys.executable, "-c", start, "validate", "job.yaml", "--out", "out", "-q"]
@@ -90,7 +90,7 @@ def test_who_reads_only_a_part_gets_the_same_exit_status(folder):
     assert "cannot write to standard output: No space left on device; the answer is in" in found.stderr
 
 
-def test_what_is_kept_and_damaged_is_done_again(tmp_path, folder):
+def test_a_damaged_cached_run_is_repeated(tmp_path, folder):
     from fthsdp.validate.job_file import read_job
 
     task = Task(read_job(folder / "job.yaml"), 1)
@@ -108,13 +108,13 @@ def test_a_call_that_was_interrupted_in_its_first_run_can_be_repeated(tmp_path, 
     assert _fthsdp(capsys, "validate", tmp_path / "job.yaml", "--out", tmp_path / "out")[0] == 1
 
 
-def test_a_folder_that_cannot_be_made_is_known_before_the_first_run(tmp_path):
+def test_a_folder_that_cannot_be_made_is_reported_before_the_first_run(tmp_path):
     (tmp_path / "out").touch()
     with pytest.raises(FileExistsError):
         ResultCache(tmp_path / "out" / "seeds")
 
 
-def test_the_report_needs_nothing_from_outside(folder):
+def test_the_report_loads_no_external_resources(folder):
     text = (folder / "out/report.html").read_text()
     page = text[: text.index('<script type="application/json" id="figures">')]
     assert "default-src 'none'" in page and not re.search(r'(?:src|href)="', page)
@@ -148,7 +148,7 @@ def test_a_job_that_cannot_work_is_a_no_go_at_once(tmp_path, capsys, change, rea
         (["job.yaml", "--out", "."], "--out . is not empty and holds no earlier report; name a new"),
     ],
 )
-def test_bad_input_is_one_line(tmp_path, capsys, monkeypatch, words, said):
+def test_bad_input_gives_a_one_line_error(tmp_path, capsys, monkeypatch, words, said):
     monkeypatch.chdir(tmp_path)
     Path("job.yaml").write_text(JOB)
     Path("bad.yaml").write_text(JOB.replace("gpus", "gpu"))
@@ -156,7 +156,7 @@ def test_bad_input_is_one_line(tmp_path, capsys, monkeypatch, words, said):
     assert status == 2 and not out and err.startswith(f"fthsdp validate: {said}") and err.count("\n") == 1
 
 
-def test_a_cluster_gives_the_same_figures(folder, capsys):
+def test_a_ray_cluster_gives_the_same_figures(folder, capsys):
     pytest.importorskip("ray", reason="the extra ray is not installed")
     words = [
         "validate",
@@ -174,7 +174,7 @@ def test_a_cluster_gives_the_same_figures(folder, capsys):
 
 
 @pytest.mark.parametrize("name", ["report.html", "sweep.html", "summary.json", "seeds/a.csv", "seed-0/a.pt"])
-def test_a_folder_is_not_reused_for_the_name_of_a_file(tmp_path, capsys, monkeypatch, name):
+def test_an_output_folder_with_unrelated_files_is_refused(tmp_path, capsys, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     Path("job.yaml").write_text(JOB)
     mine = Path("out", name)

@@ -1,4 +1,4 @@
-"""Two ranks stand for a replica: what is lost at failures is the same as with all of them."""
+"""Tests that two ranks can represent a replica: failures cost the same time as with all ranks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _lost(settings, faults):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
-def test_two_ranks_lose_what_all_ranks_lose(seed):
+def test_two_representative_ranks_lose_the_same_time_as_all_ranks(seed):
     few = settings_of(JOB, seed)
     whole = msgspec.structs.replace(few, ranks_per_replica=JOB.ranks_per_replica, fold=False)
     drawn = faultinject.interruptions(shape_of(JOB), seed=seed, mtbf_seconds=mtbf_seconds(JOB))
@@ -56,10 +56,10 @@ def test_two_ranks_lose_what_all_ranks_lose(seed):
         (Hang(rank=(0, 5), at=1.0), {"rank": (0, 1)}),
     ],
 )
-def test_a_fault_moves_to_the_rank_that_stands_for_its_own(fault, place):
+def test_a_fault_is_moved_to_the_representative_of_its_rank(fault, place):
     found = moved(fault, RANKS)
     assert {name: getattr(found, name) for name in place} == place and found.at == fault.at
 
 
-def test_of_one_rank_there_is_no_other():
+def test_a_fault_stays_at_its_rank_in_a_replica_of_one_rank():
     assert moved(Crash(rank=(3, 0), at=1.0), 1).rank == (3, 0)

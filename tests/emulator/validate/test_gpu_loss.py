@@ -45,7 +45,7 @@ def lost_seconds(job, policy, spares, failures):
         ([broken(5, replica) for replica in range(7)], Policy(), 0, 12 * (DAY + AWAY_S)),  # min_replicas
     ],
 )
-def test_seconds_that_replicas_lose(failures, policy, spares, lost_s):
+def test_lost_seconds_match_the_expected_value_for_each_policy(failures, policy, spares, lost_s):
     assert lost_seconds(PAPER, policy, spares, failures) == pytest.approx(lost_s)
 
 
@@ -78,7 +78,7 @@ def test_an_emulated_run_agrees_with_the_model():
     assert ran.effective == pytest.approx(model * not_stalled, abs=0.01)
 
 
-def test_the_verdict_counts_what_shrunk_replicas_lose():
+def test_the_verdict_counts_the_throughput_that_shrunk_replicas_lose():
     runs = [run(n, 0.95 - share, lost={**run().lost, SHRUNK: share}) for n, share in enumerate((0.02, 0.04))]
     assert all(check.ok for check in capacity(SHRINKS))
     found = answer(SHRINKS, capacity(SHRINKS), runs, run())

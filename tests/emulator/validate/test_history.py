@@ -1,4 +1,4 @@
-"""What a run looked like, read off a log that is made up."""
+"""Tests the history of a run that is derived from a constructed log."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LOG = [
 ]
 
 
-def test_a_replica_goes_down_and_comes_back():
+def test_the_history_shows_a_replica_going_down_and_returning():
     history, stalls = watch(LOG, steps=5)
     assert [span for span in history.spans if span.replica == 1] == [
         Span(1, CATCHING_UP, 0.0, 2.0),
@@ -53,11 +53,11 @@ def test_spans_fill_the_time_of_each_replica():
         assert all(a.end == b.begin for a, b in pairwise(spans))
 
 
-def test_what_strikes_no_replica_is_told_too():
+def test_a_fault_that_strikes_no_replica_is_listed_too():
     away = ["fault", 5.0, {"kind": "crash", "building": 3, "cause": "building power"}]
     assert watch([*LOG[:5], away])[0].strikes == [Strike(5.0, -1, "building power")]
 
 
-def test_a_log_without_a_step():
+def test_a_log_without_a_step_has_no_stalls_and_no_effective_time():
     history, stalls = watch(LOG[:3])
     assert history.stalls == [] and stalls.effective == pytest.approx(0.0)

@@ -1,5 +1,4 @@
-"""A job file is read strictly: each mistake is one line that names the line of the file, the value and the
-mend."""
+"""Tests that each mistake in a job file gives one line with the line number, the value and the remedy."""
 
 from __future__ import annotations
 
@@ -53,12 +52,12 @@ def test_the_table_of_published_runs_is_what_the_program_prints():
     assert printed.stdout.count("\n") >= 7 and printed.stdout in (DOCS / "validate.md").read_text()
 
 
-def test_a_short_file_is_enough():
+def test_a_minimal_job_file_is_accepted():
     job = parse_job(SMALL)
     assert (job.ranks_per_replica, job.min_replicas, job.model.parameters) == (16, 2, 7e9)
 
 
-def test_json_is_yaml():
+def test_a_job_file_may_be_json():
     text = '{"cluster": {"gpus": 8}, "model": {"parameters": 1e9}, "layout": {"replicas": 2}}'
     assert parse_job(text).ranks_per_replica == 4
 
@@ -141,11 +140,11 @@ accept: {effective_training_time: 94%}
         ("failures: 18 min", 'failures "18 min" does not fit: write settings below it'),
     ],
 )
-def test_an_amount_that_does_not_fit_is_named_as_it_stands_there(wrong, said):
+def test_an_unsuitable_amount_is_quoted_as_written_in_the_error(wrong, said):
     assert said in _complaint(f"{SMALL}{wrong}\n")
 
 
-def test_recorded_failures_lie_beside_the_job_file(tmp_path):
+def test_a_failure_trace_is_found_beside_the_job_file(tmp_path):
     (tmp_path / "job.yaml").write_text(SMALL + "failures: {trace: seen.csv}\n")
     (tmp_path / "seen.csv").write_text("time,host,cause\n0,a,fan\n600,b,reboot\n1200,a,fan\n")
     job = read_job(tmp_path / "job.yaml")
@@ -157,7 +156,7 @@ def test_recorded_failures_lie_beside_the_job_file(tmp_path):
         read_job(tmp_path / "job.yaml")
 
 
-def test_what_is_no_file_is_told(tmp_path):
+def test_a_path_that_is_not_a_readable_file_is_reported(tmp_path):
     for path, said in ((tmp_path, "is a directory"), (tmp_path / "x.yaml", "no such file")):
         with pytest.raises(ConfigError, match=said):
             read_job(path)
@@ -177,10 +176,10 @@ def test_what_is_no_file_is_told(tmp_path):
         ("failures: {mtbf: 1e999 min}", "inf does not fit"),
     ],
 )
-def test_an_amount_must_suit_its_key(added, said):
+def test_an_amounts_unit_must_suit_its_key(added, said):
     assert said in _complaint(SMALL + added)
 
 
 @pytest.mark.parametrize("text", ["30m", "30 min", "0.5 h"])
-def test_a_key_that_begins_with_its_unit_takes_that_kind(text):
+def test_a_key_that_begins_with_its_unit_accepts_amounts_of_that_kind(text):
     assert parse_job(f"{SMALL}checkpoints: {{minutes_between: {text}}}").checkpoints.minutes_between == 30

@@ -51,7 +51,7 @@ def _page():
     return page(_answer(), GOOD[0].history, GOOD[0].lanes, "fthsdp validate paper.yaml")
 
 
-def test_its_figures_are_the_summarys():
+def test_the_reports_figures_equal_those_of_the_summary():
     texts = _Texts(_page()).found
     summary = json.loads(texts["summary"])
     assert summary == json.loads(msgspec.json.encode(_answer()))

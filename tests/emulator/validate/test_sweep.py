@@ -1,4 +1,5 @@
-"""Every combination of settings is judged, and the best of those that a person can choose is named."""
+"""Tests that a sweep judges every combination of settings, and names the best among those that a user can
+choose."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ def _swept(job=PAPER, axes=SWEEP, effective=lambda job: 0.9 + job.layout.replica
         ("runtime.catch_up=tap, zeros", "runtime.catch_up", ("tap", "zeros")),
     ],
 )
-def test_a_setting_is_found_by_its_name_or_its_beginning(text, place, values):
+def test_a_setting_is_found_by_its_name_or_a_prefix(text, place, values):
     assert axis(PAPER, text) == (place, values)
 
 
@@ -47,32 +48,32 @@ def test_a_setting_is_found_by_its_name_or_its_beginning(text, place, values):
         ("replicsa=3", "--vary replicsa is no setting; did you mean replicas?"),
     ],
 )
-def test_a_mistake_is_one_line(text, said):
+def test_a_mistake_in_a_sweep_gives_a_one_line_error(text, said):
     with pytest.raises(ConfigError) as raised:
         axis(PAPER, text)
     assert str(raised.value).startswith(said)
 
 
-def test_the_best_is_chosen_over_all_failures():
+def test_the_best_setting_is_chosen_over_all_failure_rates():
     swept = _swept()
     assert len(swept.points) == 6 and swept.best == {"layout.replicas": 12}
     assert best_of(swept) == "12 replicas"
 
 
-def test_what_does_not_fit_is_not_run_and_not_the_best():
+def test_a_combination_that_does_not_fit_is_neither_run_nor_best():
     job = changed(PAPER, "cluster.hbm_gib", 46.5)  # enough for 4 and 8 replicas
     swept = _swept(job)
     fits = {point.values[0]: point.answer.effective is not None for point in swept.points}
     assert fits == {4: True, 8: True, 12: False} and swept.best == {"layout.replicas": 8}
 
 
-def test_where_nothing_fits_there_is_no_best():
+def test_there_is_no_best_setting_if_none_fits():
     swept = _swept(changed(PAPER, "cluster.hbm_gib", 20.0))
     assert swept.best is None and best_of(swept) == ""
     assert "No combination is sound" in page(swept, "fthsdp sweep")
 
 
-def test_failures_alone_are_no_choice():
+def test_varying_only_failure_settings_names_no_best_setting():
     assert best_of(_swept(axes=SWEEP[1:])) == "sound"
 
 
@@ -84,7 +85,7 @@ def test_the_page_has_a_curve_for_each_rate_of_failures():
     assert all(len(curve["y"]) == 3 for curve in curves)
 
 
-def test_the_command(tmp_path, capsys):
+def test_the_sweep_command_writes_its_page_and_needs_something_to_vary(tmp_path, capsys):
     """Nothing is emulated, since nothing fits: then it is quick."""
     (tmp_path / "job.yaml").write_text(
         "{cluster: {gpus: 8, hbm_gib: 9}, model: {parameters: 1e9}, layout: {replicas: 2}}"

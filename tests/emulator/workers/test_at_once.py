@@ -1,4 +1,5 @@
-"""Two faults at one instant, or one shortly after the other: who runs what changes nothing then either."""
+"""Tests that two simultaneous or nearly simultaneous faults give the same trace with any number of
+workers."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ def same(*drawn: Any, workers: int = 2) -> None:
     ],
     ids=lambda pair: " ".join(type(fault).__name__ for fault in pair),
 )
-def test_pairs_of_which_the_trace_once_depended_on_the_workers(pair: Any) -> None:
+def test_known_problematic_fault_pairs_give_the_same_trace_with_any_workers(pair: Any) -> None:
     same(*pair)
 
 
@@ -49,7 +50,9 @@ def at(fault: Any, seconds: float) -> Any:
 @pytest.mark.slow
 @settings(max_examples=8, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(faults(SHAPE), faults(SHAPE), st.sampled_from([0.0, 0.0005, 0.001, 0.02, 0.05, 0.051, 0.3]))
-def test_two_faults_close_together(first: Any, second: Any, later: float) -> None:
+def test_two_faults_close_together_give_the_same_trace_with_any_workers(
+    first: Any, second: Any, later: float
+) -> None:
     pair = at(first, AT), at(second, AT + later)
     note(pair)
     same(*pair)

@@ -1,4 +1,4 @@
-"""Who runs which positions, and how soon that can be felt elsewhere."""
+"""Tests how ring positions are divided among workers, and how soon one worker can affect another."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_every_position_is_run_once_and_every_worker_runs_some(job):
 
 
 @given(JOBS)
-def test_a_position_is_torn_when_another_worker_has_children_of_it(job):
+def test_a_position_is_marked_torn_when_another_worker_runs_its_children(job):
     ranks, fan_out, workers = job
     parted = split(ranks, fan_out, workers)
     edges = [(position, parent(position, fan_out)) for position in range(1, ranks)]
@@ -50,7 +50,7 @@ def test_more_workers_than_positions_are_refused(workers):
 
 
 @given(JOBS.filter(lambda j: j[2] > 1))
-def test_distances_are_shortest_ways_to_another_worker(job):
+def test_distances_are_shortest_paths_to_another_worker(job):
     ranks, fan_out, workers = job
     network = Network(3, ranks, NetworkConfig(buildings=2))
     parted = split(ranks, fan_out, workers)

@@ -38,7 +38,7 @@ CLEAN = {
 
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.parametrize("name", CLEAN)
-def test_a_clean_run_is_the_same(name, workers):
+def test_a_run_without_faults_gives_the_same_trace_with_several_workers(name, workers):
     job = RunSettings(**{"replicas": 3, "ranks_per_replica": 9, "steps": 5, **CLEAN[name]})
     found, crew = run_in(job, Schedule, workers)
     assert found == one(job, Schedule)
@@ -57,7 +57,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_is_the_same(name):
+def test_a_single_fault_gives_the_same_trace_with_several_workers(name):
     job = RunSettings(replicas=3, ranks_per_replica=10, steps=30, fan_out=3, max_virtual_hours=1.0)
 
     def faults() -> Schedule:
@@ -68,7 +68,7 @@ def test_a_fault_is_the_same(name):
         assert run_in(job, faults, workers)[0] == expected
 
 
-def test_workers_come_through_a_ring_together():
+def test_workers_need_few_windows_to_pass_through_a_ring_all_reduce():
     """However many times of arrival it has: chunks of two sizes for each step of a ring of eleven."""
     job = RunSettings(ranks_per_replica=70, steps=3, fan_out=8)
     crash = '{"schema": 1, "faults": [{"kind": "crash", "rank": [3, 17], "step": 1, "phase": "ftar"}]}'
@@ -76,7 +76,7 @@ def test_workers_come_through_a_ring_together():
     assert crew[0].windows.windows < 300
 
 
-def test_faults_out_of_the_table_are_the_same():
+def test_faults_from_the_table_give_the_same_trace_with_several_workers():
     job = RunSettings(
         replicas=4, ranks_per_replica=12, steps=40, faults="table", mtbf_minutes=2.0, jitter=0.05, fan_out=4
     )
@@ -89,7 +89,7 @@ SHAPE = JobShape(replicas=3, ranks_per_replica=8, min_replicas=2)
 
 @settings(max_examples=12, deadline=None, suppress_health_check=list(HealthCheck))
 @given(schedules(SHAPE, max_faults=4), st.integers(2, 4), st.sampled_from([2, 32]))
-def test_drawn_schedules_are_the_same(schedule, workers, fan_out):
+def test_drawn_schedules_give_the_same_trace_with_several_workers(schedule, workers, fan_out):
     job = RunSettings(
         replicas=3, ranks_per_replica=8, steps=12, min_replicas=2, fan_out=fan_out, max_virtual_hours=0.5
     )

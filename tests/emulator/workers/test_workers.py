@@ -108,18 +108,18 @@ def test_torchrun_starts_workers_that_do_not_share_a_folder(tmp_path):
 # -- what goes wrong --------------------------------------------------------------------------------
 
 
-def test_more_workers_than_positions(tmp_path):
+def test_more_workers_than_positions_are_refused(tmp_path):
     done = run(command("--ranks-per-replica", "4", "--workers", "5", "--run-dir", str(tmp_path / "run")))
     assert done.returncode == 2 and "workers is 5: it must be 1 to ranks_per_replica, 4" in done.stderr
 
 
-def test_folding_needs_no_workers(tmp_path):
+def test_folding_with_several_workers_is_refused(tmp_path):
     done = run(command("--fold", "--workers", "2", "--run-dir", str(tmp_path / "run")))
     assert done.returncode == 2 and "lower workers from 2 to 1" in done.stderr
 
 
 @pytest.mark.slow
-def test_a_port_that_is_taken(tmp_path):
+def test_a_port_in_use_is_reported(tmp_path):
     with closing(socket.socket()) as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -141,14 +141,14 @@ def worker(tmp_path: Path, rank: int, workers: int, port: int, **settings: objec
 
 
 @pytest.mark.slow
-def test_a_worker_that_never_comes(tmp_path):
+def test_a_worker_that_never_starts_is_reported(tmp_path):
     done = run(worker(tmp_path, 0, 3, free_port(), worker_timeout=2))
     assert done.returncode == 2
     assert "of 3 workers 1, 2 did not come within 2 s" in done.stderr and "Traceback" not in done.stderr
 
 
 @pytest.mark.slow
-def test_a_first_worker_that_never_comes(tmp_path):
+def test_a_first_worker_that_never_starts_is_reported(tmp_path):
     port = free_port()
     done = run(worker(tmp_path, 1, 2, port, worker_timeout=2))
     assert done.returncode == 2
@@ -156,7 +156,7 @@ def test_a_first_worker_that_never_comes(tmp_path):
 
 
 @pytest.mark.slow
-def test_workers_that_were_told_different_things(tmp_path):
+def test_workers_with_different_settings_are_refused(tmp_path):
     port = free_port()
     other = subprocess.Popen(
         worker(tmp_path, 1, 2, port, steps=6), env=ENV, stderr=subprocess.PIPE, text=True
@@ -168,7 +168,7 @@ def test_workers_that_were_told_different_things(tmp_path):
 
 
 @pytest.mark.slow
-def test_workers_of_different_releases(tmp_path):
+def test_workers_of_different_releases_are_refused(tmp_path):
     port = free_port()
     changed = "import emulator.workers.crew as crew; crew.release = lambda: '0.0.7'; "
     code = changed + "from emulator.worker import main; main()"
@@ -182,7 +182,7 @@ def test_workers_of_different_releases(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_worker_without_torchrun():
+def test_a_worker_started_without_torchrun_is_refused():
     bare = {key: value for key, value in ENV.items() if key not in ("RANK", "WORLD_SIZE")}
     line = [sys.executable, "-m", "emulator.worker", "job.toml"]
     done = subprocess.run(line, env=bare, capture_output=True, text=True, timeout=LONG_S)
@@ -235,7 +235,7 @@ def child(pid: int, word: str) -> psutil.Process:
 
 
 @pytest.mark.slow
-def test_a_first_worker_that_is_killed_leaves_nobody(tmp_path):
+def test_killing_the_first_worker_leaves_no_process_behind(tmp_path):
     env = {**ENV, "FTHSDP_MARK": str(time.monotonic_ns())}
     with subprocess.Popen(endless(tmp_path / "run", 2), env=env, stderr=subprocess.DEVNULL) as first:
         under_way(tmp_path / "run")
@@ -246,7 +246,7 @@ def test_a_first_worker_that_is_killed_leaves_nobody(tmp_path):
 
 @pytest.mark.parametrize("most", [12, 20, 28])
 @pytest.mark.parametrize("clock", ["virtual", "wall"])
-def test_too_few_file_descriptors(tmp_path, most, clock):
+def test_too_few_file_descriptors_are_reported(tmp_path, most, clock):
     """Wherever they would run out: nothing is begun, for gloo ends the process when it cannot accept."""
 
     def few() -> None:
@@ -285,7 +285,7 @@ def test_a_worker_that_has_too_few_file_descriptors_says_so_at_once(tmp_path):
 
 
 @pytest.mark.slow
-def test_ctrl_c_keeps_what_there_is(tmp_path):
+def test_ctrl_c_saves_the_partial_run(tmp_path):
     env = {**ENV, "FTHSDP_MARK": str(time.monotonic_ns())}
     folder = tmp_path / "run"
     line = endless(folder, 2)
