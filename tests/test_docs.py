@@ -64,7 +64,7 @@ def _every(find):
     return [pytest.param(page, what, id=f"{_id(page)}: {what}") for page in PAGES for what in find(page)]
 
 
-def test_every_page_is_looked_at():
+def test_every_documentation_page_is_checked():
     found = {_id(page) for page in PAGES}
     assert {
         f"docs/protocol/{name}.md" for name in "consensus step ftar catch-up session data".split()
@@ -73,7 +73,7 @@ def test_every_page_is_looked_at():
 
 
 @pytest.mark.parametrize("page", PAGES, ids=_id)
-def test_what_is_made_from_code_is_up_to_date(page):
+def test_generated_documentation_is_up_to_date(page):
     assert DIAGRAMS["renewed"](_text(page)) == _text(page), "run: python docs/diagrams.py"
 
 
@@ -89,7 +89,7 @@ def test_an_undocumented_variable_is_reported_with_the_remedy(monkeypatch):
 
 
 @pytest.mark.slow
-def test_what_a_worked_example_prints_is_what_it_prints_today():
+def test_worked_examples_show_their_current_output():
     """The short one: where its trace has changed, those of the longer ones have, too."""
     text = _text(ROOT / "docs/emulate.md")
     (block,) = [b for b in DIAGRAMS["BLOCK"].finditer(text) if b["kind"] == "run"]
@@ -124,7 +124,7 @@ def test_a_diagram_has_every_state_and_move_of_its_table():
 
 
 @pytest.mark.parametrize("file", ["run", "share", "session", "shard"])
-def test_the_table_in_a_docstring_tells_no_move_that_the_machine_does_not_know(file):
+def test_a_docstrings_state_table_has_no_transition_that_the_code_lacks(file):
     module = DIAGRAMS["load"](f"ftruntime/protocol/{file}.py")
     moves = {(edge.source, edge.target) for edge in DIAGRAMS["_edges"](module.MOVES, {})}
     told = {(a, b) for a, b in DIAGRAMS["said"](module) if a != "any" and a != b}
@@ -145,7 +145,7 @@ def _anchors(page):
 
 
 @pytest.mark.parametrize("page, link", _every(_links))
-def test_relative_links_lead_somewhere(page, link):
+def test_relative_links_resolve(page, link):
     path, _, anchor = link.partition("#")
     target = (page.parent / path).resolve() if path else page
     assert target.exists() and target.is_relative_to(ROOT)
@@ -207,7 +207,7 @@ def _parse(words):
 
 
 @pytest.mark.parametrize("page, command", _every(_commands))
-def test_commands_parse(page, command):
+def test_documented_commands_parse(page, command):
     _parse(shlex.split(command, comments=True)[1:])
 
 
@@ -260,7 +260,7 @@ def test_the_settings_file_of_the_page_can_be_read(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_first_job_of_the_readme_ends_well(tmp_path, capsys):
+def test_the_first_job_of_the_readme_succeeds(tmp_path, capsys):
     """Its calm phases are too short to sample resources in, which is no failure."""
     (command,) = [each for each in _commands(ROOT / "README.md") if " emulate " in each]
     with pytest.raises(SystemExit) as ended:

@@ -30,19 +30,19 @@ NO_FAULTS = Bounds(crashes=0, lost_answers=0, timers=0, rounds=1)
 CRASH = Bounds(crashes=1, lost_answers=0, timers=0, rounds=0)
 
 
-def test_a_fault_free_round_in_every_order_is_clean():
+def test_a_fault_free_round_has_no_violation_in_any_event_order():
     report = explore(NO_FAULTS)
     assert report.violation is None, report.text()
     assert report.complete and report.states > 1000 and report.beyond > 0
 
 
-def test_one_crash_at_any_moment_is_clean():
+def test_one_crash_at_any_moment_causes_no_violation():
     report = explore(CRASH)
     assert report.violation is None, report.text()
     assert report.complete and report.at_rest > 0 and report.continued >= report.at_rest
 
 
-def test_a_lost_answer_at_any_moment_is_clean():
+def test_a_lost_answer_at_any_moment_causes_no_violation():
     report = explore(Bounds(crashes=0, lost_answers=1, timers=0, rounds=0))
     assert report.violation is None, report.text()
     assert report.complete

@@ -16,7 +16,7 @@ def bounds(**more):
     return Bounds(**{**NOTHING, **more})
 
 
-def test_an_early_close_in_every_order_is_clean():
+def test_an_early_close_causes_no_violation_in_any_event_order():
     report = explore(bounds(closes=1, rounds=0))
     assert report.violation is None, report.text()
     assert report.complete and report.beyond > 0

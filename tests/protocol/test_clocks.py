@@ -51,7 +51,7 @@ def test_a_ring_probes_after_one_timeout_although_the_clock_went_back():
     assert [e for e in out if isinstance(e, Send) and isinstance(e.message, Probe)]
 
 
-def test_a_late_ring_accuses_although_the_clock_went_back():
+def test_a_timed_out_ring_accuses_its_neighbour_although_the_clock_went_back():
     late, out = ring(), []
     late.start(3600.0, out)
     late.bucket_ready(0, 3600.0, out)

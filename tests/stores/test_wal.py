@@ -49,7 +49,7 @@ def test_any_pages_of_the_last_record_may_be_missing(tmp_path):
         assert path.read_bytes() == content
 
 
-def test_a_file_of_which_only_the_length_was_written_is_a_new_log(tmp_path):
+def test_a_preallocated_file_without_content_counts_as_a_new_log(tmp_path):
     assert _replayed(tmp_path / "log", bytes(8)) == []
 
 

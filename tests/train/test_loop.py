@@ -192,7 +192,7 @@ def test_a_checkpoint_contains_the_whole_training_state(optimizers, tmp_path, mo
 
 
 @pytest.mark.slow
-def test_master_weights_begin_as_their_parameters():
+def test_master_weights_are_initialized_from_their_parameters():
     model, plain = network(), network()
     train(model, Master(model.parameters()))
     train(plain, torch.optim.SGD(plain.parameters(), lr=0.1))
