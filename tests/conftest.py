@@ -1,4 +1,5 @@
-"""Settings of every test: hypothesis keeps no time, as a busy machine has none; kernels are interpreted."""
+"""Settings for all tests: Hypothesis has no deadlines, since the machine may be busy, and kernels are
+interpreted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Places for checkpoints that are broken in one way each, and the tests that must notice. Run by
+"""Checkpoint stores that are each broken in one way, and the tests that must notice. Run by
 test_broken.py."""
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""A consensus store in this very process, for tests of the suite: good as it is, and easily broken."""
+"""An in-process consensus store for testing the conformance suite. It is correct, and subclasses can break
+it."""
 
 from __future__ import annotations
 

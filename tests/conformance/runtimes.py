@@ -1,4 +1,4 @@
-"""Jobs of this runtime and of torchft as the conformance suite wants them."""
+"""Adapters that present jobs of this runtime and of torchft to the conformance suite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small job for the tests of this folder: a source that tells what was read, and its plans."""
+"""A small job for the data tests: a sample source that records its reads, and plans for it."""
 
 from __future__ import annotations
 

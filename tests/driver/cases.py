@@ -1,4 +1,4 @@
-"""Who may die where: each role with the fault points that it comes to, in jobs of real processes."""
+"""Lists the fault points that each role reaches in a job of real processes, where tests may kill it."""
 
 from __future__ import annotations
 

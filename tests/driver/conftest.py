@@ -1,4 +1,4 @@
-"""A job of real processes, as most tests here want it."""
+"""Fixtures for the job of real processes that most driver tests use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who serves the store of a cluster of real processes, and what the store knows of the job's past."""
+"""Serves the store for a test job of real processes, and reads the job's history from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A network of its own for the processes of one test, in which nftables can cut who from whom.
+"""A private network for the processes of one test, in which nftables can cut chosen links.
 
 The thread that runs the test moves into a fresh namespace, and so do the processes that it starts. Replicas
 have addresses of their own on its loopback, so that a rule can name them.

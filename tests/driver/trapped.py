@@ -1,4 +1,4 @@
-"""A driver that dies, or stops, at a named fault point: where a trap is laid for it.
+"""A driver that dies or stops when it reaches a fault point at which the test has set a trap.
 
 The points are those of ``faultinject.points``, recognised as the emulator does it. Traps are files in a
 folder that the test and its processes share: also a process that is to come finds its own.

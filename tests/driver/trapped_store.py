@@ -1,4 +1,4 @@
-"""The embedded store, in a process that dies where a trap is laid for it.
+"""Runs the embedded store in a process that dies at a point which the test chooses.
 
 ``python -m tests.driver.trapped_store`` takes the arguments of ``ftruntime.stores.serve``; traps lie beside
 the store's folder. There are three moments in which to die: the store has carried a request out and written

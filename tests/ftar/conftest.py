@@ -1,4 +1,4 @@
-"""Kernels are interpreted here (tests/conftest.py), and are not there without Triton."""
+"""Test settings for FTAR. Its kernels are interpreted (tests/conftest.py), and need Triton."""
 
 import importlib.util
 import os

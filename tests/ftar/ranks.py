@@ -1,4 +1,4 @@
-"""Ranks as processes, each a member of a ring, and what they say."""
+"""Starts the members of a ring as processes, and collects their reports."""
 
 import functools
 import json

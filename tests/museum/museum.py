@@ -1,4 +1,4 @@
-"""How exhibits behave when their safeguards are taken out."""
+"""Replays the museum's schedules with their safeguards removed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small builders of heads, plans and records, made by hand: what the code under test makes is not used here.
+"""Builds heads, plans and records for tests directly, without the code under test.
 
 A state has the name ``L<step>`` after step 0, so a failing test reads as a story. Every replica
 contributes to every step unless said otherwise: stream r of replica r is ``step * SAMPLES`` far.

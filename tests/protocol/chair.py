@@ -1,4 +1,4 @@
-"""A leader without ranks and without a store: the test plays both, by hand-made heads and answers."""
+"""A harness for one leader. The test plays its ranks and the store, with constructed heads and answers."""
 
 from __future__ import annotations
 

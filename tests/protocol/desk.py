@@ -1,4 +1,4 @@
-"""The session of replica 1 at a desk: the test is the store."""
+"""A harness for the store session of replica 1, in which the test plays the store."""
 
 from __future__ import annotations
 

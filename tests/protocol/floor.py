@@ -1,4 +1,4 @@
-"""Ranks on a floor: members without leaders, FIFO links, and a data plane that moves nothing but numbers."""
+"""A harness for ranks without leaders, with FIFO links and a data plane that moves only numbers."""
 
 from __future__ import annotations
 

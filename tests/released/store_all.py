@@ -1,4 +1,4 @@
-"""Has a release write one of everything that it stores, small, and notes what it says of it itself.
+"""Makes a release write a small example of each stored format, and records what it reports about them.
 
 ``stored.tar.xz`` and ``stored.json`` were made by the first release, with its sources on the path::
 

@@ -1,4 +1,5 @@
-"""The job of which files are stored: a small model, two replicas of two ranks, one of which dies once.
+"""The training script of the job that release 033fc3d stored: two replicas of two ranks, one of which dies
+once.
 
 It uses what the documentation of the first release tells users to, and nothing else, so any release runs it.
 """

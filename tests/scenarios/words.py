@@ -1,4 +1,4 @@
-"""The words in which a scenario tells what happens. Lineages get names: L3 is the first seen at step 3."""
+"""Formats events for the output of scenarios. Lineages get short names: L3 is the first seen at step 3."""
 
 from __future__ import annotations
 

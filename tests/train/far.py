@@ -1,4 +1,4 @@
-"""A training script as it is on a GPU, where there is none: ``python -m tests.train.far SCRIPT ARGUMENTS``.
+"""Runs a training script on the GPU code path without a GPU: ``python -m tests.train.far SCRIPT ARGUMENTS``.
 
 The host's memory counts as a device's, with streams and events that are always through. So all of
 ``OnDevice`` runs, and whatever the runtime does otherwise where it cannot look into gradients and states.

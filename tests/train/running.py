@@ -1,4 +1,4 @@
-"""Examples that run as a person runs them: what they say, which process is which rank, what they end with."""
+"""Runs the examples as a user would, and tracks their output, their ranks' processes and their results."""
 
 from __future__ import annotations
 

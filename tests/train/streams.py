@@ -1,4 +1,4 @@
-"""Streams of a GPU that is not there, and torch's own detector of races watching what runs on them.
+"""Simulated GPU streams, with torch's race detector watching the work that runs on them.
 
 Work is done at once, on the processor. Whether it would be right on a GPU, where streams run side by side, is
 worked out from the events alone: an access to memory that no event orders after an earlier one is a race.

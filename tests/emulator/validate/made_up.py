@@ -1,4 +1,4 @@
-"""A job and its runs, made up: a day with a failure every 18 minutes, as published."""
+"""A constructed job and its runs: one day with a failure every 18 minutes, the published rate."""
 
 from __future__ import annotations
 
