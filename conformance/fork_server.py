@@ -26,13 +26,17 @@ START: Final = "import sys; from conformance.fork_server import serve; serve(int
 
 
 class Fork(NamedTuple):
-    """A child that calls ``main`` with a descriptor. The server first imports the modules ``preload``."""
+    """A child that calls ``main`` with a descriptor.
+
+    The server first imports the modules ``preload``, and then calls ``prepare``.
+    """
 
     main: Callable[[int], None]
     environment: dict[str, str]
     folder: str
     path: list[str]
     preload: Sequence[str]
+    prepare: Callable[[], object] | None = None
 
 
 class ForkServer:
@@ -52,6 +56,12 @@ class ForkServer:
     @property
     def lives(self) -> bool:
         return not self._connection.closed and self._process.poll() is None
+
+    def close(self) -> None:
+        """End the server and its children."""
+        self._connection.close()
+        self._process.kill()
+        self._process.wait()
 
     def fork(self, request: Fork, descriptor: int, output: int) -> int:
         """The pid of a new child that prints to ``output``."""
@@ -120,6 +130,8 @@ def _fork(connection: Connection, request: Fork) -> int:
     descriptor, output = recv_handle(connection), recv_handle(connection)
     for module in request.preload:
         importlib.import_module(module)
+    if request.prepare is not None:
+        request.prepare()
     gc.freeze()
     if pid := os.fork():
         os.close(descriptor)

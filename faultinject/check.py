@@ -6,7 +6,7 @@ Used for what a file says and for what a program built, so both are refused in t
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -14,8 +14,9 @@ from .errors import ScheduleError, choose, shown
 from .fields import FIELDS
 from .points import POINTS
 from .shape import JobShape
-from .vocabulary import AnyFault, Fault, Group, Link, kind_of
+from .vocabulary import Fault, Group, Link, kind_of
 
+Kind = TypeVar("Kind", bound=Fault)
 _FIELD_AT_FAULT = re.compile(r" - at `\$\.(\w+)")  # the path that msgspec puts at the end
 
 
@@ -24,7 +25,7 @@ def misfit(place: str, name: str, value: Any) -> ScheduleError:
     return ScheduleError(f"{place}.{name}: {shown(value)} does not fit; write {FIELDS[name].write}")
 
 
-def typed(raw: dict[str, Any], cls: type[AnyFault], place: str) -> AnyFault:
+def typed(raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
     """A fault from its fields, of which none is missing or unknown. Raises ScheduleError for a wrong type.
 
     msgspec says where a type is wrong, and the table of fields says what to write there.
@@ -37,7 +38,7 @@ def typed(raw: dict[str, Any], cls: type[AnyFault], place: str) -> AnyFault:
         raise misfit(place, where[1], raw[where[1]]) from None
 
 
-def check_fault(fault: AnyFault, place: str, shape: JobShape | None) -> None:
+def check_fault(fault: Fault, place: str, shape: JobShape | None) -> None:
     """Raises ScheduleError for the first thing wrong with a fault; ``place`` is ``faults[3]``, say.
 
     Without a shape the targets are only known to be 0 or more.

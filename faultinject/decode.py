@@ -5,24 +5,29 @@ Names are judged here, so that a slip of the pen gets an answer; types and value
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
-from .check import typed
+from .check import Kind, typed
 from .errors import ScheduleError, choose, shown
 from .fields import FIELDS
 from .shape import JobShape
-from .vocabulary import KINDS, AnyFault
+from .vocabulary import JOB_KINDS, KINDS, AnyFault
 
 
 def decode_fault(raw: Any, place: str) -> AnyFault:
-    """One fault of known kind with its own fields, all of the right type. Raises ScheduleError."""
+    """Decode one fault of a kind that the emulator has. Raises ScheduleError."""
+    return decode_of_kinds(raw, place, KINDS)
+
+
+def decode_of_kinds(raw: Any, place: str, kinds: Mapping[str, type[Kind]]) -> Kind:
+    """Decode one fault of one of ``kinds``, and check its fields' names and types. Raises ScheduleError."""
     if not isinstance(raw, dict):
         write = 'write an object, as {"kind": "crash", ...}'
         raise ScheduleError(f"{place}: {shown(raw)} is not a fault; {write}")
-    cls = _class_of(raw, place)
+    cls = _class_of(raw, place, kinds)
     fields = msgspec.structs.fields(cls)
     refuse_unknown(raw, ["kind", *(field.name for field in fields)], f"{place}.", f"a field of {raw['kind']}")
     for field in fields:
@@ -56,11 +61,14 @@ def refuse_unknown(names: Iterable[str], known: Iterable[str], before: str, what
             raise ScheduleError(f"{place}: {shown(name)} is not {what}; {choose(name, known)}")
 
 
-def _class_of(raw: dict[str, Any], place: str) -> type[AnyFault]:
+def _class_of(raw: dict[str, Any], place: str, kinds: Mapping[str, type[Kind]]) -> type[Kind]:
     if "kind" not in raw:
-        raise ScheduleError(f"{place}.kind: missing; {choose('', KINDS)}")
+        raise ScheduleError(f"{place}.kind: missing; {choose('', kinds)}")
     kind = raw["kind"]
-    if not isinstance(kind, str) or kind not in KINDS:
-        remedy = choose(str(kind), KINDS)
+    if isinstance(kind, str) and kind not in kinds and kind in KINDS | JOB_KINDS:
+        command = "crashtest" if kind in JOB_KINDS else "emulate"
+        raise ScheduleError(f"{place}.kind: {kind} cannot be injected here; give it to fthsdp {command}")
+    if not isinstance(kind, str) or kind not in kinds:
+        remedy = choose(str(kind), kinds)
         raise ScheduleError(f"{place}.kind: {shown(kind)} is not a kind of fault; {remedy}")
-    return KINDS[kind]
+    return kinds[kind]

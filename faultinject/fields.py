@@ -86,6 +86,7 @@ FIELDS: dict[str, Field] = {
     "share": Field("a share of the messages, above 0 and at most 1, as 0.01", _share),
     "probability": Field("a number above 0 and at most 1, as 0.1", _share),
     "damage": Field("torn, truncated or missing", _any),
+    "folder": Field("same, moved, checkpoints_only or begin_with", _any),
     "duration": _SECONDS,
     "delay": _SECONDS,
     "seconds": _SECONDS,

@@ -18,7 +18,10 @@ from ftruntime.launch.local_ranks import check_script
 from ftruntime.protocol.errors import ConfigError
 
 # Slow to import, and the same for every rank.
-SHARED = set("torch torchvision torchtitan transformers datasets accelerate peft fthsdp ftruntime".split())
+SHARED = {
+    *"torch torchvision torchtitan transformers datasets accelerate peft fthsdp ftruntime".split(),
+    *"lightning pytorch_lightning diffusers timm".split(),
+}
 
 
 def check_command(command: Sequence[str]) -> None:

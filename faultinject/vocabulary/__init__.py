@@ -18,7 +18,17 @@ from .devices import (
     Slow,
     UncorrectableEcc,
 )
-from .kinds import KINDS, AnyFault, kind_of
+from .job import (
+    AllReplicasCrash,
+    CheckpointUnreadable,
+    DiskSlow,
+    Evaluation,
+    JobKilled,
+    LauncherKilled,
+    Notice,
+    SecondSubmission,
+)
+from .kinds import JOB_KINDS, KINDS, AnyFault, JobFault, kind_of
 from .network import (
     BandwidthLoss,
     LinkFlap,
@@ -62,10 +72,13 @@ from .transfer import (
 )
 
 __all__ = [
+    "JOB_KINDS",
     "KINDS",
+    "AllReplicasCrash",
     "AnyFault",
     "BandwidthLoss",
     "CheckpointDamaged",
+    "CheckpointUnreadable",
     "ClockJump",
     "ClockSkew",
     "ConfigChanged",
@@ -76,9 +89,11 @@ __all__ = [
     "CorruptRange",
     "Crash",
     "DiskFull",
+    "DiskSlow",
     "DonorLost",
     "DonorSlow",
     "Drain",
+    "Evaluation",
     "Fault",
     "GpuBroken",
     "GpuLost",
@@ -87,9 +102,12 @@ __all__ = [
     "Hang",
     "HangAtStart",
     "InfGradient",
+    "JobFault",
+    "JobKilled",
     "LauncherDelay",
     "LauncherDown",
     "LauncherEarly",
+    "LauncherKilled",
     "LauncherTwice",
     "Link",
     "LinkFlap",
@@ -102,6 +120,7 @@ __all__ = [
     "MessageLoss",
     "MessageReorder",
     "NanGradient",
+    "Notice",
     "OutOfMemory",
     "Partition",
     "Party",
@@ -110,6 +129,7 @@ __all__ = [
     "ReplicaLostForEver",
     "ScaleDown",
     "ScaleUp",
+    "SecondSubmission",
     "Slow",
     "StoreAway",
     "StoreEmpty",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TypeAlias, get_args
 
 from . import devices as d
+from . import job as j
 from . import network as n
 from . import operation as o
 from . import processes as p
@@ -74,3 +75,16 @@ def kind_of(fault: Fault) -> str:
 KINDS: dict[str, type[AnyFault]] = {
     str(cls.__struct_config__.tag): cls for cls in get_args(AnyFault)
 }  # in the order above
+
+JobFault: TypeAlias = (
+    j.AllReplicasCrash
+    | j.LauncherKilled
+    | j.JobKilled
+    | j.Notice
+    | j.SecondSubmission
+    | j.CheckpointUnreadable
+    | j.DiskSlow
+    | j.Evaluation
+)
+# The kinds that need a real job. The emulator has all of KINDS, and none of these.
+JOB_KINDS: dict[str, type[JobFault]] = {str(cls.__struct_config__.tag): cls for cls in get_args(JobFault)}

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from faultinject import KINDS, JobShape, Schedule, ScheduleError, check, dump, dumps, load, loads, schedule
 from faultinject.fields import FIELDS
 from faultinject.schedule import MAX_FAULTS
-from faultinject.vocabulary import Crash, Hang, StoreSlow
+from faultinject.vocabulary import JOB_KINDS, Crash, Hang, StoreSlow
 
 SHAPE = JobShape(replicas=12, ranks_per_replica=20)
 PHASES = "plan, forward, backward, ftar, vote, commit, apply, fetch, join"
@@ -357,7 +357,7 @@ def test_a_schema_of_another_release_is_not_dumped():
 
 
 def test_every_field_of_every_kind_is_explained():
-    used = {name for cls in KINDS.values() for name in cls.__struct_fields__}
+    used = {name for cls in (KINDS | JOB_KINDS).values() for name in cls.__struct_fields__}
     assert used == set(FIELDS)
 
 
