@@ -42,6 +42,9 @@ COMMANDS: dict[str, Command] = {
         "fthsdp.validate.command:validate", "Judge a job before it runs: go or no-go, and its goodput."
     ),
     "sweep": Command("fthsdp.validate.sweep_command:sweep", "Vary settings of a job, and find the best."),
+    "crashtest": Command(
+        "fthsdp.crashtest.command:crashtest", "Break a training job: does it still train the same?"
+    ),
     "fuzz": Command("fthsdp.fuzz.command:fuzz", "Run random schedules of faults, and check every run."),
     "faults": Command(
         "fthsdp.commands.faults:faults", "Kinds of faults, fault points, and models of failures."
@@ -178,6 +181,7 @@ def main() -> None:
       fthsdp replay runs/mine                         run it again: is the trace the same?
       fthsdp validate examples/jobs/paper-98k.yaml    will this job survive, and how much does it train?
       fthsdp sweep JOB.yaml --vary replicas=4,8,12    which number of replicas trains most?
+      fthsdp crashtest -- train.py                    kill it in many ways: does it train the same?
       fthsdp fuzz --minutes 10 --jobs 2               random schedules: does any break the job?
       fthsdp faults list                              where faults strike, and what was reached
       fthsdp explore --timers 0 --rounds 0            every order of the events of a small job

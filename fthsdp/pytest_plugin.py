@@ -2,7 +2,7 @@
 
 pytest imports this module in every run of every project in the environment, so it must not disturb them.
 It imports no torch and none of the top-level packages whose names a project may use itself, such as
-``conformance`` or ``emulator``, and it reserves no option.
+``conformance`` or ``emulator``, and it reserves no option. Its one fixture is ``crashtest``.
 
 The plugin of the conformance suites, ``conformance.plugin``, is loaded only when a run needs it:
 
@@ -14,11 +14,15 @@ The plugin of the conformance suites, ``conformance.plugin``, is loaded only whe
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from contextlib import closing
 from itertools import pairwise
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
+
+if TYPE_CHECKING:
+    from .crashtest.fixture import CrashTester
 
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
@@ -64,6 +68,15 @@ def pytest_report_from_serializable(config: pytest.Config, data: dict[str, Any])
     """Load the suites' plugin in the controller of pytest-xdist, which collects no tests itself."""
     if "conformance_scope" in data:
         _load_suites_plugin(config)
+
+
+@pytest.fixture(scope="session")
+def crashtest() -> Iterator[CrashTester]:
+    """Break a training job and check that it trains the same: ``crashtest("train.py", cases=20)``."""
+    from .crashtest.fixture import CrashTester
+
+    with closing(CrashTester()) as tester:
+        yield tester
 
 
 def _is_our_option(word: str) -> bool:

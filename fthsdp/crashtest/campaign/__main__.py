@@ -1,0 +1,110 @@
+"""The command line of the campaign: ``python -m fthsdp.crashtest.campaign --help``."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from faultinject import ScheduleError
+
+from ..faults import Case, read_case
+from ..report import Report
+from ..scheduler import Servers
+from .cluster import available_clusters
+from .recipe import Recipe, draw_recipes
+from .trial import Trial
+
+
+class Campaign:
+    """Runs trials until they are done or ``seconds`` have passed, and adds up their reports."""
+
+    def __init__(self, cases: int | Case, seed: int, seconds: float, shrinks: bool) -> None:
+        self._cases = cases
+        self._seed = seed
+        self._end_s = time.monotonic() + seconds
+        self._shrinks = shrinks
+        self._running: set[Trial] = set()
+        self._lock = threading.Lock()
+        self.total = Report()
+        self.jobs: Counter[bool] = Counter()  # by whether they passed
+
+    def run(self, drawn: list[Recipe], at_a_time: int) -> None:
+        """Print each trial's result as it comes, so that an interruption loses none."""
+        with (
+            tempfile.TemporaryDirectory() as parent,
+            contextlib.closing(Servers()) as servers,
+            ThreadPoolExecutor(at_a_time) as threads,
+        ):
+            (folder := Path(parent, "empty")).mkdir()
+            try:
+                list(threads.map(lambda each: self._try(*each, folder, servers), enumerate(drawn)))
+            finally:
+                self._end_s = 0.0
+                for trial in list(self._running):
+                    trial.stop()
+
+    def _try(self, number: int, recipe: Recipe, folder: Path, servers: Servers) -> None:
+        if time.monotonic() > self._end_s:
+            return
+        lines = [f"job {number}: {recipe.as_json()}"]
+        with contextlib.closing(Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))) as trial:
+            self._running.add(trial)
+            trial.run_trial(self._cases, self._seed + number, self._shrinks)
+            self._running.discard(trial)
+        lines += [f"  {line}" for failure in trial.report.failures for line in failure.lines()]
+        with self._lock:
+            click.echo("\n".join(lines))
+            self.total.add(trial.report)
+            self.jobs[not trial.report.failures] += 1
+
+
+@click.command(context_settings={"show_default": True, "help_option_names": ["-h", "--help"]})
+@click.option("--recipes", type=click.IntRange(1, 100_000), default=20, help="Training jobs to draw.")
+@click.option("--cases", type=click.IntRange(0, 1000), default=5, help="Cases of faults for each job.")
+@click.option("--minutes", type=click.FloatRange(0), default=float("inf"), help="Begin no job after this time.")
+@click.option("--seed", default=0, help="Seed of the jobs and the faults.")
+@click.option("--jobs", type=click.IntRange(1, 256), default=3, help="Training jobs at a time.")
+@click.option("--shrink/--no-shrink", default=True, help="Make each failing case simpler.")
+@click.option("--recipe", multiple=True, metavar="JSON", help="Test this job instead of drawn ones.")
+@click.option("--faults", metavar="JSON|FILE", help="Run this one case instead of drawn ones.")
+def main(**options: Any) -> None:
+    """Draw training jobs, run them under faults with fthsdp's runtime, and compare with a plain loop.
+
+    Exit status: 0 all held; 1 something failed; 2 bad input.
+    """
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        given = [msgspec.json.decode(text, type=Recipe) for text in options["recipe"]]
+        cases = options["cases"] if options["faults"] is None else read_case(options["faults"])
+    except (msgspec.MsgspecError, ScheduleError) as error:
+        raise click.UsageError(str(error)) from None
+    drawn = given or draw_recipes(options["recipes"], options["seed"], available_clusters())
+    began_s = time.monotonic()
+    campaign = Campaign(cases, options["seed"], 60 * options["minutes"], options["shrink"])
+    try:
+        campaign.run(drawn, options["jobs"])
+    finally:
+        total = campaign.total
+        seconds = time.monotonic() - began_s
+        click.echo("\n".join(total.table()))
+        click.echo(
+            f"{campaign.jobs[False]} of {campaign.jobs.total()} jobs and {total.failed_cases} of {total.cases} "
+            f"cases failed; in {total.unstruck_cases} a fault never struck. {total.reference:,} steps equal "
+            f"the plain loop's. {seconds:.0f} s, {3600 * total.cases / seconds:.0f} cases an hour"
+        )
+    sys.exit(bool(campaign.jobs[False]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,96 @@
+"""Finds the checkpoints that a tested job has written, and damages or moves them between two submissions."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from faultinject.vocabulary import CheckpointDamaged
+from ftruntime.checkpoints.catalogue import RECORDED
+
+from .records import AnyRecord, Struck, Wrote
+
+
+class Save(NamedTuple):
+    """The files that a job without a Trainer wrote after one update.
+
+    finished_at: the index of the first record that shows all writers to have gone on; None if none does
+    """
+
+    start: str
+    index: int
+    paths: list[Path]
+    finished_at: int | None
+
+    def files(self) -> list[Path]:
+        """Return the files that still exist, the largest first. A folder stands for the files in it."""
+        found = {file for path in self.paths for file in (path, *path.rglob("*")) if file.is_file()}
+        return sorted(found, key=lambda file: (-file.stat().st_size, file))
+
+
+def saves(records: Sequence[AnyRecord]) -> list[Save]:
+    """Return the saves that followed an update, oldest first."""
+    paths: dict[tuple[str, int], list[Path]] = {}
+    writing: dict[tuple[str, int], set[int]] = {}  # the processes that have not gone on since
+    finished: dict[tuple[str, int], int] = {}
+    for place, record in enumerate(records):
+        if isinstance(record, Wrote):
+            if record.index >= 0:
+                key = (record.start, record.index)
+                paths.setdefault(key, []).append(Path(record.path))
+                writing.setdefault(key, set()).add(-1 if record.in_background else record.pid)
+                finished.pop(key, None)
+        elif not getattr(record, "point", "").startswith("checkpoint.") or not isinstance(record, Struck):
+            for key in [key for key, writers in writing.items() if record.pid in writers]:
+                writing[key].remove(record.pid)
+                if not writing[key]:
+                    finished[key] = place
+                    del writing[key]
+    return [Save(*key, files, finished.get(key)) for key, files in paths.items()]
+
+
+def recorded_checkpoints(job_folder: Path) -> list[Path]:
+    """Return the recorded checkpoints of a launched job, oldest first."""
+    found = [marker.parent for marker in (job_folder / "checkpoints").glob(f"*/step-*/{RECORDED}")]
+    return sorted(found, key=step_of)
+
+
+def step_of(checkpoint: Path) -> int:
+    return int(checkpoint.name.split("-")[1])
+
+
+class Damage:
+    """Damages one file, and can put it back as an operator would from a backup."""
+
+    def __init__(self, file: Path, fault: CheckpointDamaged) -> None:
+        self._file = file
+        self._backup = file.read_bytes()
+        half = len(self._backup) // 2
+        if fault.damage == "missing":
+            file.unlink()
+        elif fault.damage == "truncated":
+            file.write_bytes(self._backup[:half])
+        else:
+            file.write_bytes(self._backup[:half] + bytes(~byte & 255 for byte in self._backup[half:]))
+        self._damaged = file.read_bytes() if file.exists() else None
+
+    def repair(self) -> None:
+        """Put the file back, unless the job has replaced or deleted its checkpoint meanwhile."""
+        content = self._file.read_bytes() if self._file.exists() else None
+        if self._file.parent.is_dir() and content == self._damaged:
+            self._file.write_bytes(self._backup)
+
+
+def next_folder(old: Path, new: Path, change: str) -> list[str]:
+    """Prepare the folder ``new`` as ``JobKilled.folder`` says, and return more options for the launcher."""
+    if change == "begin_with":
+        return ["--begin-with", str(old / "checkpoints")]
+    if change == "moved":
+        old.rename(new)
+    else:
+        new.mkdir()
+        (old / "checkpoints").rename(new / "checkpoints")
+        shutil.rmtree(old)
+    return []

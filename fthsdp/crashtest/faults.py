@@ -1,0 +1,273 @@
+"""The faults of a crash test: reads given ones, draws those that can strike, and simplifies cases."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import chain, islice, zip_longest
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from emulator.rehearsal.faults import KINDS as REHEARSED_KINDS
+from faultinject import KINDS, JobShape, ScheduleError, kind_of, load
+from faultinject import vocabulary as v
+from faultinject.check import check_fault
+from faultinject.decode import decode_of_kinds, refuse_unknown
+
+from .history import History
+from .records import Reached, TestFault
+from .scheduler import Run
+
+Case: TypeAlias = tuple[TestFault, ...]
+Draw: TypeAlias = Callable[[st.SearchStrategy[Any]], Any]
+
+SUPPORTED: Final[dict[str, Any]] = {
+    **{kind: KINDS[kind] for kind in (*REHEARSED_KINDS, "drain", "disk_full", "checkpoint_damaged")},
+    **v.JOB_KINDS,
+}
+# Each tuple lists kinds in the order in which they are drawn, so a short test has the most telling ones.
+FOR_ANY_JOB: Final = (
+    *"job_killed crash notice disk_full checkpoint_damaged checkpoint_unreadable launcher_killed".split(),
+    *"out_of_memory disk_slow".split(),
+)
+FOR_TRAINER: Final = (
+    *"all_replicas_crash evaluation store_restart pause drain second_submission store_away".split(),
+    *"store_lost_answer gpu_lost".split(),
+)
+FOR_REPLICAS: Final = ("message_delay", "partition", "link_flap")
+FOR_ELASTIC_LIBRARY: Final = ("crash", "out_of_memory", "pause")
+NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
+RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
+FIRST_POINT: Final = "compute.launch"
+SAVING: Final = "checkpoint.save"
+UNTIL_RESUBMITTED_S: Final = 3600.0
+
+
+def read_case(source: str | Path | Sequence[Any]) -> Case:
+    """Read faults from a schedule's file, from JSON text, or from a list. Raises ScheduleError."""
+    raw: Any = source
+    if isinstance(source, str | Path):
+        try:
+            inline = str(source).lstrip().startswith(("[", "{"))
+            raw = msgspec.json.decode(str(source) if inline else Path(source).read_bytes())
+        except (OSError, msgspec.DecodeError) as error:
+            if not inline:
+                load(source)  # it has the better message
+            raise ScheduleError(f"the faults are not JSON ({error}); write a list of faults") from None
+    raw = raw.get("faults", [raw]) if isinstance(raw, dict) else raw
+    if not isinstance(raw, list | tuple) or not raw:
+        raise ScheduleError('no faults are given; write a list, as [{"kind": "job_killed", "step": 5, ...}]')
+    case = tuple(
+        decode_of_kinds(msgspec.to_builtins(f), f"faults[{i}]", SUPPORTED) for i, f in enumerate(raw)
+    )
+    for index, fault in enumerate(case):
+        check_fault(fault, f"faults[{index}]", None)
+        if fault.at is not None:
+            raise ScheduleError(f'faults[{index}].at: a crash test has no times; give "step" and "point"')
+        if kind_of(fault) in FOR_ANY_JOB and fault.target().name in ("host", "rack", "building"):
+            raise ScheduleError(f"faults[{index}].{fault.target().name}: name a rank or a replica instead")
+    return case
+
+
+def check_kinds(kinds: Collection[str]) -> None:
+    """Raise ScheduleError for a name that is no kind of fault of the crash test."""
+    refuse_unknown(kinds, SUPPORTED, "", "a kind of fault that the crash test has")
+
+
+def as_json(case: Case) -> str:
+    return msgspec.json.encode(case).decode()
+
+
+def describe(case: Case) -> str:
+    """Return a case in one line, such as "crash of rank 0/1 at apply.begin of step 4"."""
+    return ", then ".join(map(_describe, case)) or "no fault"
+
+
+def _describe(fault: TestFault) -> str:
+    name, value = fault.target()
+    target = {"rank": " of rank {0[0]}/{0[1]}", "replica": " of replica {0}"}.get(name, "").format(value)
+    detail = getattr(fault, "damage", "") or getattr(fault, "folder", "").replace("same", "")
+    step = "" if fault.step is None else f" of step {fault.step}"
+    return f"{kind_of(fault)}{f' ({detail})' if detail else ''}{target} at {fault.point or fault.phase}{step}"
+
+
+class Menu:
+    """The faults that can strike a job, from the points that all its undisturbed ``runs`` have reached.
+
+    kinds: those that are drawn. ``only`` and ``without`` narrow them. Raises ScheduleError.
+    """
+
+    def __init__(
+        self, runs: Sequence[Run], history: History, only: Collection[str] = (), without: Collection[str] = ()
+    ) -> None:
+        check_kinds([*only, *without])
+        self._trainer = history.trainer
+        reached = [
+            {(r.step, r.point, (r.replica, r.position)) for r in run.records if isinstance(r, Reached)}
+            for run in runs
+        ]
+        self._steps = len(history.steps)
+        common = [each for each in set.intersection(*reached) if each[0] < self._steps]
+        self._saves = sorted({step for step, point, _ in common if point == SAVING and step})
+        often = Counter(point for _, point in {(step, point) for step, point, _ in common})
+        # A plain job has nothing to resume from before its first save.
+        first = self._saves[0] if self._saves and not history.is_numbered else 1
+        self._onsets = sorted(
+            each
+            for each in common
+            if each[0] >= first and (2 * often[each[1]] >= self._steps or each[1].startswith("checkpoint."))
+        )
+        self._ranks = sorted({rank for _, _, rank in common})
+        self.shape = JobShape(
+            replicas=1 + max((rank[0] for rank in self._ranks), default=0),
+            ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
+        )
+        possible = self._possible_kinds(history) + (["hang"] if "hang" in only and self._trainer else [])
+        self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
+
+    def _possible_kinds(self, history: History) -> list[str]:
+        if not self._onsets:
+            return []
+        if self._trainer is None and history.is_numbered:
+            return list(FOR_ELASTIC_LIBRARY)
+        kinds = list(FOR_ANY_JOB)
+        if self._trainer is not None:
+            own = [*FOR_TRAINER, *(FOR_REPLICAS if self.shape.replicas > 1 else ())]
+            kinds = [kind for pair in zip_longest(kinds, own) for kind in pair if kind]
+        can_fail_disk = bool(self._saves) and self._saves[0] + 3 < self._steps
+        return [kind for kind in kinds if can_fail_disk or kind not in NEED_CHECKPOINTS]
+
+    def cases(self, count: int, number: int, first_kind: int = 0) -> list[Case]:
+        """Draw up to ``count`` different cases with the seed ``number``. The kinds take turns."""
+        kinds = [self.kinds[(first_kind + i) % len(self.kinds)] for i in range(min(count, len(self.kinds)))]
+        drawn = [
+            _examples(self._cases_of(kind), -(-count // len(kinds)), f"{number}/{kind}") for kind in kinds
+        ]
+        return list(islice(filter(None, chain.from_iterable(zip_longest(*drawn))), count))
+
+    def _cases_of(self, kind: str) -> st.SearchStrategy[Case]:
+        """A case begins with ``kind``. One in three has a second event, at a later step."""
+
+        @st.composite
+        def cases(draw: Draw) -> Case:
+            case = self._event(draw, kind, 0)
+            later = 1 + max(fault.step or 0 for fault in case)
+            if draw(st.integers(0, 2)) == 2 and later <= self._onsets[-1][0]:
+                simple = [kind for kind in self.kinds if kind not in NEED_CHECKPOINTS] or ["job_killed"]
+                case += self._event(draw, draw(st.sampled_from(simple)), later)
+            return case
+
+        return cases()
+
+    def _event(self, draw: Draw, kind: str, earliest: int) -> Case:
+        """Draw the faults of one event. Some need a second fault to have any effect."""
+        onsets = [onset for onset in self._onsets if onset[0] >= earliest]
+        saving = [onset for onset in onsets if onset[1].startswith("checkpoint.")]
+        if kind in ("disk_full", "disk_slow"):
+            onsets = [onset for onset in saving if onset[1] == SAVING]
+        elif kind in NEED_CHECKPOINTS:
+            onsets = [o for o in onsets if o[1] == FIRST_POINT and o[0] > self._saves[0] + 2] or onsets
+        elif kind not in (*FOR_ANY_JOB, "all_replicas_crash", "pause") or kind == "out_of_memory":
+            onsets = [onset for onset in onsets if onset[1] == FIRST_POINT] or onsets
+        elif saving and draw(st.integers(0, 3)) == 3:
+            onsets = saving
+        step, point, rank = draw(st.sampled_from(onsets))
+        onset = {"step": step, "point": point}
+        fields = {name: draw(values) for name, values in self._fields(kind, rank).items()}
+        if kind == "checkpoint_unreadable":
+            return v.JobKilled(**onset), v.CheckpointUnreadable(point="restore.begin", **fields)
+        fault = SUPPORTED[kind](**onset, **fields)
+        if kind == "checkpoint_damaged":
+            return fault, v.JobKilled(**onset)
+        if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw(st.booleans()):
+            return fault, draw(st.sampled_from([v.JobKilled, v.Notice]))(step=step + 2, point=FIRST_POINT)
+        if kind == "crash" and self._trainer and self.shape.replicas > 1 and draw(st.booleans()):
+            others = [
+                v.Evaluation(replica=(rank[0] + 1) % self.shape.replicas, duration=1.5, **self._at(step + 1))
+            ]
+            again = [v.Crash(rank=rank, point=point) for point in RETURN_POINTS]
+            return fault, draw(st.sampled_from(others + again))
+        return (fault,)
+
+    def _at(self, step: int) -> dict[str, Any]:
+        return {"step": min(step, self._steps - 1), "point": FIRST_POINT}
+
+    def _fields(self, kind: str, rank: tuple[int, int]) -> dict[str, st.SearchStrategy[Any]]:
+        """Return the strategies for a kind's fields. Durations are short, because they pass in real time."""
+        own = st.just(rank[0])
+        brief = st.sampled_from([0.5, 1.5])
+        trainer = self._trainer is not None
+        others = tuple(replica for replica in range(self.shape.replicas) if replica != rank[0])
+        table: dict[str, dict[str, st.SearchStrategy[Any]]] = {
+            "job_killed": {
+                "folder": st.sampled_from(
+                    ["same", "moved", "checkpoints_only", "begin_with"][: 1 + 3 * trainer]
+                )
+            },
+            "pause": {"rank": st.just(rank), "duration": brief},
+            "drain": {"replica": own, "duration": brief},
+            "evaluation": {"replica": own, "duration": brief},
+            "disk_full": {"rank": st.just(rank), "duration": st.sampled_from([UNTIL_RESUBMITTED_S, 0.5])},
+            "disk_slow": {"seconds": st.just(0.2), "duration": st.just(2.0)},
+            "checkpoint_damaged": {
+                "position": st.just(rank[1]),
+                "damage": st.sampled_from(["truncated", "torn", "missing"][: 1 + 2 * trainer]),
+            },
+            "checkpoint_unreadable": {
+                "replica": st.sampled_from([None, rank[0]][: 1 + trainer]),
+                "duration": st.just(2.0 if trainer else UNTIL_RESUBMITTED_S),
+            },
+            "store_restart": {"duration": brief},
+            "store_away": {"duration": brief},
+            "store_lost_answer": {"count": st.integers(1, 2)},
+            "message_delay": {"replica": own, "seconds": st.just(0.05), "duration": brief},
+            "link_flap": {"replica": own, "duration": brief},
+            "partition": {"groups": st.just(((rank[0],), (*others, "store"))), "duration": brief},
+        }
+        needs_rank = "rank" in SUPPORTED[kind].__struct_fields__
+        return table.get(kind, {"rank": st.just(rank)} if needs_rank else {})
+
+    def simpler(self, case: Case) -> Iterator[Case]:
+        """Yield cases that are simpler in one respect, the most worthwhile first."""
+        for index in range(len(case)) if case[1:] else ():
+            yield case[:index] + case[index + 1 :]
+        if case[1:] or case[0].step is None:
+            return
+        (fault,) = case
+        if kind_of(fault) != "job_killed" and "job_killed" in self.kinds:
+            yield (v.JobKilled(step=fault.step, point=fault.point),)
+        if getattr(fault, "folder", "same") != "same":
+            yield (replace(fault, folder="same"),)
+        if fault.point != FIRST_POINT and not kind_of(fault).startswith("disk_"):
+            yield (replace(fault, point=FIRST_POINT),)
+        earlier = sorted(
+            {step for step, point, _ in self._onsets if point == fault.point and step < fault.step}
+        )
+        for step in dict.fromkeys(earlier[:1] + earlier[len(earlier) // 2 :][:1]):
+            yield (replace(fault, step=step),)
+
+
+def _examples(strategy: st.SearchStrategy[Any], count: int, key: str) -> list[Any]:
+    """Return up to ``count`` different values. Hypothesis begins with the simplest, so more are drawn."""
+    found: dict[Any, None] = {}
+
+    @seed(key)
+    @settings(
+        max_examples=4 * count + 10,
+        phases=[Phase.generate],
+        database=None,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+    )
+    @given(strategy)
+    def collect(value: Any) -> None:
+        found[value] = None
+
+    collect()
+    return random.Random(key).sample(list(found), min(count, len(found)))

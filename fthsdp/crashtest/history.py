@@ -1,0 +1,225 @@
+"""Turns the records of a run into its history: the steps that the job's final state contains.
+
+A Trainer names the state before and after each update, so its steps form a tree, in which a rollback begins
+a new branch. Any other job is placed in that tree by content: a restarted process continues at the step of
+the undisturbed job that began with the same weights.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple, TypeAlias
+
+from .records import SKETCH, AnyRecord, Attempt, Batch, Configured, Dropped, Range, Update
+
+Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
+
+
+class Whole(NamedTuple):
+    """A tensor over all ranks of a replica: the digests of its shards, and its sketch."""
+
+    digests: tuple[int, ...]
+    sketch: tuple[float, ...]
+
+    @property
+    def norm(self) -> float:
+        return math.hypot(*self.sketch) / math.sqrt(SKETCH)
+
+    def distance(self, other: Whole) -> float:
+        """Estimate the Euclidean distance. It is infinite if the tensors differ and one is not finite."""
+        if self.digests == other.digests:
+            return 0.0
+        distance = math.dist(self.sketch, other.sketch) / math.sqrt(SKETCH)
+        both_spoilt = not (math.isfinite(self.norm) or math.isfinite(other.norm))
+        return distance if math.isfinite(distance) else 0.0 if both_spoilt else math.inf
+
+
+ZERO = Whole((), (0.0,) * SKETCH)
+
+
+class View:
+    """One update as the ranks of one replica saw it. ``updates`` has their records, by position."""
+
+    def __init__(self) -> None:
+        self.updates: dict[int, Update] = {}
+        self._tensors: dict[str, dict[str, Whole]] = {}
+
+    def add(self, update: Update) -> None:
+        """Add a rank's record, or merge that of a further optimizer into it."""
+        first = self.updates.setdefault(update.position, update)
+        if first is not update:
+            for part in ("weights", "optimizer", "gradients", "rates"):
+                getattr(first, part).update(getattr(update, part))
+        self._tensors.clear()
+
+    @property
+    def first(self) -> Update:
+        return self.updates[min(self.updates)]
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.updates) == self.first.world
+
+    @property
+    def rates(self) -> dict[str, dict[str, float]]:
+        return {name: rates for _, each in sorted(self.updates.items()) for name, rates in each.rates.items()}
+
+    def tensors(self, part: str) -> dict[str, Whole]:
+        """Return the whole tensors of ``weights``, ``optimizer``, ``other`` or ``gradients``."""
+        if part not in self._tensors:
+            shards = defaultdict(list)
+            for _, update in sorted(self.updates.items()):
+                for name, summary in getattr(update, part).items():
+                    shards[name].append((summary.digest, struct.unpack(f"{SKETCH}d", summary.sketch)))
+            self._tensors[part] = {name: _whole(found) for name, found in shards.items()}
+        return self._tensors[part]
+
+
+def _whole(shards: list[tuple[int, tuple[float, ...]]]) -> Whole:
+    digests, sketches = zip(*shards, strict=True)
+    return Whole(digests, tuple(sum(column) / len(shards) for column in zip(*sketches, strict=True)))
+
+
+@dataclass(eq=False)
+class Step:
+    """One update of the whole job. ``number`` counts the updates before it.
+
+    place:    the index of its first record in the log
+    views:    by ``Record.start``
+    batches:  the microbatches that it trained, of all ranks; empty if they were not observed
+    shares:   the same, by the ranges of the ledger that a replica was given
+    """
+
+    number: int
+    place: int
+    parent: Step | None = None
+    views: dict[str, View] = field(default_factory=lambda: defaultdict(View))
+    batches: list[Rows] = field(default_factory=list)
+    shares: dict[tuple[Range, ...], list[Rows]] = field(default_factory=dict)
+
+    @cached_property
+    def view(self) -> View:
+        """The first view that has all its ranks, or else the first."""
+        return max(self.views.values(), key=lambda view: view.is_complete)
+
+    @property
+    def samples(self) -> Counter[int]:
+        return Counter(row for rows in self.batches for row in rows)
+
+    @property
+    def submission(self) -> int:
+        return self.view.first.submission
+
+
+@dataclass
+class History:
+    """``steps`` lead to the final state. ``all_steps`` also has those that were lost, in the log's order.
+
+    trainer:  the settings of the job's Trainer, if it has one
+    """
+
+    steps: list[Step]
+    all_steps: list[Step]
+    trainer: Configured | None
+
+    @property
+    def is_numbered(self) -> bool:
+        """Whether the job counts its steps itself, and may train with fewer replicas."""
+        return any(step.view.first.step >= 0 for step in self.steps)
+
+
+def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None) -> History:
+    """Build the history of a run. Without ``undisturbed``, a restarted plain job counts as beginning anew."""
+    trainer = next((record for record in records if isinstance(record, Configured)), None)
+    steps = _collect(records)
+    first_numbers: dict[str, int] = {}
+    by_lineage: dict[str, Step] = {}
+    latest: dict[int, Step] = {}
+    for step in steps:
+        update = step.view.first
+        if update.step < 0:
+            if update.start not in first_numbers:
+                limit = max(latest, default=-1) + 2  # an update may have been applied and not recorded
+                first_numbers[update.start] = (
+                    _closest(step, undisturbed.steps[: limit + 1]) if undisturbed else 0
+                )
+            step.number = first_numbers[update.start] + update.index
+        step.parent = by_lineage.get(update.base) or latest.get(step.number - 1)
+        latest[step.number] = step
+        if update.lineage:
+            by_lineage[update.lineage] = step
+    chain = steps[-1:]
+    while chain and chain[-1].parent is not None:
+        chain.append(chain[-1].parent)
+    return History(chain[::-1], steps, trainer)
+
+
+def _collect(records: Sequence[AnyRecord]) -> list[Step]:
+    """Group the records of updates into steps, each with its microbatches."""
+    steps: dict[object, Step] = {}
+    pending: dict[int, list[Batch]] = defaultdict(list)  # by process, since its last attempt or update
+    attempts: dict[tuple[str, int], list[tuple[Attempt, list[Batch]]]] = defaultdict(list)
+    for place, record in enumerate(records):
+        if isinstance(record, Batch):
+            pending[record.pid].append(record)
+        elif isinstance(record, Dropped):
+            pending.pop(record.pid, None)
+        elif isinstance(record, Attempt):
+            pending[record.pid] = []
+            attempts[record.base, record.replica].append((record, pending[record.pid]))
+        elif isinstance(record, Update):
+            key = record.lineage or (record.start, record.index)
+            if key not in steps:
+                steps[key] = Step(record.step, place)
+                _add_shares(steps[key], {r: attempts[record.base, r] for r in record.shares}, record)
+            steps[key].views[record.start].add(record)
+            if not record.shares:
+                steps[key].batches += _microbatches(pending.pop(record.pid, []))
+    return [step for step in steps.values() if step.view.is_complete or step.number >= 0]
+
+
+def _add_shares(step: Step, attempts: dict[int, list[tuple[Attempt, list[Batch]]]], update: Update) -> None:
+    """Find the attempts whose gradients an update contains: at each rank, the latest that add up to its
+    replica's share."""
+    for replica, ranges in update.shares.items():
+        own = [each for each in attempts[replica] if each[0].start == attempts[replica][-1][0].start]
+        missing = {attempt.pid: _places(ranges) for attempt, _ in own}
+        step.shares[ranges] = []
+        for attempt, batches in reversed(own):
+            if _places(attempt.ranges) <= missing[attempt.pid]:
+                missing[attempt.pid] -= _places(attempt.ranges)
+                step.shares[ranges] += _microbatches(batches)
+        if ranges and (not own or any(missing.values())):
+            step.shares.clear()
+            return
+    step.batches = [rows for share in step.shares.values() for rows in share]
+
+
+def _places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
+    return {(stream, index) for stream, start, count in ranges for index in range(start, start + count)}
+
+
+def _microbatches(batches: list[Batch]) -> list[Rows]:
+    """Keep, of each backward pass, the calls of the module that ran first. Later ones get no samples."""
+    ordered = sorted(batches, key=lambda batch: batch.call)
+    first = {batch.backward: batch.module for batch in reversed(ordered)}
+    return [batch.rows for batch in ordered if batch.module == first[batch.backward]]
+
+
+def _closest(step: Step, candidates: Sequence[Step]) -> int:
+    """Return the number of the candidate with the closest weights. A rate of 0 leaves them unchanged, so
+    the optimizer's state and then the samples decide a tie."""
+
+    def distance(other: Step, part: str) -> float:
+        theirs = other.view.tensors(part)
+        return sum(mine.distance(theirs.get(name, ZERO)) for name, mine in step.view.tensors(part).items())
+
+    def key(other: Step) -> tuple[float, float, bool]:
+        return distance(other, "weights"), distance(other, "optimizer"), other.samples != step.samples
+
+    return min(candidates, key=key).number if candidates else 0

@@ -1,0 +1,98 @@
+"""The job that a crash test runs: its command, and the command of each later submission."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import click
+
+from ftruntime.protocol.errors import ConfigError
+
+from .submission import Launcher, launch_arguments, python_program
+
+STEPS: Final = 100
+PATIENCE_S: Final = 300.0  # above the protocol's longest default timeout
+# These options of ``fthsdp launch`` name things that a scratch folder cannot replace.
+SHARED_OPTIONS: Final = ("store", "checkpoints", "ranks_per_node")
+
+
+@dataclass(frozen=True)
+class Job:
+    """What to test, and how. ``fthsdp crashtest --help`` describes the fields. Raises ConfigError."""
+
+    command: tuple[str, ...]
+    resume: str = ""
+    reference: tuple[str, ...] = ()
+    steps: int = STEPS
+    tolerance: float | None = None
+    patience_s: float = PATIENCE_S
+    mock_gpu: str = ""
+    folder: Path = field(default_factory=Path.cwd)
+    launcher: Launcher | None = None  # stands in for fthsdp launch, to start nodes or a store with it
+
+    def __post_init__(self) -> None:
+        if not self.command:
+            raise ConfigError("no command is given: name the training command after --")
+        for command in filter(None, (self.command, self.reference)):
+            self._check(command)
+        words(self.resume)
+
+    def _check(self, command: Sequence[str]) -> None:
+        options = launch_options(command)
+        for name in SHARED_OPTIONS:
+            if options.get(name):
+                option = f"--{name.replace('_', '-')}"
+                raise ConfigError(f"{option} reaches outside the test's scratch folder: leave it out")
+        program = program_of(command)
+        if program and program[0] != "-m" and not (self.folder / program[0]).is_file():
+            raise ConfigError(f"there is no script {program[0]}: name one in {self.folder}")
+        if not (program or options or shutil.which(command[0]) or (self.folder / command[0]).is_file()):
+            raise ConfigError(f"there is no program {command[0]}: name a script or a command after --")
+
+    def relocated(self, command: Sequence[str], work: Path) -> list[str]:
+        """Return the command with paths into the user's folder changed to paths into ``work``."""
+        inside = re.compile(f"(^|=){re.escape(str(self.folder))}(?=/|$)")
+        return [word if word == sys.executable else inside.sub(rf"\g<1>{work}", word) for word in command]
+
+
+def words(text: str | Sequence[str]) -> tuple[str, ...]:
+    """Split a command as a shell would, unless it is split already. Raises ConfigError."""
+    try:
+        return tuple(shlex.split(text) if isinstance(text, str) else map(str, text))
+    except ValueError as error:
+        raise ConfigError(f"{text} cannot be split into words: {error}") from None
+
+
+def launch_options(command: Sequence[str]) -> dict[str, object]:
+    """Return the options of a ``fthsdp launch`` command, or {} for another command. Raises ConfigError."""
+    if (arguments := launch_arguments(command)) is None:
+        return {}
+    from ftruntime.launch.command import launch
+
+    try:
+        return launch.make_context("launch", arguments).params
+    except click.ClickException as error:
+        raise ConfigError(f"fthsdp launch: {error.format_message()}") from None
+
+
+def program_of(command: Sequence[str]) -> tuple[str, ...]:
+    """Return the Python program that trains, with its arguments; () if the command does not show it."""
+    launched = launch_options(command).get("command")
+    return launched if isinstance(launched, tuple) else tuple(python_program(command) or ())
+
+
+def with_launch_options(
+    command: Sequence[str], defaults: Sequence[str], overrides: Sequence[str]
+) -> list[str]:
+    """Return a ``fthsdp launch`` command with more options. If an option is repeated, the last counts."""
+    arguments = launch_arguments(command) or []
+    program = program_of(command)
+    options = [word for word in arguments[: len(arguments) - len(program)] if word != "--"]
+    return ["fthsdp", "launch", *defaults, *options, *overrides, "--", *program]

@@ -1,0 +1,258 @@
+"""Judges one run of a job against the undisturbed one. It reads only records, and no times."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Final
+
+from faultinject import vocabulary as v
+from ftruntime.launch.error_output import ERROR_LINE
+from ftruntime.observe import short
+
+from . import compare
+from .checkpoints import saves
+from .compare import Aspect, Comparison, Finding, replicas_differ, whereabouts
+from .history import History, Step, history_of
+from .records import Refused, Saved, Struck
+from .scheduler import Run
+
+UNDISTURBED: Final = "the undisturbed job"
+# A launched job must survive every other fault without a new submission.
+MAY_END_A_JOB: Final = v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
+
+
+@dataclass
+class Verdict:
+    """What one run has shown. ``exercised`` counts the checks that were made after a fault and could fail."""
+
+    findings: list[Finding] = field(default_factory=list)
+    exercised: Counter[Aspect] = field(default_factory=Counter)
+    steps_redone: int = 0
+
+
+def last_error(run: Run) -> str:
+    """Return the most telling line of the last submission's output."""
+    refused = [record.path for record in run.records if isinstance(record, Refused)]
+    tail = run.output.read_bytes()[-(1 << 18) :].decode(errors="replace").rpartition("--- submission")[2]
+    if path := next((path for path in refused if path in tail), ""):
+        return f"it writes to {path}, outside the scratch folder; give it a relative path"
+    lines = [line.strip() for line in tail.splitlines()[1:] if line.strip()]
+    errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
+    own = [error for error in errors if "ChildFailedError" not in error]  # torchrun's says nothing
+    return short((own or lines or ["it printed nothing"])[-1])
+
+
+def why_unfinished(run: Run) -> str:
+    """Return why the job did not reach its end, or ""."""
+    last = run.submissions[-1]
+    if last.stalled:
+        return f"the job stands still (--patience); its last message: {last_error(run)}"
+    if last.status and not last.cut:
+        return f"the job exits with status {last.status}: {last_error(run)}"
+    return ""
+
+
+def newest_save(run: Run) -> int:
+    return max((record.step for record in run.records if isinstance(record, Saved)), default=0)
+
+
+class Judge:
+    """Knows the undisturbed run of a job. ``tolerance``: None chooses one that fits the job."""
+
+    def __init__(self, undisturbed: Run, tolerance: float | None = None) -> None:
+        self.undisturbed = undisturbed
+        self.expected = history_of(undisturbed.records)
+        self._tolerance = tolerance
+
+    def tolerance(self, other_order: bool) -> float:
+        """Return the tolerance for a run that may add its numbers in another order."""
+        if self._tolerance is not None:
+            return self._tolerance
+        coarse = any(step.view.first.coarse for step in self.expected.steps)
+        if other_order:
+            return compare.OTHER_ORDER_COARSE if coarse else compare.OTHER_ORDER
+        return compare.SAME_ORDER
+
+    def judge(self, run: Run) -> Verdict:
+        """Check everything that was observed. The findings that explain the others come first."""
+        history = history_of(run.records, self.expected)
+        verdict = Verdict(steps_redone=len(history.all_steps) - len(history.steps))
+        recovered = self._recovered_steps(run, history)
+        verdict.findings += self._losses(run, history, verdict)
+        verdict.findings += self._unequal_replicas(history, recovered, verdict)
+        comparable = self._comparable(history)
+        comparison = Comparison(self.expected.steps, UNDISTURBED, self.tolerance(self._may_reorder()))
+        differences = comparison.first_difference(comparable, recovered)
+        verdict.exercised += comparison.compared
+        if not differences and len(comparable) < len(history.steps):
+            differences = list(self._broken_promises(run, history))[:1]
+            verdict.exercised[Aspect.SAMPLES] += sum(
+                bool(s.batches) for s in recovered if s not in comparable
+            )
+        verdict.findings += differences
+        verdict.findings += self._bad_end(run, history)
+        verdict.exercised[Aspect.END] += any(each.struck for each in run.submissions)
+        return verdict
+
+    def _recovered_steps(self, run: Run, history: History) -> list[Step]:
+        """Return the steps that show a recovery: after a fault, or in a plain job after a real resume."""
+        if history.is_numbered:
+            places = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
+            first = next(places, len(run.records))
+            return [step for step in history.steps if step.place > first]
+        return [step for step in history.steps if step.number > step.view.first.index]
+
+    def _may_reorder(self) -> bool:
+        """Two numbers have one sum. With more, replicas and DistributedDataParallel's buckets decide."""
+        trainer = self.expected.trainer
+        return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
+
+    def _comparable(self, history: History) -> list[Step]:
+        """Return the steps before the first for which an elastic job was rightly given other samples."""
+        trainer = history.trainer
+        if trainer is None:
+            return [] if history.is_numbered else history.steps
+
+        def same_plan(step: Step) -> bool:
+            if step.number >= len(self.expected.steps):
+                return False
+            expected = self.expected.steps[step.number].view.first
+            if trainer.seeds_by_lineage and step.view.first.random and expected.base != step.view.first.base:
+                return False
+            return trainer.constant_batch or expected.shares == step.view.first.shares
+
+        return list(takewhile(same_plan, history.steps))
+
+    # -- what an elastic job promises ----------------------------------------------------------
+
+    def _broken_promises(self, run: Run, history: History) -> Iterator[Finding]:
+        expected = sum((step.samples for step in self.expected.steps), Counter[int]())
+        if history.trainer is None:
+            yield from _repeats(history, max(expected.values(), default=1))
+            return
+        yield from _ledger_faults(history)
+        shares = {ranges: rows for step in self.expected.steps for ranges, rows in step.shares.items()}
+        for step in history.steps:
+            for ranges, rows in step.shares.items():
+                random = history.trainer.seeds_by_lineage and step.view.first.random
+                if not random and sorted(rows) != sorted(shares.get(ranges, rows)):
+                    found = whereabouts(Counter(r for batch in rows for r in batch), self.expected.steps, 0)
+                    text = f"the samples at {list(ranges[0])} of the ledger are not those of {UNDISTURBED}"
+                    yield Finding(Aspect.SAMPLES, step.number, f"{text}, but {found}")
+        trained = sum((step.samples for step in history.steps), Counter[int]())
+        observed = all(step.batches for step in (*history.steps, *self.expected.steps))
+        if observed and trained != expected and self._ends_with_data(run, history):
+            counts = f"{(trained - expected).total()} more and {(expected - trained).total()} fewer"
+            yield Finding(Aspect.SAMPLES, None, f"its epochs have {counts} samples than {UNDISTURBED}'s")
+
+    def _ends_with_data(self, run: Run, history: History) -> bool:
+        """Return whether both runs trained all their epochs."""
+        finished = not any(
+            each.submissions[-1].cut or why_unfinished(each) for each in (run, self.undisturbed)
+        )
+        return finished and all(map(_has_trained_all_epochs, (history, self.expected)))
+
+    def _unequal_replicas(self, history: History, recovered: list[Step], verdict: Verdict) -> list[Finding]:
+        for step in history.all_steps:
+            if finding := replicas_differ(step):
+                return [finding]
+        shared = (step for step in recovered if sum(view.is_complete for view in step.views.values()) > 1)
+        verdict.exercised[Aspect.REPLICAS] += len(list(shared))
+        return []
+
+    # -- lost steps ----------------------------------------------------------------------------
+
+    def _losses(self, run: Run, history: History, verdict: Verdict) -> list[Finding]:
+        """Check each restart and rollback against the checkpoints that were complete by then."""
+        finished = [save.finished_at for save in saves(run.records) if save.finished_at]
+        for before, step in zip(history.all_steps, history.all_steps[1:], strict=False):
+            same_process = step.view.first.start == before.view.first.start
+            if step.number > before.number and (same_process or step.submission == before.submission):
+                continue
+            if history.trainer is not None:
+                needed, reason = _needed_step(run, before, step)
+            else:
+                needed = int(any(place < step.place for place in finished))
+                reason = "although it had saved a checkpoint. If it needs arguments to resume, give --resume"
+            if step.number < needed:
+                text = f"the job goes back from step {before.number + 1} to step {step.number}, {reason}"
+                return [Finding(Aspect.LOSS, None, text)]
+            verdict.exercised[Aspect.LOSS] += needed > 0
+        return []
+
+    # -- the end -------------------------------------------------------------------------------
+
+    def _bad_end(self, run: Run, history: History) -> Iterator[Finding]:
+        if why := why_unfinished(run):
+            yield Finding(Aspect.END, None, why)
+            return
+        for number, each in enumerate(run.submissions[:-1] if history.trainer else ()):
+            if not (each.has(MAY_END_A_JOB) or each.damaged):
+                yield Finding(Aspect.END, None, f"submission {number + 1} fails with status {each.status}")
+        done = history.steps[-1].number + 1 if history.steps else 0
+        wanted = len(self.expected.steps)
+        if run.submissions[-1].cut:
+            return
+        if done != wanted and not _has_trained_all_epochs(history):
+            yield Finding(
+                Aspect.END, None, f"the job ends after {done} steps, and {UNDISTURBED} after {wanted}"
+            )
+        elif newest_save(self.undisturbed) == wanted and newest_save(run) < done:
+            text = f"the job exits with status 0 after {done} steps, but only {newest_save(run)} are saved"
+            yield Finding(Aspect.LOSS, None, text)
+
+
+def _needed_step(run: Run, before: Step, step: Step) -> tuple[int, str]:
+    """Return the earliest step at which a Trainer may go on after ``before``, and the reason."""
+    between = run.submissions[before.submission : step.submission + 1]
+    faults = [fault for each in between for fault in each.struck]
+    if between[1:] and all(isinstance(fault, v.Notice) for fault in faults) and between[0].status in (0, 1):
+        return before.number + 1, "although it was given notice and did not report unsaved steps"
+    saved = [record.step for record in run.records[: step.place] if isinstance(record, Saved)]
+    doubtful = min((each.doubtful for each in between if each.doubtful), default=0)
+    usable = [number for number in saved if not doubtful or number < doubtful]
+    if saved and not usable:
+        return 1, f"although it had a checkpoint of step {max(saved)}, which it could not read"
+    return max(usable, default=0), f"although it had a checkpoint of step {max(usable, default=0)}"
+
+
+def _cursors(history: History) -> dict[int, int]:
+    ranges = (each for step in history.steps for share in step.view.first.shares.values() for each in share)
+    return {stream: start + count for stream, start, count in sorted(ranges)}
+
+
+def _has_trained_all_epochs(history: History) -> bool:
+    ends = history.trainer.stream_ends if history.trainer else ()
+    cursors = _cursors(history)
+    return bool(ends) and all(cursors.get(stream, 0) >= end for stream, end in enumerate(ends))
+
+
+def _ledger_faults(history: History) -> Iterator[Finding]:
+    """Each stream must be trained from its beginning, without a gap or an overlap."""
+    cursors: dict[int, int] = {}
+    for step in history.steps:
+        for stream, start, count in sorted(
+            each for share in step.view.first.shares.values() for each in share
+        ):
+            if start != (cursor := cursors.get(stream, 0)):
+                what = "repeats" if start < cursor else "skips"
+                low, high = sorted((start, cursor))
+                text = f"the job {what} samples {low} to {high - 1} of stream {stream}"
+                yield Finding(Aspect.SAMPLES, step.number, text)
+            cursors[stream] = start + count
+
+
+def _repeats(history: History, allowed: int) -> Iterator[Finding]:
+    """Find samples that are trained more often than any is in the undisturbed job."""
+    seen: Counter[int] = Counter()
+    total = sum((step.samples for step in history.steps), Counter[int]())
+    for step in history.steps:
+        seen += step.samples
+        if again := Counter(row for row in step.samples if seen[row] > allowed):
+            earlier = [each for each in history.steps if each.number < step.number]
+            extra = sum(max(0, count - allowed) for count in total.values())
+            text = f"{again.total()} samples are trained again: {whereabouts(again, earlier, step.number)}"
+            yield Finding(Aspect.SAMPLES, step.number, f"{text}. In all, {extra} samples are repeated")

@@ -1,0 +1,44 @@
+"""Appends the records of one process to the log of its run."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import torch.distributed as dist
+
+from emulator.rehearsal.faults import struck_file
+
+from ..records import LOG, ProbeSettings, Record, append
+
+
+class Recorder:
+    """Knows which rank this process is, and writes its records.
+
+    ``struck_before`` says whether a fault had struck when the process started, so that it may be resuming.
+    """
+
+    def __init__(self, settings: ProbeSettings) -> None:
+        self.settings = settings
+        self.folder = Path(settings.folder)
+        self._log = os.open(self.folder / LOG, os.O_WRONLY | os.O_APPEND)
+        self._position = 0
+        self._world = 1
+        self.struck_before = any(struck_file(self.folder, 0).parent.iterdir())
+
+    def address(self) -> tuple[int, int]:
+        """Return replica and position. They are looked up each time, since a process may fork its ranks."""
+        replica = os.environ.get("FTHSDP_REPLICA") or os.environ.get("REPLICA_GROUP_ID") or 0
+        if dist.is_initialized():
+            self._position = dist.get_rank()
+            self._world = dist.get_world_size()
+        return int(replica), self._position
+
+    def write(self, record: Record) -> None:
+        record.pid = os.getpid()
+        record.submission = self.settings.submission
+        record.replica, record.position = self.address()
+        record.world = self._world
+        restarts = [os.environ.get(name, "") for name in ("FTHSDP_LIFE", "TORCHELASTIC_RESTART_COUNT")]
+        record.start = "/".join([str(record.submission), str(record.replica), *restarts])
+        append(self._log, record)

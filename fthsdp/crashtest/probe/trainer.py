@@ -1,0 +1,198 @@
+"""Observes a job that uses the fthsdp Trainer. The shipped Trainer and driver run, with points reported."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any, ClassVar, Final
+
+from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
+from emulator.rehearsal.settings import Rehearsal
+from emulator.rehearsal.striking import StrikingDriver
+from faultinject import kind_of
+from ftruntime.driver import Driver, Settings, Work
+from ftruntime.protocol.plan import Plan
+from ftruntime.seams import Ranges
+from ftruntime.train.execution import Execution
+from ftruntime.train.membership.standalone import launched
+from ftruntime.train.trainer import Trainer
+
+from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update
+from .files import FileProbe
+from .injector import Injector
+from .recorder import Recorder
+from .tensors import random_state_digest, summarise
+from .training import TrainingProbe, wrap
+
+# A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
+# catching up, each step takes this much longer.
+ABSENT_S: Final = 0.25
+CATCHING_UP_S: Final = 0.03
+# For the same reason, the second step after a save waits this long at most for the save to end.
+SAVING_S: Final = 2.0
+
+
+class TrainerProbe:
+    """Records which samples each attempt computes, and the plan and state of each update."""
+
+    def __init__(
+        self, recorder: Recorder, injector: Injector, training: TrainingProbe, files: FileProbe
+    ) -> None:
+        self.recorder = recorder
+        self.injector = injector
+        self._training = training
+        self._files = files
+        self._draws = False
+
+    def install(self) -> None:
+        ObservedDriver.probe = self
+        Trainer.execution = ObservedExecution
+        wrap(Trainer, "__init__", self._create)
+        wrap(Trainer, "steps", self._steps)
+
+    def _create(self, create: Callable[..., None], job: Trainer, /, *args: Any, **kwargs: Any) -> None:
+        self._training.managed = True
+        self._files.step = lambda: -1  # the initial state is no checkpoint of a step
+        create(job, *args, **kwargs)
+        self._files.step = lambda: job.step or -1
+        for name in ("apply", "apply_in_turn"):
+            wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
+        config = job.config
+        source = kwargs.get("source", args[2] if len(args) > 2 else None)
+        configured = Configured(
+            replicas=config.replicas,
+            ranks=config.ranks_per_replica,
+            launched=launched(),
+            seeds_by_lineage=hasattr(source, "tokens"),
+            constant_batch=config.batch == "constant",
+            stream_ends=config.stream_ends,
+        )
+        self.recorder.write(configured)
+
+    def _steps(self, steps: Callable[..., Any], job: Trainer, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        with closing(steps(job, *args, **kwargs)) as attempts:
+            for step in attempts:
+                self._training.counts = lambda step=step: step.batch_samples > 0  # type: ignore[misc]
+                if not step.warm_up and (seconds := self.injector.evaluation_seconds(step.number)):
+                    with job.pause():
+                        time.sleep(seconds)
+                before = random_state_digest()
+                yield step
+                self._draws |= random_state_digest() != before
+
+    def _apply(self, job: Trainer, apply: Callable[..., None], sums: Any, plan: Plan, *more: Any) -> None:
+        if self._training.applying is not None:  # one of the two methods calls the other
+            apply(sums, plan, *more)
+            return
+        self.injector.stop_if_enough(plan.base.step)
+        self._training.index += 1
+        update = Update(
+            index=self._training.index,
+            step=plan.base.step,
+            base=plan.base.lineage,
+            lineage=plan.lineage_after,
+            shares={replica: _plain(ranges) for replica, ranges in plan.ranges_by_replica().items()},
+            random=int(self._draws),
+            coarse=self._training.coarse,
+        )
+        trainee = job.trainee
+        self._training.finder.record_state(update, trainee.optimizers.all, [trainee.model])
+        for one in trainee.content.objects:
+            update.other |= {part.name: summarise(part.tensor) for part in one.parts}
+        self._training.applying = update
+        try:
+            apply(sums, plan, *more)
+        finally:
+            self._training.applying = None
+        self.recorder.write(update)
+
+
+def _plain(ranges: Ranges) -> tuple[Range, ...]:
+    return tuple((each.stream, each.start, each.count) for each in ranges)
+
+
+class ObservedDriver(StrikingDriver):
+    """The rehearsal's driver injects faults of the network and the store; the ``Injector`` has the others."""
+
+    probe: ClassVar[TrainerProbe]
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._newest_checkpoint = ""
+        self.saving_step = 0
+        self.saved = threading.Event()
+        self.saved.set()
+        recorder = self.probe.recorder
+        # The scheduler sorts these kinds first, so each has the same index here as in the whole schedule.
+        own: list[Any] = [f for f in recorder.settings.faults if kind_of(f) in (*NETWORK_KINDS, *STORE_KINDS)]
+        rehearsal = Rehearsal(
+            command=(),
+            gpus="",
+            memory_bytes=None,
+            compute_bytes=0,
+            order_seed=None,
+            replicas=self.config.replicas,
+            ranks=self.config.ranks_per_replica,
+            real_ranks=tuple(range(self.config.ranks_per_replica)),
+            faults=tuple(own),
+            folder=recorder.folder,
+            launcher_pid=os.getppid(),
+        )
+        self.arm(rehearsal)
+
+    def reached(self, name: str) -> None:
+        """Record a new checkpoint, and inject the faults that are due."""
+        self._record_checkpoint()
+        super().reached(name)
+        if name == "checkpoint.save":  # FileProbe reports this point later, when a file is open
+            self.saving_step = self.device.state.step
+            self.saved.clear()
+            return
+        if name in ("checkpoint.saved", "checkpoint.failed"):
+            self.saved.set()
+        if name == "restore.failed":
+            (self.probe.recorder.folder / READ_FAILED).touch()
+        self.probe.injector.reached(name, self.device.state.step)
+
+    def stop(self, seconds: float = 5.0) -> None:
+        super().stop(seconds)
+        self._record_checkpoint()
+
+    def _record_checkpoint(self) -> None:
+        leader = self.rank.leader
+        head = leader and leader.session.client.head
+        newest = max(head.checkpoints, key=lambda saved: saved.step, default=None) if head else None
+        if newest is not None and newest.name != self._newest_checkpoint:
+            self._newest_checkpoint = newest.name
+            self.probe.recorder.write(Saved(step=newest.step))
+
+
+class ObservedExecution(Execution):
+    """Gives the Trainer an ``ObservedDriver``, and records each attempt."""
+
+    _driver: ObservedDriver | None = None
+
+    def driver(self, settings: Settings, shelf: Any) -> Driver:
+        self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
+        return self._driver
+
+    def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
+        """Record each attempt before it begins."""
+        for work in ordered:
+            plan = None if work.discarded else work.plan
+            base = "" if plan is None else work.base
+            ObservedDriver.probe.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
+            if plan is not None:
+                self._pace(plan)
+                work.began_s = time.monotonic()  # it has not computed slowly
+            yield work
+
+    def _pace(self, plan: Plan) -> None:
+        if len(plan.contributors) < self.config.replicas:
+            absent = len(plan.contributors) + len(plan.catchers) < self.config.replicas
+            time.sleep(ABSENT_S if absent else CATCHING_UP_S)
+        if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
+            self._driver.saved.wait(SAVING_S)

@@ -1,0 +1,89 @@
+"""The scratch folder in which a tested job runs, and the sandbox that keeps it from the user's files."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import struct
+from collections import deque
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+COPIED_BYTES: Final = 1 << 20  # larger files are linked, and copied when the job writes to them
+ENTRIES: Final = 2000  # beyond so many, whole folders are linked and cannot be written
+
+# Landlock, the sandbox that Linux has for unprivileged processes. The calls have these numbers everywhere.
+CREATE_RULESET: Final = 444
+ADD_RULE: Final = 445
+RESTRICT_SELF: Final = 446
+PR_SET_NO_NEW_PRIVS: Final = 38
+CHANGES: Final = 0b11_1111_1111_0010  # write, remove, create and move files
+TRUNCATION: Final = 1 << 14  # known from version 3
+
+
+def mirror(source: Path, target: Path) -> None:
+    """Make ``target`` look like ``source``. Siblings of ``source`` are linked beside it, for ``../data``."""
+    target.mkdir(parents=True)
+    siblings = _entries(source.parent)
+    for entry in siblings if len(siblings) <= ENTRIES else ():
+        if entry.name != target.name:
+            (target.parent / entry.name).symlink_to(entry)
+    room = ENTRIES
+    queue = deque([(_entries(source), target)])
+    while queue:
+        entries, folder = queue.popleft()
+        for entry in entries:
+            copy = folder / entry.name
+            if entry.name == "__pycache__" or target.is_relative_to(entry):
+                continue
+            if _is_mirrored_folder(entry) and len(inner := _entries(entry)) <= room:
+                room -= len(inner)
+                copy.mkdir()
+                queue.append((inner, copy))
+            elif entry.is_file() and os.access(entry, os.R_OK) and entry.stat().st_size <= COPIED_BYTES:
+                shutil.copy2(entry, copy)
+            else:
+                copy.symlink_to(entry)
+
+
+def _entries(folder: Path) -> list[Path]:
+    try:
+        return sorted(folder.iterdir())
+    except PermissionError:
+        return []
+
+
+def _is_mirrored_folder(entry: Path) -> bool:
+    if entry.name.startswith(".") or entry.is_symlink() or not entry.is_dir():
+        return False
+    return not os.path.exists(entry / "pyvenv.cfg")
+
+
+def writable_folders(run: Path) -> tuple[str, ...]:
+    """Return where a job may write: its run's folder, devices, and the caches of libraries."""
+    caches = [os.environ.get(name) for name in ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")]
+    caches.append(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+    return tuple(os.path.realpath(folder) for folder in (run, "/dev", "/proc", *filter(None, caches)))
+
+
+def confine(writable: Iterable[str]) -> bool:
+    """Let this thread and all its future children change files only below ``writable``.
+
+    Returns False if the kernel cannot enforce that (before Linux 5.19). The probe still checks Python code.
+    """
+    libc = ctypes.CDLL(None)
+    version = libc.syscall(CREATE_RULESET, None, ctypes.c_size_t(0), 1)
+    if version < 2:
+        return False
+    rights = CHANGES | (TRUNCATION if version > 2 else 0)
+    ruleset = libc.syscall(CREATE_RULESET, struct.pack("Q", rights), ctypes.c_size_t(8), 0)
+    for folder in filter(os.path.isdir, writable):
+        descriptor = os.open(folder, os.O_PATH)
+        libc.syscall(ADD_RULE, ruleset, 1, struct.pack("=Qi", rights, descriptor), 0)
+        os.close(descriptor)
+    libc.prctl(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    confined: bool = libc.syscall(RESTRICT_SELF, ruleset, 0) == 0
+    os.close(ruleset)
+    return confined

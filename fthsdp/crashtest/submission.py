@@ -1,0 +1,154 @@
+"""Runs one submission of a job, in a fork of a server that has imported torch and the job's libraries.
+
+A Python script and ``fthsdp launch`` run in forks, which start in milliseconds. Any other command is
+executed, and its Python processes find the probe through PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import importlib
+import os
+import re
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import IO, Any, Final, NoReturn, TypeAlias
+
+import psutil
+
+from emulator.rehearsal.forks import PR_SET_CHILD_SUBREAPER, Forked, ForkServer
+from emulator.rehearsal.program import preload, run_program
+from ftruntime.protocol.errors import ConfigError
+
+from .scratch import confine
+
+Launcher: TypeAlias = Callable[[list[str]], int]  # runs fthsdp launch with these arguments
+# Every job imports these sooner or later, and each takes up to a second.
+PRELOADED: Final = (
+    "torch._dynamo",
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
+    "ftruntime.launch.command",
+    "fthsdp.crashtest.probe.install",
+    "fthsdp.crashtest.probe.trainer",
+)
+
+
+def launch_arguments(command: Sequence[str]) -> list[str] | None:
+    """Return the arguments of ``fthsdp launch``, or None for another command."""
+    words = python_program(command) or [Path(command[0]).name, *command[1:]]
+    for prefix in (["fthsdp", "launch"], ["-m", "fthsdp", "launch"], ["-m", "ftruntime.launch"]):
+        if words[: len(prefix)] == prefix:
+            return words[len(prefix) :]
+    return None
+
+
+def python_program(command: Sequence[str]) -> list[str] | None:
+    """Return the script or ``-m MODULE`` with its arguments, or None if this Python does not run it."""
+    own = command[0] == sys.executable or re.fullmatch(r"python3?", command[0])
+    words = list(command[1:] if own else command)
+    return words if words and (words[0].endswith(".py") or (words[0] == "-m" and words[1:])) else None
+
+
+@functools.cache
+def import_libraries(folder: str, program: tuple[str, ...]) -> None:
+    """Import in the server the large libraries with which ``program`` begins."""
+    path = list(sys.path)
+    with contextlib.suppress(ConfigError), contextlib.chdir(folder):
+        preload(program)
+    sys.path[:] = path
+
+
+def supervise(command: Sequence[str], launcher: Launcher | None, writable: Sequence[str], descriptor: int) -> NoReturn:
+    """Run the command as a child, kill what it leaves behind, and exit with its status.
+
+    The child's process id is written to ``descriptor``.
+    """
+    os.setsid()
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    tempfile.tempdir = None  # the server has chosen one already
+    if (child := os.fork()) == 0:
+        os.close(descriptor)
+        confine(writable)
+        os._exit(_run(command, launcher))
+    os.write(descriptor, str(child).encode())
+    while (ended := os.wait())[0] != child:
+        pass
+    kill_descendants(os.getpid())
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.wait()
+    status = os.waitstatus_to_exitcode(ended[1])
+    os._exit(status if status >= 0 else 128 - status)
+
+
+def descendants(pid: int) -> list[psutil.Process]:
+    """Return the running processes below ``pid``, parents first."""
+    found = []
+    with contextlib.suppress(psutil.NoSuchProcess):
+        for process in psutil.Process(pid).children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                found += [process] * (process.status() != psutil.STATUS_ZOMBIE)
+    return found
+
+
+def kill(processes: Sequence[psutil.Process]) -> None:
+    """Kill processes at one instant: all are stopped first, so that none reacts to another's death."""
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+
+def kill_descendants(pid: int) -> None:
+    while processes := descendants(pid):
+        kill(processes)
+
+
+def _run(command: Sequence[str], launcher: Launcher | None) -> int:
+    try:
+        if (arguments := launch_arguments(command)) is not None:
+            return launcher(arguments) if launcher else run_with_forked_ranks("launch", arguments)
+        if (program := python_program(command)) is not None:
+            return _run_observed(program)
+        os.execvp(command[0], list(command))
+    except BaseException:
+        traceback.print_exc()
+        return 1
+    finally:
+        sys.stderr.flush()
+
+
+def _run_observed(program: Sequence[str]) -> int:
+    import numpy as np
+    import torch
+
+    torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
+    # Forks would share their seeds, and hide that the program sets none.
+    np.random.seed()
+    torch.default_generator.seed()
+    stdout: Any = sys.stdout
+    stdout.reconfigure(line_buffering=True)
+    sys.path.insert(0, os.getcwd() if program[0] == "-m" else str(Path(program[0]).absolute().parent))
+    importlib.import_module("fthsdp.crashtest.probe.install").install()
+    return run_program(program, lambda error: None)
+
+
+def run_with_forked_ranks(name: str, arguments: list[str]) -> int:
+    """Run the shipped command ``fthsdp launch`` or ``fthsdp node`` here, with ranks that are forks."""
+    command: Any = importlib.import_module("ftruntime.launch.command")
+    with contextlib.closing(ForkServer(_run_observed)) as server:
+
+        def start(program: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
+            return server.start(program, environment, stderr.fileno())
+
+        command.run_job = functools.partial(command.run_job, start_rank=start)
+        command.Node = functools.partial(command.Node, start_rank=start)
+        return int(getattr(command, name).main(arguments, f"fthsdp {name}", standalone_mode=False))

@@ -1,0 +1,131 @@
+"""The crash test on real jobs: correct ones pass, and each planted bug is named."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from fthsdp.crashtest.compare import Aspect
+from ftruntime.protocol.errors import ConfigError
+
+pytestmark = pytest.mark.slow
+SCRIPTS = Path(__file__).parent / "scripts"
+KILL = [{"kind": "job_killed", "step": 7, "point": "apply.begin"}]
+LAUNCH = "fthsdp launch --replicas 2 -- converted.py"
+
+
+@pytest.fixture
+def tested(crashtest):
+    """Runs a test of one of the scripts without failing, and deletes the runs that it keeps."""
+    reports = []
+
+    def test(command, **options):
+        reports.append(crashtest(command, **{"folder": SCRIPTS, "check": False, **options}))
+        print(reports[-1])
+        return reports[-1]
+
+    yield test
+    for failure in (failure for report in reports for failure in report.failures):
+        shutil.rmtree(failure.output.parents[1], ignore_errors=True)
+
+
+def findings(report):
+    (failure,) = report.failures
+    return {finding.aspect: finding for finding in failure.findings}
+
+
+def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested):
+    before = sorted(SCRIPTS.iterdir())
+    report = tested("python plain.py", cases=9)
+    assert report.ok and report.cases == 9 and not report.unstruck_cases
+    unseen = {aspect for aspect in Aspect if report.status(aspect) == "not exercised"}
+    assert unseen == {Aspect.OTHER, Aspect.REPLICAS}
+    assert sorted(SCRIPTS.iterdir()) == before
+
+
+@pytest.mark.parametrize(
+    ("bug", "aspect", "step", "text"),
+    [
+        ("optimizer", Aspect.OPTIMIZER, 6, "step of 0.weight is missing"),
+        ("scheduler", Aspect.RATES, 7, "lr of 0.weight is 0.00125, and 0.00875"),
+        ("random", Aspect.GRADIENTS, 6, "torch's random generator is in another state"),
+        ("position", Aspect.SAMPLES, 6, "4 from step 0. In all, 24 samples are repeated and 24 skipped"),
+        ("counter", Aspect.GRADIENTS, 6, "although weights and inputs are equal"),
+        ("never-loads", Aspect.LOSS, None, "goes back from step 7 to step 0"),
+    ],
+)
+def test_state_that_is_not_restored_is_named_at_its_first_step(tested, bug, aspect, step, text):
+    found = findings(tested(f"plain.py {bug}", faults=KILL))
+    assert next(iter(found)) == aspect
+    assert found[aspect].step == step and text in found[aspect].text
+
+
+def test_order_that_depends_on_the_process_is_reported_before_any_fault(tested, monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    report = tested("plain.py order")
+    assert report.cases == 0 and "two undisturbed runs differ" in report.failures[0].case
+    assert findings(report)[Aspect.SAMPLES].step == 0
+
+
+def test_checkpoint_written_in_place_does_not_survive_a_kill_inside_the_save(tested):
+    report = tested(
+        "plain.py in-place", faults=[{"kind": "crash", "rank": [0, 0], "step": 6, "point": "checkpoint.save"}]
+    )
+    assert "EOFError" in findings(report)[Aspect.END].text
+
+
+def test_failure_is_shrunk_to_one_early_kill(tested):
+    report = tested("plain.py optimizer", cases=1, only=["job_killed"])
+    assert report.failures[0].case == "job_killed at compute.launch of step 3"
+    assert '--faults=\'[{"kind":"job_killed","step":3,' in report.failures[0].replay
+
+
+def test_job_without_checkpoints_is_not_called_well(tested):
+    report = tested("plain.py never-saves", cases=1)
+    assert not report.ok and "nothing was tested" in str(report)
+    assert report.status(Aspect.WEIGHTS) == "not exercised"
+
+
+def test_long_job_is_cut_at_the_given_step(tested):
+    report = tested("plain.py", steps=9, faults=KILL)
+    assert report.ok and report.steps == 9 and report.exercised[Aspect.WEIGHTS] == 3
+
+
+def test_file_outside_the_scratch_folder_is_not_overwritten(crashtest, tmp_path):
+    precious = tmp_path / "precious.pt"
+    precious.write_text("mine")
+    with pytest.raises(ConfigError, match=f"writes to {precious}, outside the scratch folder"):
+        crashtest(["plain.py", "outside", precious], folder=SCRIPTS)
+    assert precious.read_text() == "mine"
+
+
+def test_fixture_fails_the_test_with_the_report(crashtest):
+    with pytest.raises(pytest.fail.Exception, match=r"replay: .*fthsdp crashtest --faults="):
+        crashtest("plain.py optimizer", folder=SCRIPTS, faults=KILL)
+
+
+@pytest.mark.real_time
+def test_trainer_equals_its_plain_loop_and_survives(tested):
+    report = tested(LAUNCH, reference="converted.py plain", cases=2, only=["crash", "all_replicas_crash"])
+    assert report.ok and report.reference == 16
+    assert report.status(Aspect.REPLICAS) == report.status(Aspect.GRADIENTS) == "held"
+
+
+@pytest.mark.real_time
+def test_wrong_conversion_is_named_by_step_and_parameter(tested):
+    found = findings(tested("converted.py no-clipping", reference="converted.py plain"))
+    assert found[Aspect.GRADIENTS].step == 0
+    assert "the gradient of 0.weight differs from the reference" in found[Aspect.GRADIENTS].text
+
+
+@pytest.mark.real_time
+def test_counter_outside_the_trainers_state_is_found(tested):
+    assert Aspect.GRADIENTS in findings(tested(f"{LAUNCH} counter", faults=KILL))
+
+
+@pytest.mark.real_time
+def test_elastic_batch_is_held_to_its_promises_only(tested):
+    crash = {"kind": "crash", "rank": [1, 0], "step": 3, "point": "compute.launch"}
+    report = tested(f"{LAUNCH} elastic", faults=[crash])
+    assert report.ok and report.status(Aspect.SAMPLES) == "held"
+    assert report.exercised[Aspect.WEIGHTS] == 0
