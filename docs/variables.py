@@ -87,6 +87,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
     },
     "Set by fthsdp for its own processes": {
+        "FTHSDP_CRASHTEST": ("", "The file with the settings of the probe that observes a crash-tested job."),
         "FTHSDP_FAILURE_FILE": ("", "The file in which a rank tells its launcher why it failed."),
         "FTHSDP_LAYOUTS": ("", "The folder that describes the whole layout, if replicas may shrink."),
         "FTHSDP_MISSING": ("", "The positions for which a shrunk replica has no GPU, as in `2,3`."),

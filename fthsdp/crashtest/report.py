@@ -76,7 +76,9 @@ class Report:
 
     def table(self) -> Iterator[str]:
         for aspect in Aspect if self.cases else ():
-            count = f" in {self.exercised[aspect]:,} {UNITS.get(aspect, 'step')}" + "s" * (self.exercised[aspect] > 1)
+            count = f" in {self.exercised[aspect]:,} {UNITS.get(aspect, 'step')}" + "s" * (
+                self.exercised[aspect] > 1
+            )
             yield f"{aspect:<22} {self.status(aspect)}{count if self.status(aspect) == 'held' else ''}"
 
     def __str__(self) -> str:

@@ -65,7 +65,9 @@ def import_libraries(folder: str, program: tuple[str, ...]) -> None:
     sys.path[:] = path
 
 
-def supervise(command: Sequence[str], launcher: Launcher | None, writable: Sequence[str], descriptor: int) -> NoReturn:
+def supervise(
+    command: Sequence[str], launcher: Launcher | None, writable: Sequence[str], descriptor: int
+) -> NoReturn:
     """Run the command as a child, kill what it leaves behind, and exit with its status.
 
     The child's process id is written to ``descriptor``.

@@ -58,7 +58,9 @@ class Campaign:
         if time.monotonic() > self._end_s:
             return
         lines = [f"job {number}: {recipe.as_json()}"]
-        with contextlib.closing(Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))) as trial:
+        with contextlib.closing(
+            Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
+        ) as trial:
             self._running.add(trial)
             trial.run_trial(self._cases, self._seed + number, self._shrinks)
             self._running.discard(trial)
@@ -72,7 +74,9 @@ class Campaign:
 @click.command(context_settings={"show_default": True, "help_option_names": ["-h", "--help"]})
 @click.option("--recipes", type=click.IntRange(1, 100_000), default=20, help="Training jobs to draw.")
 @click.option("--cases", type=click.IntRange(0, 1000), default=5, help="Cases of faults for each job.")
-@click.option("--minutes", type=click.FloatRange(0), default=float("inf"), help="Begin no job after this time.")
+@click.option(
+    "--minutes", type=click.FloatRange(0), default=float("inf"), help="Begin no job after this time."
+)
 @click.option("--seed", default=0, help="Seed of the jobs and the faults.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=3, help="Training jobs at a time.")
 @click.option("--shrink/--no-shrink", default=True, help="Make each failing case simpler.")
@@ -99,9 +103,10 @@ def main(**options: Any) -> None:
         seconds = time.monotonic() - began_s
         click.echo("\n".join(total.table()))
         click.echo(
-            f"{campaign.jobs[False]} of {campaign.jobs.total()} jobs and {total.failed_cases} of {total.cases} "
-            f"cases failed; in {total.unstruck_cases} a fault never struck. {total.reference:,} steps equal "
-            f"the plain loop's. {seconds:.0f} s, {3600 * total.cases / seconds:.0f} cases an hour"
+            f"{campaign.jobs[False]} of {campaign.jobs.total()} jobs and {total.failed_cases} of "
+            f"{total.cases} cases failed; in {total.unstruck_cases} a fault never struck. "
+            f"{total.reference:,} steps equal the plain loop's. "
+            f"{seconds:.0f} s, {3600 * total.cases / seconds:.0f} cases an hour"
         )
     sys.exit(bool(campaign.jobs[False]))
 

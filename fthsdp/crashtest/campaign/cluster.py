@@ -48,7 +48,9 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         _in_background(partial(serve.main, ["--tcpstore", "--port", str(port)]))
     _wait_for(port)
     del os.environ["FTHSDP_TOKEN"]  # an external store knows a job by its token, which the folder keeps
-    return run_with_forked_ranks("launch", [*options, "--store", f"{recipe.cluster}://{LOOPBACK}:{port}", *program])
+    return run_with_forked_ranks(
+        "launch", [*options, "--store", f"{recipe.cluster}://{LOOPBACK}:{port}", *program]
+    )
 
 
 def _in_background(main: Callable[[], int]) -> None:

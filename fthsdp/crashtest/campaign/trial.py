@@ -64,7 +64,9 @@ class Trial(CrashTest):
         """A job that changes for its second submission needs one, and an external store is not restarted."""
         changes = self.recipe.habit in ("unseeded", "new_settings", "new_rate")
         external = self.recipe.cluster in ("tcp", "etcd")
-        only = ["job_killed", "notice"] if changes else ["crash", "gpu_lost"] * (self.recipe.layout == "shrink")
+        only = (
+            ["job_killed", "notice"] if changes else ["crash", "gpu_lost"] * (self.recipe.layout == "shrink")
+        )
         return self.menu(only, ["store_restart", "second_submission"] if external else [])
 
     def _fitted(self, case: Case) -> Case:
@@ -80,12 +82,16 @@ class Trial(CrashTest):
         verdict = super().judge_run(run)
         history = history_of(run.records)
         # The refusal of an edited replica fails the job, and a new rate rightly changes its numbers.
-        expected = {"edited_rate": [Aspect.END], "new_rate": [*PARTS, Aspect.RATES]}.get(self.recipe.habit, [])
+        expected = {"edited_rate": [Aspect.END], "new_rate": [*PARTS, Aspect.RATES]}.get(
+            self.recipe.habit, []
+        )
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
         if not verdict.findings and history.steps:
             verdict.findings = self._miscounted(run, history) or self._unlike_plain_loop(history, verdict)
         if not (verdict.findings or why_unfinished(run)) and newest_save(run) < len(history.steps):
-            text = f"the job exits with status 0 after {len(history.steps)} steps; {newest_save(run)} are saved"
+            text = (
+                f"the job exits with status 0 after {len(history.steps)} steps; {newest_save(run)} are saved"
+            )
             verdict.findings.append(Finding(Aspect.LOSS, None, text))
         return verdict
 
