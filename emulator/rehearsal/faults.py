@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from faultinject import POINTS, AnyFault, JobShape, Phase, kind_of, loads, ranks_of
+from faultinject import POINTS, AnyFault, Fault, JobShape, Phase, kind_of, loads, ranks_of
 from ftruntime.protocol.errors import ConfigError
 
 DEVICE_ERRORS = {
@@ -61,7 +61,7 @@ def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
     return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
-def point_of(fault: AnyFault) -> str | None:
+def point_of(fault: Fault) -> str | None:
     """Return the named point at which the fault begins, or None if it begins at a time."""
     return PHASE_POINTS[fault.phase] if fault.phase else fault.point
 

@@ -19,8 +19,6 @@ class Save(NamedTuple):
     finished_at: the index of the first record that shows all writers to have gone on; None if none does
     """
 
-    start: str
-    index: int
     paths: list[Path]
     finished_at: int | None
 
@@ -48,7 +46,7 @@ def saves(records: Sequence[AnyRecord]) -> list[Save]:
                 if not writing[key]:
                     finished[key] = place
                     del writing[key]
-    return [Save(*key, files, finished.get(key)) for key, files in paths.items()]
+    return [Save(files, finished.get(key)) for key, files in paths.items()]
 
 
 def recorded_checkpoints(job_folder: Path) -> list[Path]:

@@ -237,9 +237,9 @@ class Menu:
         """Yield cases that are simpler in one respect, the most worthwhile first."""
         for index in range(len(case)) if case[1:] else ():
             yield case[:index] + case[index + 1 :]
-        if case[1:] or case[0].step is None:
+        fault = case[0]
+        if case[1:] or fault.step is None:
             return
-        (fault,) = case
         if kind_of(fault) != "job_killed" and "job_killed" in self.kinds:
             yield (v.JobKilled(step=fault.step, point=fault.point),)
         if getattr(fault, "folder", "same") != "same":

@@ -65,7 +65,7 @@ def writable_folders(run: Path) -> tuple[str, ...]:
     """Return where a job may write: its run's folder, devices, and the caches of libraries."""
     caches = [os.environ.get(name) for name in ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")]
     caches.append(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-    return tuple(os.path.realpath(folder) for folder in (run, "/dev", "/proc", *filter(None, caches)))
+    return tuple(os.path.realpath(folder) for folder in (str(run), "/dev", "/proc", *caches) if folder)
 
 
 def confine(writable: Iterable[str]) -> bool:

@@ -48,7 +48,7 @@ class Campaign:
         ):
             (folder := Path(parent, "empty")).mkdir()
             try:
-                list(threads.map(lambda each: self._try(*each, folder, servers), enumerate(drawn)))
+                list(threads.map(lambda each: self._try(each[0], each[1], folder, servers), enumerate(drawn)))
             finally:
                 self._end_s = 0.0
                 for trial in list(self._running):

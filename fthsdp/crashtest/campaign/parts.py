@@ -78,14 +78,18 @@ class _Clamped(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         hidden = hidden.clone()
         if hidden.requires_grad:
-            hidden.register_hook(lambda gradient: gradient.clamp(-0.005, 0.005))  # type: ignore[no-untyped-call]
+            hidden.register_hook(lambda gradient: gradient.clamp(-0.005, 0.005))
         return hidden
 
 
 def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     """Return a small language model. All its functions are smooth, so that rounding errors stay small."""
     torch.manual_seed(seed)
-    special = {"balanced": _Balanced, "clamped": _Clamped, "batch_norm": lambda: nn.BatchNorm1d(LENGTH)}
+    special: dict[str, Any] = {
+        "balanced": _Balanced,
+        "clamped": _Clamped,
+        "batch_norm": lambda: nn.BatchNorm1d(LENGTH),
+    }
     layers = OrderedDict[str, Any](
         embed=nn.Embedding(VOCABULARY, WIDTH),
         up=nn.Linear(WIDTH, 2 * WIDTH),

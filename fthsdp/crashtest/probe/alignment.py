@@ -47,6 +47,6 @@ def _create_unshuffled(create: Callable[..., None], /, *args: Any, **kwargs: Any
 def _seeded(batch: Any) -> Any:
     from ftruntime.train.state.seeds import seed_all
 
-    device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")  # type: ignore[no-untyped-call]
+    device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
     seed_all(device, *row_digests(batch))
     return batch
