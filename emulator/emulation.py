@@ -293,6 +293,7 @@ class Emulation:
             "consensus_faults": isinstance(self._faults, Schedule)
             and any(type(fault).__name__.startswith("Store") for fault in self._faults.faults),
             "store_epoch": 1,
+            **({"on_unreadable": "wait"} if c.on_unreadable == "wait" else {}),
             **({} if self.folds is None else self.folds.meta()),
         }
 

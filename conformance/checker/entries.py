@@ -30,6 +30,7 @@ class Config(msgspec.Struct, frozen=True):
                   (None for either: the run promises none)
     positions, counts: of a run that folds: the positions that are run, and how many each stands for
     origin_step, origin_ledger: steps and samples that the initial state has behind it; none: it has none
+    on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
     timed: differences of times are durations; otherwise times only give the order
     """
 
@@ -61,6 +62,7 @@ class Config(msgspec.Struct, frozen=True):
     origin_step: int = 0
     origin_ledger: list[int] | None = None
     timed: bool = True
+    on_unreadable: str = "skip"
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -288,6 +290,14 @@ class Checkpoint(_Entry, frozen=True, array_like=True, tag="checkpoint", forbid_
     lineage: str
 
 
+class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_fields=True):
+    """The head now lists checkpoints of these ``steps``. ``by`` made the change; None means no replica
+    did."""
+
+    steps: list[int]
+    by: Member | None
+
+
 class Resources(_Entry, frozen=True, array_like=True, tag="resources", forbid_unknown_fields=True):
     """What a rank uses with the state of ``step``, times ``weight``: for how many ranks it stands."""
 
@@ -343,7 +353,7 @@ class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_u
 AnyEntry = (
     Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
-    | Over | End | LastFault | Shrunk | Grows
+    | Over | End | LastFault | Shrunk | Grows | Listed
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

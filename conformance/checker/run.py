@@ -22,6 +22,7 @@ from .entries import ARITY, TYPES, BadEntry, Entry, Meta, typed
 from .equality import Equality
 from .exactly_once import ExactlyOnce
 from .fencing import Fencing
+from .going_back import GoingBack
 from .gradient import Gradient
 from .invariant import Invariant, Violation
 from .lives import Life
@@ -99,6 +100,8 @@ class Checker:
         if meta.config.batch == "constant":
             self.invariants.append(ConstantBatch(self.world))
         self.invariants.append(Shrinking(self.world))
+        if meta.config.on_unreadable == "wait":
+            self.invariants.append(GoingBack(self.world))
         self.entries = 1
         self._fencing = next(v for v in self.invariants if isinstance(v, Fencing))
         self._table = {kind: (ARITY[kind], self._route(kind)) for kind in TYPES}

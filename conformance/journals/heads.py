@@ -11,12 +11,30 @@ from conformance.checker import Entry
 from ftruntime.log import HeadLog
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.register import Lease, Register
 from ftruntime.stores import history_of, where
 from ftruntime.stores.query import CONNECT, Connect
 
 Past = Iterable[tuple[float, s.Change]]
+
+
+class _LatestRun:
+    """Collects the head entries of a job's latest run. Earlier runs had other settings (docs/resume.md), so
+    they cannot be judged by the same configuration."""
+
+    def __init__(self) -> None:
+        self._log = HeadLog(lists_checkpoints=True)
+        self.entries: list[list[object]] = []
+
+    def add(self, before: Head | None, after: Head, live: list[Record], now: float) -> None:
+        if before is not None and after.epoch > before.epoch and after.status is Status.RUNNING:
+            self._log = HeadLog(lists_checkpoints=True)
+            first = self._log.entries(None, after, live, now)
+            self.entries = [entry for entry in first if entry[0] != "register"]  # those lives are over
+        else:
+            self.entries += self._log.entries(before, after, live, now)
 
 
 def heads_of(folder: Path) -> list[Entry]:
@@ -39,32 +57,30 @@ def heads_of(folder: Path) -> list[Entry]:
 def heads(folder: Path) -> list[Entry]:
     """Return the head entries by replaying the store's write-ahead log in ``folder``."""
     register = Register()
-    log = HeadLog()
-    found = []
+    run = _LatestRun()
     for carried in history_of(folder):
         before = register.head
         register.execute(carried.request, carried.time)
         if isinstance(carried.request, s.Cas):
-            found += log.entries(before, carried.request.head, _live(register), carried.time)
-    return _plain(found)
+            run.add(before, carried.request.head, _live(register), carried.time)
+    return _plain(run.entries)
 
 
 def from_changes(past: Past) -> list[Entry]:
     """Return the head entries by replaying all changes that a watch on the store would have delivered."""
     register = Register()
-    log = HeadLog()
-    found = []
+    run = _LatestRun()
     for when, change in past:
         if isinstance(change, s.RecordChanged):
             register.records[change.record.member] = change.record
         elif isinstance(change, s.HeadChanged):
-            found += log.entries(register.head, change.head, _live(register), when)
+            run.add(register.head, change.head, _live(register), when)
             register.head = change.head
         elif change.live:
             register.leases[change.member] = Lease(when, 0.0)
         else:
             register.leases.pop(change.member, None)
-    return _plain(found)
+    return _plain(run.entries)
 
 
 def _live(register: Register) -> list[Record]:

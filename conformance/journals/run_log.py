@@ -95,7 +95,7 @@ def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None)
     # How long a replica takes to start again is not the runtime's to bound.
     last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash", "start")), default=0.0)
     states = final_states(entries)
-    meta = meta | {"timed": merged.timed, "caveats": merged.caveats}
+    meta = meta | {"timed": merged.timed, "caveats": merged.caveats, "store_epoch": _first_epoch(entries)}
     if not merged.timed:
         meta |= {"progress_bound_s": math.inf, "convergence_bound_s": math.inf}
     if folding:
@@ -143,7 +143,22 @@ def read_logs(folder: Path) -> Logs:
             logs.noted += entries
         else:
             logs.ranks.append(entries)
+    _drop_earlier_runs(logs)
     return logs
+
+
+def _first_epoch(entries: list[Entry]) -> int:
+    return next((int(entry[3]) for entry in entries if entry[0] == "head"), 1)
+
+
+def _drop_earlier_runs(logs: Logs) -> None:
+    """Keep only what the lives of the latest run have written, as ``heads_of`` does for the store."""
+    if _first_epoch(logs.heads) == 1:
+        return
+    lives = [entry[2:4] for entry in logs.heads if entry[0] == "register"]
+    logs.ranks = [entries for entries in logs.ranks if any(entry[2:4] in lives for entry in entries)]
+    logs.launcher = [entry for entry in logs.launcher if entry[2:4] in lives]
+    logs.noted = [entry for entry in logs.noted if entry[1] >= logs.heads[0][1]]
 
 
 def _read_faults(path: Path) -> list[Entry]:
@@ -204,6 +219,7 @@ def meta_of(config: JobConfig) -> dict[str, Any]:
         "lr_scaling": c.lr_scaling,
         "consensus_faults": False,
         "store_epoch": 1,
+        "on_unreadable": c.on_unreadable,
         **({"batch": c.batch} if c.batch == "constant" else {}),
         "convergence_bound_s": SLACK_S + stall,
         "progress_bound_s": SLACK_S + stall,

@@ -72,14 +72,17 @@ class EmulatedStore:
     """Serves the requests of ``ftruntime.protocol.store`` on the kernel's time.
 
     log:          called with the entries ``head``, ``register`` and ``fenced`` of the event log
+    lists_checkpoints:  whether the log also gets the entries ``listed``
     leases_lost:  since when members must take their leases anew, if they lost them with the store
     """
 
-    def __init__(self, kernel: Kernel, config: StoreConfig, log: Log) -> None:
+    def __init__(
+        self, kernel: Kernel, config: StoreConfig, log: Log, lists_checkpoints: bool = False
+    ) -> None:
         config.check()
         self._kernel, self._config, self._log = kernel, config, log
         self._register = Register()
-        self._head_log = HeadLog()
+        self._head_log = HeadLog(lists_checkpoints)
         self._inbox: dict[float, list[PendingRequest]] = {}
         self._asked = 0
         self._connection = 0  # number of restarts; each drops the replies in flight

@@ -171,6 +171,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "slots": self.slots,
         }
         own = {**same, "ftar": ftar, "catch_up": {"mode": self.catch_up}, "timeouts": self._timeouts()}
+        own["on_unreadable"] = "skip"  # no operator watches an emulated job
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:

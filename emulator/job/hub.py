@@ -60,7 +60,7 @@ class Hub:
         self._job = job
         self.config, self.settings, self.kernel, self.log = job.config, job.settings, job.kernel, job.log
         self.command, self.reached = job.command, job.reached
-        self.store = EmulatedStore(self.kernel, store, self._store_log)
+        self.store = EmulatedStore(self.kernel, store, self._store_log, self.config.on_unreadable == "wait")
         self.launcher = ShrinkingLauncher(self, FIRST_WARM_UP_S)
         self.agenda = Agenda(schedule)
         self.hears_of_ends = False  # true in real time

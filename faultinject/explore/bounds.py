@@ -9,7 +9,7 @@ import msgspec
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.protocol.shrink import ShrunkLayout
 
-Start: TypeAlias = Literal["training", "returning", "lagging", "cut", "abandoned", "succeeded"]
+Start: TypeAlias = Literal["training", "returning", "lagging", "cut", "abandoned", "succeeded", "restoring"]
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -31,6 +31,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     losses:        times that the store comes back without anything
     older:         it may also come back without its last heads, up to so many
     checkpoint_every:  steps between checkpoints; 0: none are written
+    blind:         so many replicas, the last ones, can read no checkpoint. If all are, the job must wait,
+                   and liveness is not checked
     buckets:       of the gradient: with two, half a round may be held
     batch:         ``constant``: survivors share the two microbatches of a replica that is missing
     served_rounds: for which applied sums are kept for a catcher that lacks them
@@ -67,6 +69,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     pace: Literal["any", "quickest-first"] = "any"
     max_states: int = 1_000_000
     liveness_every: int = 1000
+    blind: int = 0
 
     def shrunk(self) -> ShrunkLayout:
         """The shrunk layout. Its positions share processes, so the explored orders include all real ones."""
@@ -86,7 +89,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 served_rounds=self.served_rounds,
                 scalars=0,
                 max_stream_lag=1 if self.start == "lagging" else JobConfig().max_stream_lag,
-                checkpoint_every=self.checkpoint_every,
+                checkpoint_every=self.checkpoint_every or 2 * (self.start == "restoring"),
                 trail=self.older > 0,  # trails make almost all states distinct
                 timeouts=Timeouts(rollback_grace=Timeouts().poll),
                 ftar=Ftar(buckets=(16,) * self.buckets, chunk_bytes=1 << 20, slots=2),

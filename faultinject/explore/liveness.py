@@ -24,6 +24,8 @@ class Liveness:
     def check(self, row: Row) -> tuple[str, tuple[Move, ...]]:
         """("", ()) if ``row`` is live, else what is wrong, and the moves that lead there."""
         job, fair = self._job, Fair(self._job)
+        if job.bounds.blind >= job.replicas:
+            return "", ()
         seen: list[Row] = []
         moves: list[Move] = []
         while row not in self._live:

@@ -25,6 +25,7 @@ from ftruntime.protocol.head import Status
 from ftruntime.protocol.ids import Address, MemberId, Round
 from ftruntime.protocol.plan import Target
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.session import Phase
 from ftruntime.protocol.shrink import ShrunkLayout
 
 from .honesty import dishonest, stands
@@ -91,8 +92,9 @@ class Outcome(NamedTuple):
 class Nodes:
     """All nodes that were ever reached, and every step between them."""
 
-    def __init__(self, config: JobConfig) -> None:
+    def __init__(self, config: JobConfig, blind: int = 0) -> None:
         self.config = config
+        self._blind = blind
         self.table: Table[Node] = Table()
         self.pending: list[bool] = [False]  # per node: its device has a pending event
         self.calls: list[tuple[int, ...]] = [()]  # per node: its ``calls``
@@ -139,6 +141,7 @@ class Nodes:
 
     def _run(self, node: Node, event: Event) -> Outcome:
         world = World(self.config)
+        world.blind = self._blind
         at = node.at
         world.ranks, world.devices = {at: node.rank.clone()}, {at: node.device.clone()}
         world.timers = {at: node.timers}
@@ -190,7 +193,7 @@ class Nodes:
         rank, device = world.ranks[at], world.devices[at]
         wrong = [f"device {at}: {text}" for text in device.wrong]
         if before is not None:
-            wrong += _promise_broken(before, rank, device)
+            wrong += _promise_broken(before, rank, device) + _unannounced(before, rank, world)
         if promised and _seen(rank) > promised:
             promised = 0
         requests = []
@@ -219,6 +222,19 @@ def _promises(put: s.Put, rank: Rank) -> Round:
     if head is None or head.status is not Status.RECOVERING or put.record.as_of < head.round:
         return 0
     return head.round
+
+
+def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
+    """A registered leader announces each rollback as soon as it sees it."""
+    if before.rank.leader is None or rank.leader is None:
+        return []
+    sessions = (before.rank.leader.session, rank.leader.session)
+    old, new = (session.client.head for session in sessions)
+    if old is None or new is None or any(session.phase is not Phase.ACTIVE for session in sessions):
+        return []
+    if new.rollback in (None, old.rollback) or any(note.what == "rollback" for _, note in world.notes):
+        return []
+    return [f"{before.at} sees {new.rollback}, and does not announce it"]
 
 
 def _promise_broken(before: Node, rank: Rank, device: WorldDevice) -> list[str]:

@@ -214,7 +214,8 @@ def _committed(before: Head, after: Head) -> list[str]:
 
 
 def _cut(before: Head, after: Head) -> list[str]:
-    """A rollback leaves a prefix of the chain, by way of ``recovering``, and is on record."""
+    """A rollback leaves a prefix of the chain, by way of ``recovering``, is on record, and does not pass a
+    checkpoint."""
     record, wrong = after.rollback, []
     if before.chain[: len(after.chain)] != after.chain:
         wrong.append(f"a chain that ends with {before.end} was followed by one that ends with {after.end}")
@@ -222,6 +223,8 @@ def _cut(before: Head, after: Head) -> list[str]:
         wrong.append(f"a rollback of a head that is {before.status.name}")
     if record is None or (record.round, record.to_lineage) != (after.round, after.end.lineage):
         wrong.append(f"a rollback to {after.end} that is not on record")
+    if before.checkpoints and after.end.step < before.checkpoints[-1].step:
+        wrong.append(f"a rollback to step {after.end.step}, behind checkpoint {before.checkpoints[-1].name}")
     return wrong
 
 

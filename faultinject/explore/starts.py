@@ -9,6 +9,7 @@ abandoned  replica 1 lost its lease while catching up, and its source, replica 0
            began again without it, and its record still names the state where its catch-up started
 succeeded  replica 1 was taken for dead and has a successor, with which all train; a chunk that the
            old process sent to replica 0 is still under way
+restoring  all replicas died one step after a checkpoint, and have just been started again
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ def start_world(bounds: Bounds) -> World:
     _run(world, lambda: _trains(world, everybody))
     if bounds.start in ("returning", "abandoned"):
         _return(world, 1, everybody)
+    elif bounds.start == "restoring":
+        _lose_all(world, everybody)
     elif bounds.start == "lagging":
         while not _lags(world):
             _return(world, 1, everybody)
@@ -146,6 +149,23 @@ def _cut(world: World, everybody: range) -> None:
     for replica in others:
         world.start(replica)
     _run(world, lambda: _trains(world, others), without=0)
+
+
+def _lose_all(world: World, everybody: range) -> None:
+    """All replicas die once the head lists a checkpoint that is older than the newest step."""
+
+    def beyond_a_checkpoint() -> bool:
+        head = world.head
+        return head is not None and bool(head.checkpoints) and head.end.step > head.checkpoints[-1].step
+
+    _run(world, beyond_a_checkpoint)
+    for replica in everybody:
+        life = world.member(replica)
+        assert life is not None
+        world.crash(replica)
+        world.expire(life)
+    for replica in everybody:
+        world.start(replica)
 
 
 def _trains(world: World, contributors: Collection[Replica]) -> bool:

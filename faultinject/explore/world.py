@@ -73,6 +73,7 @@ class World:
         self.exits: tuple[tuple[Replica, str, bool], ...] = ()
         self.notes: tuple[tuple[Address, f.Note], ...] = ()
         self.checkpoints: dict[str, Target] = {}
+        self.blind = 0  # so many replicas, the last ones, can read no checkpoint
         self.committed: frozenset[Lineage] = frozenset()
         self.now = 0.0
 
@@ -334,7 +335,8 @@ class World:
                 device.staged = None
             case f.Restore():
                 device.staged = (effect.step, effect.lineage)
-                ok = effect.name == "initial" or effect.name in self.checkpoints
+                mounted = at[0] < self.config.replicas - self.blind
+                ok = effect.name == "initial" or (mounted and effect.name in self.checkpoints)
                 device.pending += (e.Restored(effect.lineage, ok, "" if ok else "no such checkpoint"),)
             case f.SaveShard():
                 self.checkpoints[effect.name] = Target(effect.step, effect.lineage)

@@ -40,6 +40,7 @@ HELP = {
     "losses": "Times that the store comes back without anything.",
     "older": "It may also come back without its last heads, up to so many.",
     "checkpoint_every": "Steps between checkpoints; 0: none.",
+    "blind": "Replicas that can read no checkpoint; use it with --start restoring.",
     "buckets": "Of the gradient; with 2 half a round may be held.",
     "batch": "constant: the others train the samples of a missing replica.",
     "served_rounds": "Rounds for which applied sums are kept for a catcher that lacks them.",
@@ -88,6 +89,7 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
       lagging    it is back, and its data stream is far behind the others
       cut        replica 0 has not yet seen that its step was rolled back
       abandoned  replica 1 lost its lease and its donor while catching up
+      restoring  all replicas died after a checkpoint, and have restarted
       succeeded  replica 1 was replaced; a chunk of its old process is in flight
 
     \b

@@ -21,6 +21,7 @@ def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
 
     yield job(1, start="succeeded"), False
     yield job(1, start="abandoned"), False
+    yield job(4, start="restoring", blind=2), True
     yield job(1, crashes=1, start="lagging"), False
     yield job(1, crashes=1, batch="constant"), False
     yield job(2, crashes=1, start="cut"), True

@@ -67,6 +67,14 @@ DRAIN_S: Final = 0.01
 OWN_FAULT: Final = 70  # exit status: the runtime itself failed
 
 
+def exit_at_once(status: int) -> None:
+    """Exit the process at once, so that no other thread can act after the failure."""
+    for said in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):  # a full disk, or a closed pipe (!)
+            said.flush()
+    os._exit(status)
+
+
 class Driver:
     """Runs the rank that ``settings`` describe, and trains ``trainee``. The training thread takes its work
     from ``worker``.
@@ -261,11 +269,7 @@ class Driver:
         self._sinks.close()
 
     def _end(self, status: int) -> None:
-        """Exit the process at once, so that no other thread can act after the failure."""
-        for said in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):  # a full disk, or a closed pipe (!)
-                said.flush()
-        os._exit(status)
+        exit_at_once(status)
 
     def _identity(self) -> PeerIdentity:
         incarnation = self.rank.member.me.incarnation
@@ -423,8 +427,12 @@ class Driver:
         say(f"rank {replica}/{position} of {me} ends: {effect.reason}; {again}")
 
     def exit(self, effect: f.Exit) -> None:
-        self._say_exit(effect)
-        self.store.give_lease_up()
+        """End the process. After a notice, only the leader says why."""
+        if not (self._leaving and effect.restart):
+            self._say_exit(effect)
+        elif self.rank.leader is not None:
+            say(f"replica {self.address[0]} leaves: {effect.reason}")
+        self.store.give_lease_up(for_good=not effect.restart)
         if self._leaving:
             self.checkpoint_writer.flush(FLUSH_S)
         self._end(AGAIN if effect.restart else FOR_GOOD)

@@ -17,7 +17,8 @@ class HeadLog:
     """Turns accepted heads into entries. After a store came back empty or older, the next epoch's head is
     compared with the newest one that was logged: what happened since then was logged already."""
 
-    def __init__(self) -> None:
+    def __init__(self, lists_checkpoints: bool = False) -> None:
+        self._lists_checkpoints = lists_checkpoints  # whether each change of that list gets an entry
         self._last: Head | None = None  # the newest that was logged
         self._final = False  # whether that was the end of the job
         self._lives: dict[int, tuple[int, str]] = {}  # the last life of each replica that was logged
@@ -33,6 +34,9 @@ class HeadLog:
         self._last = after
         changed = before is None or after.round != before.round or after.chain != before.chain
         head = [_head(before, after, live, now)] if changed else []
+        if self._lists_checkpoints and after.checkpoints != (() if before is None else before.checkpoints):
+            by = _member(after.by) if after.by else None
+            head.append(["listed", now, [checkpoint.step for checkpoint in after.checkpoints], by])
         ended = self._ended(after, now)
         return found + (head + ended if after.finished else ended + head)
 

@@ -39,6 +39,8 @@ PHASES: Final[dict[type[f.Effect], str]] = {
 # Notes about problems that fail no round -> whether this replica is the culprit.
 NOTICES: Final = {
     "unsaved": True,
+    "unreadable": True,
+    "rollback": False,
     "outrun": True,
     "not-finite": True,
     "skipped": False,

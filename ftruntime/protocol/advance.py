@@ -136,8 +136,9 @@ def _close(config: JobConfig, head: Head, by: MemberId, members: Members) -> Adv
     training = plan.kind is Kind.TRAIN
     holders = _still_in(head, members, plan) | _recorded(head, members, plan.base.lineage)
     unreachable = _all_accused(config, head, members, holders)
-    # A readable checkpoint needs no holder, and restoring it may be slow.
-    restoring = bool(plan.restore) and plan.restore not in members.unreadable(head)
+    # A listed checkpoint needs no holder, and restoring it may be slow or have to wait for its storage.
+    listed = plan.restore in ("initial", *(checkpoint.name for checkpoint in head.checkpoints))
+    restoring = listed and plan.restore not in members.given_up(config, head)
     if head.finished:
         if not holders and not readable(head, members):
             return NotYet(f"the job is over at step {head.end.step}, and nobody has that state")

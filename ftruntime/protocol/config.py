@@ -134,6 +134,11 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     duplicate_every:              steps between two that each rank computes twice; it exits if the gradients
                                   differ. 0 means never. Needs deterministic kernels
     served_rounds:                further rounds for which applied sums are kept for a catcher that lacks them
+    on_unreadable:                if no replica can read the newest checkpoint, ``wait`` for it, or ``skip``
+                                  it and go back further
+    save_last:                    whether the last step is saved, with retries; None: one attempt is made if
+                                  ``checkpoint_every`` is set
+    replaces:                     the stopped job that this process may take over (``registry.identity``)
     origin:                       what the initial state has behind it, if it is another job's checkpoint
     """
 
@@ -172,6 +177,9 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     compare_every: int = 0
     duplicate_every: int = 0
     milestone_every: int = 0
+    on_unreadable: Literal["wait", "skip"] = "wait"
+    save_last: bool | None = None
+    replaces: str = ""
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -213,6 +221,9 @@ ADVISORY: tuple[str, ...] = (
     "served_rounds",
     "compare_every",
     "milestone_every",
+    "on_unreadable",
+    "save_last",
+    "replaces",
 )
 # Settings that the first release did not have, as "timeouts.name". With their defaults they are no part of
 # the digest: a job that an earlier release began is the same job, and goes on.

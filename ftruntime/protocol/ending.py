@@ -151,6 +151,6 @@ def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
 
 
 def readable(head: Head, members: Members) -> str:
-    """The recorded checkpoint of the end of the chain; "" if there is none or it is unreadable."""
+    """The recorded checkpoint of the end of the chain; "" if there is none or nobody can read it."""
     name = head.stored(head.end.lineage)
     return "" if name in members.unreadable(head) else name

@@ -6,7 +6,8 @@ import msgspec
 
 from .errors import ErrorReport
 from .ids import Address, Lineage, Replica, Round, Step
-from .messages import Message, Scalars
+from .messages import Message, Scalars, Settings
+from .plan import Plan
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
@@ -126,6 +127,13 @@ class Checksummed(Event, frozen=True, array_like=True, tag=True, gc=False):
     lineage: Lineage
     sums: bytes
     names: tuple[str, ...]
+
+
+class UpdateKnown(Event, frozen=True, array_like=True, tag=True):
+    """To a leader, before its replica computes ``plan``: the rates and options of the coming update."""
+
+    plan: Plan
+    settings: Settings
 
 
 class Recomputed(Event, frozen=True, array_like=True, tag=True, gc=False):

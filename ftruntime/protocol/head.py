@@ -190,7 +190,12 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     def current(self, member: MemberId) -> bool:
         """Whether ``member`` is the latest incarnation of its replica."""
-        return self.incarnations[member.replica][0] == member.incarnation
+        return self.latest(member.replica) == member.incarnation
+
+    def latest(self, replica: Replica) -> Incarnation:
+        """Return the latest incarnation of ``replica``: 0 if none has registered, and -1 if only an earlier
+        run of the job had this replica."""
+        return self.incarnations[replica][0] if replica < len(self.incarnations) else -1
 
     def commit_of(self, round: Round) -> Commit | None:
         for commit in reversed(self.chain):

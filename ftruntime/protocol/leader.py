@@ -27,9 +27,11 @@ from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
 from .ending import EndingState as End
+from .going_back import Announcer, describe_saved
 from .head import Checkpoint, Fate, Head, Status
-from .ids import Lineage, MemberId, Replica, Round, Step
+from .ids import MemberId, Replica, Round, Step
 from .intent import Intent, Want
+from .last_save import ATTEMPTS_AT_END, ATTEMPTS_ON_NOTICE, LastSave, holders_of
 from .orders import Orders, without_fault
 from .pacing import Pacing
 from .plan import Kind, Target
@@ -39,8 +41,9 @@ from .session import Phase
 from .shrink import ShrunkLayout
 
 TAKEN_OUT = "the operator takes this replica out"
+NOT_NEEDED = "it was given notice, and the job does not need its state"
 GROWS = "this replica restarts with more GPUs"
-ENDED = "all replicas were given notice, and the newest state is saved as far as it can be"
+ENDED = "all replicas were given notice"
 
 
 class Leader(Orders):
@@ -51,14 +54,15 @@ class Leader(Orders):
         "_enlisted",
         "_grace_over",
         "_grow_after",
+        "_last_save",
         "_leaving",
         "_noticed",
         "_pacing",
-        "_parting",
         "_prepared",
         "_rested",
         "_roll",
         "_timed",
+        "announcer",
         "ending",
         "layout",
     )
@@ -82,9 +86,8 @@ class Leader(Orders):
         self._enlisted = False
         self._leaving = False  # this replica was asked to leave
         self._noticed = False  # it has received a termination notice
-        self._parting: Lineage = (
-            ""  # the last state whose saving was attempted because all holders are leaving
-        )
+        self._last_save = LastSave()
+        self.announcer = Announcer()
         self.ending = Ending()
         self._pacing = Pacing(config)
         self._roll = 0  # order number of the pending roll call; 0 if none
@@ -93,6 +96,8 @@ class Leader(Orders):
         other = copy.copy(self)
         self._clone_orders(other)
         other.ending = self.ending.clone()
+        other.announcer = copy.copy(self.announcer)
+        other._last_save = copy.copy(self._last_save)
         other._pacing = self._pacing.clone()
         return other
 
@@ -164,6 +169,9 @@ class Leader(Orders):
             self._call_roll(out)
         elif name == "poll":
             self.session.poll(out)
+            self._restore_again(out)
+        elif name == "save":
+            self._last_save.pausing = False
         elif name == "close":
             self._due = max(self._due, tag)
         elif name == "grace":
@@ -279,6 +287,7 @@ class Leader(Orders):
         """Abandon a checkpoint that failed, so that it blocks nothing, in particular not the job's end."""
         if self._saving is not None and self._saving[0] == number:
             out.append(Note("unsaved", self._begun, f"checkpoint {self._saving[1].name}: {failure}"))
+            self._last_save.failed(self._saving[1].lineage, self._config.timeouts, out)
             self._saving = None
 
     def fetched(self, answer: m.Fetched, out: list[Effect]) -> None:
@@ -288,11 +297,14 @@ class Leader(Orders):
             if answer.ok:
                 self.way.staged = True
                 self._accused = ()
+                self.announcer.problem = ""
+                self._unreadable = tuple(name for name in self._unreadable if name != self._restoring)
                 out.append(Note("fetched", self._begun, f"step {target.step}"))
             else:
                 self._accused = answer.accused
-                if self._restoring and self._restoring not in self._unreadable:
-                    self._unreadable = (*self._unreadable, self._restoring)
+                if self._restoring:
+                    self._unreadable = tuple(dict.fromkeys((*self._unreadable, self._restoring)))
+                    self.announcer.unreadable(self._head(), self._restoring, answer.reason, out)
                 self._stop_fetch(answer.reason, out)
         self._reconcile(out)
 
@@ -312,13 +324,14 @@ class Leader(Orders):
         if self.session.phase is Phase.ACTIVE:
             head = self._head()
             self._enlist(out)
+            self.announcer.see(head, out)
             self._set_timers(head, out)
             while self._order is None and self._step(head, out):
                 pass
             if self._order is not None:
                 self._hold_on(head, out)
             self._watch_peers(head, out)
-            self._save_at_notice(head)
+            self._save_last(head)
             self._review_pace(head, out)
             self._report(head, out)
             self._go(head, out)
@@ -341,15 +354,12 @@ class Leader(Orders):
         ):
             return
         if self.held.lineage == head.end.lineage:
-            busy = self._saving is not None or self._saved is not None
+            busy = self._is_saving() or self._last_writer(head) is not None
             if ending.part(head, self._config, members, me, busy):
                 self._finish(out)
         elif not self.way.staged and self.way.pending(head, self.held.lineage) is None:
             if ending.stranded(head, members, me):
-                end = f"step {head.end.step} ({head.end.lineage[:8]})"
-                reason = f"the job is over at {end}, and nobody is left who could hand it over: to train on"
-                reason += " from a checkpoint ask for more steps, to begin anew give a new store"
-                out.append(Exit(reason, restart=False))
+                out.append(Exit(self.announcer.describe_stranded(head), restart=False))
 
     def _stop(self, head: Head, out: list[Effect]) -> None:
         """Exit after ``max_skipped`` skipped updates in a row; so do later incarnations (design 3.11)."""
@@ -381,13 +391,12 @@ class Leader(Orders):
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
-            out.append(Exit(TAKEN_OUT, restart=True))
+            out.append(Exit(NOT_NEEDED if self._noticed else TAKEN_OUT, restart=True))
         elif not needed and self._may_grow(head):
             out.append(Exit(GROWS, restart=True))
-        elif self._nobody_stays(head):
-            tried = self._parting == head.end.lineage and self._saving is None and self._saved is None
-            if head.stored(head.end.lineage) or tried:
-                out.append(Exit(ENDED, restart=True))
+        elif self._nobody_stays(head) and self._last_writer(head) is None:
+            if head.stored(head.end.lineage) or not self._is_saving():
+                out.append(Exit(f"{ENDED}, and {describe_saved(head)}", restart=True))
 
     def _may_grow(self, head: Head) -> bool:
         """Whether the leader that planned the open round had seen this replica's request to grow. A leader
@@ -405,24 +414,25 @@ class Leader(Orders):
 
     def _nobody_stays(self, head: Head) -> bool:
         """Whether this replica has a termination notice and all holders are leaving."""
-        holders = self._holders(head) if self._noticed else ()
-        return bool(holders) and all(map(self.session.client.members.leaving, holders))
+        if not self._noticed or head.finished:
+            return False
+        members = self.session.client.members
+        holders = holders_of(head, members)
+        return bool(holders) and all(map(members.leaving, holders))
 
-    def _holders(self, head: Head) -> tuple[MemberId, ...]:
-        """The contributors; while too few replicas are there to train, those that have the newest state."""
-        if head.plan.contributors or head.finished:
-            return head.plan.contributors
-        records = self.session.client.members.live_records(head)
-        return tuple(record.member for record in records if record.holds(head.end.lineage))
+    def _last_writer(self, head: Head) -> MemberId | None:
+        """Return the holder that is to save the newest state before all exit, or None if none is to."""
+        if not (self._config.save_last if head.finished else self._nobody_stays(head)):
+            return None
+        attempts = ATTEMPTS_AT_END if head.finished else ATTEMPTS_ON_NOTICE
+        return self._last_save.writer(head, self.session.client.members, self.session.me, attempts)
 
-    def _save_at_notice(self, head: Head) -> None:
-        """If all holders are leaving, the first one saves the newest state once its ranks have it."""
-        newest = self.held.lineage == head.end.lineage
-        if not newest or self._order is not None or self._parting == self.held.lineage:
-            return
-        if self._nobody_stays(head) and self._holders(head)[0] == self.session.me:
-            self._parting = self.held.lineage
-            if not head.stored(self.held.lineage):
+    def _save_last(self, head: Head) -> None:
+        """Save the newest state if it is this replica's turn, once its ranks have that state."""
+        idle = self._order is None and not self._last_save.pausing
+        if idle and self.held.lineage == head.end.lineage and self._last_writer(head) == self.session.me:
+            self._last_save.begin(self.held.lineage)
+            if not self._is_saving(self.held.lineage):
                 self._save()
 
     def _step(self, head: Head, out: list[Effect]) -> bool:
@@ -507,6 +517,7 @@ class Leader(Orders):
             pace=self._pacing.meter.pace,
             layout=self.layout,
             growing=self._grow_after is not None,
+            unsaved=self._last_save.failures_at(self.held.lineage),
         )
         self.session.draft = record
         said = self.session.said
@@ -520,12 +531,6 @@ class Leader(Orders):
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:
             self.session.publish(record, out)
-
-    def _still_unreadable(self, head: Head) -> tuple[str, ...]:
-        """The checkpoints that this replica could not restore and that the head still lists."""
-        recorded = {c.name for c in head.checkpoints}
-        self._unreadable = tuple(name for name in self._unreadable if name in recorded)
-        return self._unreadable
 
     def _stance(self, head: Head) -> tuple[Stance, tuple[Replica, ...]]:
         run = self.run

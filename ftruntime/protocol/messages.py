@@ -18,6 +18,7 @@ from .task import Task
 from .timing import Timing
 
 Scalars = tuple[float, ...]
+Settings = tuple[tuple[str, str], ...]  # names and values
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
@@ -230,6 +231,16 @@ class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
     replica: Replica
     incarnation: Incarnation
     sums: bytes
+
+
+class UpdateSettings(Message, frozen=True, array_like=True, tag=True):
+    """Between leaders: the settings with which ``member``, which has trained since round ``since``, will
+    update the state ``lineage``."""
+
+    lineage: Lineage
+    member: MemberId
+    since: Round
+    settings: Settings
 
 
 # -- catch-up ---------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .errors import ErrorClass, ErrorReport
 from .head import Checkpoint, Fate, Head, SaveRequest, Status
-from .ids import Replica, Round
+from .ids import Lineage, Replica, Round
 from .ledger import SampleRange
 from .milestones import checkpoint_of
 from .plan import Base, Catcher, Plan, beginning
@@ -288,6 +288,9 @@ class Orders:
         """
         every, head = self._config.checkpoint_every, self.session.client.head
         last = head is not None and head.until == self.held.step
+        if last and self._config.save_last:
+            return  # ``last_save.py`` does it, with retries
+        last = last and self._config.save_last is None
         if not every or (self.held.step % every and not last):
             return
         writer = plan.contributors[-(-self.held.step // every) % len(plan.contributors)]
@@ -314,6 +317,11 @@ class Orders:
             if request is not None and request != self._request:
                 self._request = request
                 self._save()
+
+    def _is_saving(self, lineage: Lineage = "") -> bool:
+        """Whether a checkpoint, of ``lineage`` if that is given, is being written or waits to be listed."""
+        pending = (None if self._saving is None else self._saving[1], self._saved)
+        return any(c is not None and lineage in ("", c.lineage) for c in pending)
 
     # -- begin -------------------------------------------------------------------------------------
 
@@ -383,6 +391,21 @@ class Orders:
             return
         self._begun = self._refused = plan.round
         out.append(Note("refused", plan.round, f"holds step {self.held.step}, not step {plan.base.step}"))
+
+    def _still_unreadable(self, head: Head) -> tuple[str, ...]:
+        """The checkpoints that this replica could not restore and that the head still lists."""
+        recorded = {c.name for c in head.checkpoints}
+        self._unreadable = tuple(name for name in self._unreadable if name in recorded)
+        return self._unreadable
+
+    def _restore_again(self, out: list[Effect]) -> None:
+        """Try once more to read the checkpoint for which the job waits."""
+        head = self.session.client.head
+        waits = self._config.on_unreadable == "wait" and self.way.target is None and self._order is None
+        if waits and head is not None and head.status is Status.RUNNING and head.round == self._begun:
+            catcher = head.plan.catcher(self.session.me)
+            if catcher is not None and head.plan.restore:
+                self._catch_up(head, head.plan, catcher, out)
 
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
         """Hold this round's sums, and fetch the plan's target unless the held rounds are enough."""

@@ -47,8 +47,19 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return sorted(found, key=lambda r: r.member)
 
     def unreadable(self, head: Head) -> frozenset[str]:
-        """Checkpoints that a live member could not restore. They count as lost."""
-        return frozenset(name for r in self.live_records(head) for name in r.unreadable)
+        """Return the checkpoints that every live member has failed to restore."""
+        failed = [frozenset(record.unreadable) for record in self.live_records(head)]
+        return frozenset.intersection(*failed) if failed else frozenset()
+
+    def given_up(self, config: JobConfig, head: Head) -> frozenset[str]:
+        """Return the checkpoints that a rollback passes over. Unless an operator has allowed that, there are
+        none: a checkpoint that nobody can read now may be readable in a minute (!)."""
+        return self.unreadable(head) if config.on_unreadable == "skip" else frozenset()
+
+    def gone(self, head: Head) -> int:
+        """Count the replicas whose current incarnation has ended for good."""
+        ended = (r.member for r in self.records if r.stance is Stance.GONE)
+        return sum(head.current(member) and member not in self.leased for member in ended)
 
     def leaving(self, member: MemberId) -> bool:
         record = self.record(member)

@@ -20,7 +20,21 @@ from .member import HEARD, Member
 from .shrink import ShrunkLayout
 
 LEADER_TIMERS = frozenset(
-    {"store", "renew", "poll", "close", "grace", "rest", "round", "late", "silent", "order", "roll", "linger"}
+    {
+        "store",
+        "renew",
+        "poll",
+        "close",
+        "grace",
+        "rest",
+        "round",
+        "late",
+        "silent",
+        "order",
+        "roll",
+        "linger",
+        "save",
+    }
 )
 
 
@@ -144,6 +158,9 @@ class Rank:
     def _checksummed(self, event: e.Checksummed, now: float, out: list[Effect]) -> None:
         self.member.checksummed(event.lineage, event.sums, event.names, out)
 
+    def _update_known(self, event: e.UpdateKnown, now: float, out: list[Effect]) -> None:
+        self.member.update_check().announce(self.member.me, event.plan, event.settings, out)
+
     def _recomputed(self, event: e.Recomputed, now: float, out: list[Effect]) -> None:
         self.member.recomputed(event.lineage, event.sums, out)
 
@@ -200,6 +217,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Applied: Rank._applied,
     e.Measured: Rank._measured,
     e.Checksummed: Rank._checksummed,
+    e.UpdateKnown: Rank._update_known,
     e.Recomputed: Rank._recomputed,
     e.Restored: Rank._restored,
     e.Warm: Rank._warm,

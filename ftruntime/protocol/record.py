@@ -20,6 +20,7 @@ class Stance(enum.IntEnum):
     RUNNING = 1
     YES = 2
     NO = 3  # advice: it helps to close the round early, and is never taken for absence
+    GONE = 4  # no vote: its processes have ended and will not be restarted, so nobody need wait for it
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
@@ -54,6 +55,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     paused:    its script does other work: it neither trains nor catches up, but still serves its state
     layout:    of a replica that lacks GPUs
     growing:   it restarts with more GPUs as soon as a round is planned without it
+    unsaved:   how often it has failed to save ``held`` before it exits (``last_save.py``)
     """
 
     member: MemberId
@@ -72,6 +74,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     paused: bool = False
     layout: ShrunkLayout | None = None
     growing: bool = False
+    unsaved: int = 0
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage
+
+
+def gone(member: MemberId) -> Record:
+    """Return the record that says that ``member`` has ended for good. It holds no state."""
+    return Record(member, Held(0, "", ()), 0, 0, Stance.GONE, ready=False, leaving=True)

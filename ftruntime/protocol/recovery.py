@@ -46,7 +46,7 @@ def recover(
     if head.finished:  # recovery from a lost store never rolls back a finished job
         base, source = head.plan.base, readable(head, members)
     else:
-        base, source = _target(config, head, usable, members.unreadable(head))
+        base, source = _target(config, head, usable, members.given_up(config, head))
     opened = _cut(head, base, source, by)
     holders = [r.member for r in usable if r.holds(base.lineage)]
     restore = "" if holders else source
@@ -61,8 +61,9 @@ def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bo
         record = members.record(member)
         if record is None or record.as_of < head.round:
             return f"{member} has not promised in round {head.round}"
-    if len(leased) < config.replicas and not grace_over:
-        return f"{len(leased)} of {config.replicas} replicas have promised; waiting for the rest"
+    expected = config.replicas - members.gone(head)
+    if len(leased) < expected and not grace_over:
+        return f"{len(leased)} of {expected} replicas have promised; waiting for the rest"
     return "" if leased else "nobody is there"
 
 
@@ -91,13 +92,13 @@ def _most_accused(records: list[Record]) -> MemberId | None:
 
 
 def _target(
-    config: JobConfig, head: Head, promises: list[Record], unreadable: frozenset[str]
+    config: JobConfig, head: Head, promises: list[Record], given_up: frozenset[str]
 ) -> tuple[Base, str]:
     """The state to resume from, and its source: "live", "initial", or a checkpoint's name."""
     genesis = beginning(config)
     found: list[tuple[int, int, Base, str]] = [(genesis.step, 0, genesis, "initial")]
     for c in head.checkpoints:
-        if head.on_chain(c.lineage) and c.name not in unreadable:
+        if head.on_chain(c.lineage) and c.name not in given_up:
             found.append((c.step, 1, Base(c.step, c.lineage, c.ledger), c.name))
     for r in promises:
         if head.on_chain(r.held.lineage):

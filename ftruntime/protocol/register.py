@@ -119,7 +119,7 @@ class Register:
 
     def succeeded(self, member: MemberId) -> bool:
         """Whether a later incarnation of the member's replica is known."""
-        latest = 0 if self.head is None else self.head.incarnations[member.replica][0]
+        latest = 0 if self.head is None else self.head.latest(member.replica)
         lives = [m.incarnation for m in (*self.records, *self.leases) if m.replica == member.replica]
         return member.incarnation < max(latest, *lives, 0)
 

@@ -1,4 +1,4 @@
-"""Creating a job and registering its members: ``genesis`` and ``register`` (design 3.2).
+"""Creates a job, continues it under another configuration, and registers its members (design 3.2).
 
 Pure functions over the head. A new incarnation fences the old one; the nonce makes a repeat
 after a lost answer return the same incarnation: a member must not fence itself.
@@ -6,15 +6,19 @@ after a lost answer return the same incarnation: a member must not fence itself.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from .config import JobConfig
 from .errors import ConfigError
-from .head import Commit, Head, Status, successor
-from .ids import Incarnation, Replica, Step
+from .head import Commit, Head, Rollback, Status, Steering, successor
+from .ids import Incarnation, MemberId, Replica, Step
 from .ledger import exhausted
 from .plan import Kind, Plan, beginning
 from .planner import durations
+
+NO_JOB = "no job"  # ``JobConfig.replaces`` of a process that has found none
 
 
 def genesis(config: JobConfig, until: Step = 0) -> Head:
@@ -46,6 +50,41 @@ def genesis(config: JobConfig, until: Step = 0) -> Head:
         job=config.digest(),
         trail=() if config.trail else None,
         until=until,
+    )
+
+
+def identity(head: Head) -> str:
+    """Name the job of ``head`` and how far it has come, for ``JobConfig.replaces``."""
+    return f"{head.job}/{head.end.lineage}"
+
+
+def take_over(
+    config: JobConfig, head: Head, replica: Replica, leased: Collection[MemberId], until: Step = 0
+) -> Head | None:
+    """Return the head with which a stopped job continues under ``config`` (design 3.9).
+
+    If ``config`` has the same initial state and shape, only the job's digest changes. Otherwise a new run
+    begins, in a new epoch, and the steps beyond its origin are recorded as a rollback. Returns None if
+    another replica has a lease, or if the job has moved on since this process looked at it: the process would
+    otherwise throw away steps that it has never seen (!).
+    """
+    if config.replaces != identity(head) or any(m.replica != replica and head.current(m) for m in leased):
+        return None
+    first = genesis(config, until)
+    shapes = [(h.chain[0], len(h.incarnations), len(h.plan.base.ledger)) for h in (head, first)]
+    if shapes[0] == shapes[1]:
+        return successor(head, job=first.job, by=None)
+    rollback = None
+    if head.end.step > first.end.step:
+        source = head.checkpoints[-1].name if head.checkpoints else "initial"
+        rollback = Rollback(first.round, head.end.step, first.end.step, first.end.lineage, source)
+    return msgspec.structs.replace(
+        first,
+        version=head.version + 1,
+        epoch=head.epoch + 1,
+        incarnations=(head.incarnations + first.incarnations)[: config.replicas],
+        rollback=rollback,
+        steering=Steering(skips=head.steering.skips if config.origin.ledger else ()),
     )
 
 

@@ -36,7 +36,7 @@ from .plan import beginning
 from .planner import Members
 from .record import Record, Stance, held_at
 from .recovery import newest_of, rebuild, suspend
-from .registry import genesis, register, superseded
+from .registry import genesis, register, superseded, take_over
 
 
 class Phase(enum.IntEnum):
@@ -71,6 +71,7 @@ class Session:
         "_confirmed",
         "_lone_polls",
         "_intent",
+        "_job",
         "_nonce",
         "_put_off",
         "_replica",
@@ -90,6 +91,7 @@ class Session:
         self._intent: Intent | None = None
         self._put_off: Intent | None = None
         self._confirmed = False
+        self._job = ""  # the digest of the job in which this process has registered
         self._lone_polls = 0
         self._until: Step = 0
         self.client = StoreClient(config.timeouts.store)
@@ -273,6 +275,8 @@ class Session:
 
     def _notice_successor(self, out: list[Effect]) -> None:
         head = self.client.head
+        if self.phase is Phase.ACTIVE and head is not None and head.job != self._job:
+            self._leave("the job was started again with other settings", out, restart=True)
         if self.phase is not Phase.ACTIVE or head is None or head.current(self.me):
             return
         if head.incarnations[self._replica][0] < self.me.incarnation:
@@ -286,6 +290,9 @@ class Session:
         head = self.client.head
         if head is None or self._headless():
             self._found(out)
+            return
+        if self._config.replaces and head.job not in self._config.digests():
+            self._take_over(head, out)
             return
         try:
             changed, incarnation = register(
@@ -301,9 +308,19 @@ class Session:
             self._cas(changed, out)
             return
         self.me = MemberId(self._replica, incarnation)
+        self._job = head.job
         self.said = None
         self._move(Phase.ACTIVE)
         self.renew(out)
+
+    def _take_over(self, head: Head, out: list[Effect]) -> None:
+        """Continue a stopped job with this process's configuration, or exit so that the next one looks
+        again."""
+        changed = take_over(self._config, head, self._replica, self.client.members.leased, self._until)
+        if changed is None:
+            self._leave("the job has changed while this process started", out, restart=True)
+        else:
+            self._cas(changed, out)
 
     def _found(self, out: list[Effect]) -> None:
         """The store has no head: create the job or, if it existed before (!), wait for the rebuild."""

@@ -1,4 +1,4 @@
-"""All replicas are lost at once: the job goes on from the newest checkpoint that can be read."""
+"""All replicas are lost at once: the job goes on from its newest checkpoint, once that can be read."""
 
 from __future__ import annotations
 
@@ -32,13 +32,19 @@ def kill_all(cluster):
             cluster.kill(replica, position, signal.SIGKILL)
 
 
+def said(folder, replica):
+    return (folder / f"{replica}-0-1.err").read_text()
+
+
 def rollback(cluster):
     """Wait until the job has gone back to a state that nobody held any more."""
     cluster.until(lambda: cluster.head.rollback is not None)
     return cluster.head.rollback
 
 
-def test_a_job_resumes_from_the_newest_intact_checkpoint_after_all_replicas_die(cluster, tmp_path):
+def test_after_the_loss_of_all_replicas_the_job_waits_until_its_torn_checkpoint_is_repaired(
+    cluster, tmp_path
+):
     cluster.until(lambda: len(recorded(cluster)) == 2 and cluster.step % EVERY == 2)
     (folder,) = (tmp_path / "kept").iterdir()
     (tmp_path / "hold-life-1").touch()
@@ -46,11 +52,14 @@ def test_a_job_resumes_from_the_newest_intact_checkpoint_after_all_replicas_die(
     cluster.until(lambda: not cluster.leased)  # their last head has arrived before this
     older, newest = recorded(cluster)
     (shard,) = (folder / newest.name).glob("rank-00001.shard")
-    shard.write_bytes(shard.read_bytes()[:-1])  # torn: it must never be taken for whole
+    whole = shard.read_bytes()
+    shard.write_bytes(whole[:-1])  # torn: it must never be taken for whole
     (tmp_path / "hold-life-1").unlink()
     back = rollback(cluster)
-    cluster.until(lambda: cluster.head.rollback.source == older.name)
-    assert back.from_step >= newest.step
+    cluster.until(lambda: all("cannot read checkpoint" in said(tmp_path, replica) for replica in range(3)))
+    assert back.from_step > back.to_step == cluster.step == newest.step
+    assert recorded(cluster) == [older, newest]
+    shard.write_bytes(whole)
     cluster.everyone(EVERY)
     cluster.until(lambda: not (folder / older.name).exists())  # newer ones are on record
     cluster.until(lambda: all((folder / c.name / "recorded.json").exists() for c in recorded(cluster)[:-1]))

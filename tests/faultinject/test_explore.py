@@ -8,8 +8,9 @@ from typing import get_args
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
-from faultinject.explore import Bounds, explore
+from faultinject.explore import Bounds, explore, walk
 from faultinject.explore.bounds import Start
 from faultinject.explore.job import Job
 from faultinject.explore.keys import key
@@ -21,8 +22,10 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.advance import Next, advance
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
+from ftruntime.protocol.going_back import Announcer
 from ftruntime.protocol.head import Fate, Status
 from ftruntime.protocol.leader import Leader
+from ftruntime.protocol.planner import Members
 from ftruntime.protocol.session import Session
 from ftruntime.protocol.share import Share
 
@@ -293,3 +296,23 @@ def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
 def test_the_help_explains_every_start():
     lines = CliRunner().invoke(main, ["explore", "--help"]).output.splitlines()
     assert set(get_args(Start)) <= {line.strip().partition("  ")[0] for line in lines}
+
+
+RESTORING = Bounds(start="restoring", crashes=0, lost_answers=0, timers=0, rounds=4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("blind", [1, 2])
+def test_replicas_that_cannot_read_the_checkpoint_never_go_back_behind_it(blind):
+    report = walk(replace(RESTORING, blind=blind), 3000, 1)
+    assert report.violation is None, report.text()
+
+
+def test_a_rollback_behind_an_unreadable_checkpoint_is_found(monkeypatch):
+    monkeypatch.setattr(Members, "given_up", lambda self, config, head: self.unreadable(head))
+    assert "behind checkpoint" in walk(replace(RESTORING, blind=2), 3000, 1).violation.invariant
+
+
+def test_a_rollback_that_is_not_announced_is_found(monkeypatch):
+    monkeypatch.setattr(Announcer, "see", lambda self, head, out: None)
+    assert "does not announce" in walk(RESTORING, 3000, 1).violation.invariant

@@ -394,12 +394,9 @@ def test_a_contributor_that_is_gone_is_not_waited_for():
 
 def test_a_restore_needs_no_holder_however_long_it_takes():
     head = head_of(CONFIG, catch_up_plan(CONFIG, 2, (Catcher(life(2), target(CONFIG, 2)),), restore="step-2"))
+    head = after(head, checkpoints=(stored(CONFIG, 1), stored(CONFIG, 2)))
     new = ended(head, CLOSE, said(word(CONFIG, life(2), 0, head.round)), by=life(2))
     assert (new.status, new.plan.kind) == (Status.RUNNING, Kind.CATCH_UP)
-    gone = word(CONFIG, life(2), 0, head.round, unreadable=("step-2",))
-    assert ended(head, CLOSE, said(gone), by=life(2)).status is Status.RECOVERING, "unless it cannot be read"
-    other = word(CONFIG, life(2), 0, head.round, unreadable=("step-1",))
-    assert ended(head, CLOSE, said(other), by=life(2)).status is Status.RUNNING
 
 
 # -- holders that no peer reaches --------------------------------------------------------------

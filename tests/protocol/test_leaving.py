@@ -125,7 +125,9 @@ def test_notice_to_all_saves_the_newest_state_and_then_everybody_goes():
     assert record.head.checkpoints[-1].lineage == HEAD.end.lineage
     for c in (first, other):
         c.see(record.head)
-        assert [(e.reason, e.restart) for e in c.exits()] == [(ENDED, True)]
+        assert [(e.reason, e.restart) for e in c.exits()] == [
+            (f"{ENDED}, and step 2 is saved (checkpoint {written.name})", True)
+        ]
 
 
 def test_a_step_that_is_committed_after_the_notice_is_saved_too_and_none_begins():
@@ -139,12 +141,18 @@ def test_a_step_that_is_committed_after_the_notice_is_saved_too_and_none_begins(
     assert late.name != early.name and not c.asked(m.Begin)
 
 
-def test_nobody_stays_for_a_state_that_cannot_be_saved():
-    c = chair()
-    notice(c)
-    leaving(c, 0, 1, 2)
-    c.done(failure="the disk is full")
-    assert c.exits()
+def test_on_notice_each_holder_tries_once_and_then_all_say_what_is_lost():
+    first, second = chair(), Chair(CONFIG, HEAD, replica=1)
+    for c in (first, second):
+        notice(c)
+        leaving(c, 0, 1, 2)
+    first.done(failure="the disk is full")
+    second.hear(first.puts()[-1])
+    assert second.asked(m.WriteCheckpoint) and not first.exits()
+    for replica in (1, 2):
+        first.hear(word(CONFIG, life(replica), 2, ROUND, leaving=True, unsaved=1))
+    (end,) = first.exits()
+    assert "steps 1 to 2 are not saved: the newest saved state is step 0" in end.reason
 
 
 def test_all_that_an_operator_takes_out_stay_as_long_as_nobody_ends_them():
@@ -163,4 +171,4 @@ def test_notice_while_too_few_are_there_to_train_saves_the_newest_state():
     assert not c.exits()
     c.done(written.order)
     c.see(c.requests(store.Cas)[0].head)
-    assert [e.reason for e in c.exits()] == [ENDED]
+    assert [e.reason for e in c.exits()] == [f"{ENDED}, and step {STEP} is saved (checkpoint {written.name})"]

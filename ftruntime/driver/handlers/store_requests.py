@@ -18,6 +18,7 @@ from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Position, Step
+from ftruntime.protocol.record import gone
 from ftruntime.protocol.tree import parent
 from ftruntime.stores import Client, RankEndpoint, StoreCallbacks, connect
 from ftruntime.wire import Loop, PeerIdentity
@@ -111,12 +112,15 @@ class StoreRequests:
         assert self._client is not None and isinstance(effect.request, s.Request)
         self._client.ask(effect.call, effect.request)
 
-    def give_lease_up(self) -> None:
+    def give_lease_up(self, for_good: bool = False) -> None:
         """Expire the lease of the replica, which ends with this rank, so that others need not wait for it:
-        torchrun expires none. The leader may be dead, so its children send the request too."""
+        torchrun expires none. The leader may be dead, so its children send the request too. A leader
+        that ends ``for_good`` also records that, so that no rollback waits for its return."""
         if self._client is None or not self._parts.me.incarnation:
             return
         if self._parent_position is None:
+            if for_good:
+                self._client.ask(LAST_CALL - 1, s.Put(gone(self._parts.me)))
             self._client.ask(LAST_CALL, s.Expire(self._parts.me))
             if self._observer is not None and self._parts.settings.observe.publish_s > 0:
                 self._client.publish(self._observer.report())  # with the reason of the exit

@@ -150,7 +150,8 @@ class WaitReports:
             return ""
         if head is None or leader.session.store_lost:
             return "waits for all replicas to refill a store without the job's state (fthsdp tell rebuild)"
-        return f"has seen no step for {self._step_ticks * TICK_S:.0f} s: {_explain(head)}"
+        reason = leader.announcer.problem or _explain(head)
+        return f"has seen no step for {self._step_ticks * TICK_S:.0f} s: {reason}"
 
 
 def _explain(head: Head) -> str:

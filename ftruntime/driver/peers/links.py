@@ -41,6 +41,7 @@ decode_messages = decoder(
     m.Chunk,
     m.Ack,
     m.Checksums,
+    m.UpdateSettings,
     m.Probe,
     m.Waiting,
     m.Tap,

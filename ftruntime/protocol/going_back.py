@@ -1,0 +1,76 @@
+"""The messages that tell an operator which steps a job loses, and which are saved (design 3.2)."""
+
+from __future__ import annotations
+
+from .effects import Effect, Note
+from .head import Head
+from .ids import Round, Step
+
+SOURCES = {"live": "the state that a replica still holds", "initial": "its initial state"}
+
+
+class Announcer:
+    """Makes a leader say each rollback once, and each new reason why it cannot read a checkpoint.
+
+    ``problem`` is the latest such reason, or "" once a state was fetched.
+    """
+
+    __slots__ = ("_rollback", "problem")
+
+    def __init__(self) -> None:
+        self._rollback: Round | None = None  # the round of the latest rollback seen; None before any head
+        self.problem = ""
+
+    def see(self, head: Head, out: list[Effect]) -> None:
+        """Announce a rollback that has happened in this process's life, or in the round in which it joins."""
+        latest = 0 if head.rollback is None else head.rollback.round
+        if latest != self._rollback and latest and (self._rollback is not None or latest == head.round):
+            out.append(Note("rollback", head.round, describe_rollback(head)))
+        self._rollback = latest
+
+    def unreadable(self, head: Head, name: str, reason: str, out: list[Effect]) -> None:
+        """Announce that this replica has failed to restore checkpoint ``name``."""
+        problem = f"cannot read checkpoint {name}: {reason}"
+        if problem != self.problem:
+            self.problem = problem
+            remedy = "make it readable"
+            if name != "initial":
+                remedy += f", or give it up with `fthsdp tell FOLDER forget {head.plan.base.step}`"
+            out.append(Note("unreadable", head.round, f"{problem}; if no replica can, {remedy}"))
+
+    def describe_stranded(self, head: Head) -> str:
+        """Say why this replica cannot get the final state of a finished job."""
+        end = f"the job is over at step {head.end.step} ({head.end.lineage[:8]})"
+        if self.problem:
+            return f"{end}, and this replica {self.problem}"
+        return (
+            f"{end}, and nobody is left who could hand it over: to train on from a checkpoint ask for more "
+            "steps, to begin anew give a new store"
+        )
+
+
+def describe_rollback(head: Head) -> str:
+    """Say from which step to which the latest rollback of ``head`` went, and why."""
+    back = head.rollback
+    assert back is not None, "only a rollback is announced"
+    source = SOURCES.get(back.source, f"checkpoint {back.source}")
+    why = f"no reachable replica holds step {back.from_step}, and it has no readable checkpoint"
+    if head.sent_back:
+        why = "an operator ordered it"
+    return f"the job rolls back from step {back.from_step} to step {back.to_step} ({source}): {why}"
+
+
+def saved_step(head: Head) -> Step:
+    """Return the step at which the job would continue if all of its processes ended now."""
+    return max(c.step for c in (head.chain[0], *head.checkpoints))
+
+
+def describe_saved(head: Head) -> str:
+    """Say whether the end of the chain is saved, and otherwise which steps are not."""
+    end = head.end.step
+    saved = saved_step(head)
+    where = f"checkpoint {head.checkpoints[-1].name}" if head.checkpoints else "the job's initial state"
+    if saved == end:
+        return f"step {end} is saved ({where})"
+    lost = f"step {end} is" if end == saved + 1 else f"steps {saved + 1} to {end} are"
+    return f"{lost} not saved: the newest saved state is step {saved} ({where})"
