@@ -1,4 +1,4 @@
-"""Whatever is wrong with a schedule is told in one line: the place, the value, the mend."""
+"""Tests that each mistake in a schedule gives one line with its location, the value and the remedy."""
 
 from __future__ import annotations
 
@@ -264,27 +264,27 @@ def schedule_of(*faults: object) -> str:
 
 
 @pytest.mark.parametrize(("fault", "line"), FAULTS)
-def test_a_wrong_fault_is_told_in_one_line(fault, line):
+def test_an_invalid_fault_is_reported_in_one_line(fault, line):
     assert refusal(schedule_of(fault)) == line
 
 
 @pytest.mark.parametrize(("groups", "one_way", "line"), GROUPS)
-def test_wrong_groups_are_told_in_one_line(groups, one_way, line):
+def test_invalid_groups_are_reported_in_one_line(groups, one_way, line):
     fault = {"kind": "partition", "groups": groups, "one_way": one_way, "duration": 5, "at": 1}
     assert refusal(schedule_of(fault)) == f"faults[0].groups: {line}"
 
 
 @pytest.mark.parametrize(("text", "line"), TEXTS)
-def test_a_wrong_schedule_is_told_in_one_line(text, line):
+def test_an_invalid_schedule_is_reported_in_one_line(text, line):
     assert refusal(text) == line
 
 
-def test_the_place_counts_from_zero():
+def test_fault_indexes_in_errors_count_from_zero():
     good = {"kind": "crash", "rank": [0, 0], "at": 1}
     assert refusal(schedule_of(good, good, {**good, "at": -1})).startswith("faults[2].at: -1.0 does not fit;")
 
 
-def test_targets_are_judged_by_the_run_and_not_by_the_file():
+def test_targets_are_checked_against_the_runs_shape_and_not_the_files():
     fault = {"kind": "crash", "rank": [5, 0], "at": 1}
     text = json.dumps({"schema": 1, "job": {"replicas": 2, "ranks_per_replica": 1}, "faults": [fault]})
     assert refusal(text, None).startswith(
@@ -319,7 +319,7 @@ def test_files_that_cannot_be_read_are_named(tmp_path):
         assert str(caught.value) == f"{path}: {why}"
 
 
-def test_a_file_beyond_the_bound_is_not_read_to_its_end(tmp_path, monkeypatch):
+def test_a_file_beyond_the_size_limit_is_not_read_to_its_end(tmp_path, monkeypatch):
     monkeypatch.setattr(schedule, "MAX_BYTES", 10)
     (tmp_path / "long.json").write_text(" " * 11)
     with pytest.raises(ScheduleError) as caught:
@@ -344,7 +344,7 @@ def test_a_path_that_cannot_be_written_is_named(tmp_path):
         (Hang(rank=(0, object), at=1.0), "faults[0].rank: [0, "),
     ],
 )
-def test_what_a_program_built_wrong_is_neither_checked_nor_dumped(fault, line):
+def test_an_invalid_schedule_built_in_python_is_refused_by_check_and_dump(fault, line):
     for refuse in (check, dumps):
         with pytest.raises(ScheduleError) as caught:
             refuse(Schedule(faults=(fault,)))
@@ -372,7 +372,7 @@ json_values = st.recursive(
     kind=st.sampled_from(sorted(KINDS)) | json_values,
     fields=st.dictionaries(st.sampled_from(sorted(FIELDS)) | st.text(), json_values, max_size=5),
 )
-def test_any_json_is_a_schedule_or_one_line(kind, fields):
+def test_any_json_is_either_a_schedule_or_a_one_line_error(kind, fields):
     try:
         built = loads(schedule_of({**fields, "kind": kind}), SHAPE)
     except ScheduleError as error:

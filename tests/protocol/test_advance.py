@@ -1,4 +1,5 @@
-"""``advance``: how a round ends, and who is presumed to be where in the next one."""
+"""Tests ``advance``: how a round is committed or closed, and which role each replica gets in the next
+plan."""
 
 from __future__ import annotations
 
@@ -81,7 +82,7 @@ def test_only_a_contributor_commits():
 
 
 @pytest.mark.parametrize("fate", [COMMIT, CLOSE])
-def test_a_member_that_was_succeeded_changes_nothing(fate):
+def test_a_replaced_incarnation_cannot_change_the_head(fate):
     head = succeeded(head_at(CONFIG, 1), 0)
     result = advance(CONFIG, head, head.round, fate, life(0), QUIET)
     assert result == NotYet("0.1 was succeeded by a later life")
@@ -99,20 +100,20 @@ def test_only_a_running_head_advances(fate, status):
 
 
 @pytest.mark.parametrize("fate", [COMMIT, CLOSE])
-def test_a_retry_is_told_what_became_of_its_round_and_never_ends_another(fate):
+def test_a_retried_advance_returns_its_rounds_fate_and_ends_no_later_round(fate):
     head = head_at(CONFIG, 1)
     assert advance(CONFIG, committed(CONFIG, head), head.round, fate, life(0), QUIET) == Settled(COMMIT)
     assert advance(CONFIG, closed(head), head.round, fate, life(0), QUIET) == Settled(CLOSE)
     assert advance(CONFIG, recovering(head), head.round, fate, life(0), QUIET) == Settled(CLOSE)
 
 
-def test_the_answer_is_the_same_to_one_that_was_succeeded():
+def test_a_replaced_incarnation_still_learns_that_its_round_committed():
     head = head_at(CONFIG, 1)
     later = succeeded(committed(CONFIG, head), 0)
     assert advance(CONFIG, later, head.round, COMMIT, life(0), QUIET) == Settled(COMMIT)
 
 
-def test_a_round_commits_once_whoever_tries_again():
+def test_a_round_commits_only_once_whichever_replica_retries():
     head = head_at(CONFIG, 1)
     first = ended(head, COMMIT, QUIET, by=life(0))
     for by in ALL:
@@ -127,7 +128,7 @@ def test_every_round_that_is_not_open_is_committed_or_closed():
         assert advance(CONFIG, head, round, COMMIT, life(0), QUIET) == Settled(CLOSE)
 
 
-def test_a_round_that_nobody_opened_cannot_end():
+def test_a_round_that_was_never_opened_cannot_end():
     with pytest.raises(AssertionError, match="no head has opened"):
         advance(CONFIG, head_at(CONFIG, 1), 4, COMMIT, life(0), QUIET)
 
@@ -148,7 +149,7 @@ SITUATIONS = list(itertools.product(["none", "base", "other"], [False, True], [F
 
 @pytest.mark.parametrize(("record", "said_no", "leased", "current"), SITUATIONS)
 @pytest.mark.parametrize("fate", [COMMIT, CLOSE])
-def test_a_contributor_is_presumed_to_go_on_unless_it_is_gone_or_said_no(
+def test_a_contributor_stays_in_the_next_plan_unless_it_is_gone_or_voted_no(
     fate, record, said_no, leased, current
 ):
     head = head_at(CONFIG, 2)
@@ -166,7 +167,9 @@ def test_a_contributor_is_presumed_to_go_on_unless_it_is_gone_or_said_no(
 @pytest.mark.parametrize(("record", "said_no", "leased", "current"), SITUATIONS)
 @pytest.mark.parametrize("ready", [False, True])
 @pytest.mark.parametrize("fate", [COMMIT, CLOSE])
-def test_a_catcher_joins_when_it_is_level_and_ready(fate, ready, record, said_no, leased, current):
+def test_a_catcher_contributes_once_it_is_up_to_date_and_warmed_up(
+    fate, ready, record, said_no, leased, current
+):
     plan = train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2), None, (), life(0)),))
     head = head_of(CONFIG, plan)
     head = head if current else succeeded(head, 2)
@@ -179,7 +182,7 @@ def test_a_catcher_joins_when_it_is_level_and_ready(fate, ready, record, said_no
     assert new.plan.contributors[:2] == lives(0, 1)
 
 
-def test_without_the_presumption_no_catcher_would_ever_join():
+def test_a_catcher_joins_although_its_record_is_one_commit_behind():
     """Schedule 15: its record never equals the newest base while every round commits."""
     plan = train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2), None, (), life(0)),))
     head = head_of(CONFIG, plan)
@@ -187,7 +190,7 @@ def test_without_the_presumption_no_catcher_would_ever_join():
     assert new.plan.base.step == 3 and life(2) in new.plan.contributors
 
 
-def test_a_level_catcher_that_is_not_ready_goes_on_by_the_tap():
+def test_an_up_to_date_catcher_that_is_not_warmed_up_stays_on_the_tap():
     """It has the round's reduced gradients and needs no fetch."""
     plan = train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2), None, (), life(0)),))
     record = word(CONFIG, life(2), 2, plan.round, ready=False)
@@ -195,7 +198,7 @@ def test_a_level_catcher_that_is_not_ready_goes_on_by_the_tap():
     assert new.plan.catcher(life(2)) == Catcher(life(2), None, (), life(0))
 
 
-def test_a_level_catcher_that_is_not_ready_is_nobodys_donor():
+def test_an_up_to_date_catcher_that_is_not_warmed_up_is_not_a_donor():
     """The committer is left with too few: only those who are presumed to hold the new base hand it on."""
     config = job(replicas=4, min_replicas=2)
     plan = train_plan(config, 2, lives(0, 1), (Catcher(life(2), None, (), life(0)),))
@@ -204,33 +207,33 @@ def test_a_level_catcher_that_is_not_ready_is_nobodys_donor():
     assert new.plan.kind is Kind.CATCH_UP and new.plan.catcher(life(3)).donors == lives(0)
 
 
-def test_a_level_catcher_that_missed_the_round_fetches():
+def test_a_catcher_that_missed_the_committed_round_must_fetch_again():
     plan = train_plan(CONFIG, 2, lives(0, 1), (Catcher(life(2), None, (), life(0)),))
     new = ended(head_of(CONFIG, plan), COMMIT, said(no(CONFIG, life(2), 2, plan.round), leased=ALL))
     assert new.plan.catcher(life(2)).fetch == target(CONFIG, 3)
 
 
-def test_one_that_is_no_catcher_of_the_round_has_not_got_its_gradients():
+def test_a_replica_that_was_no_catcher_in_the_committed_round_must_fetch_the_new_state():
     head = head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 1)))
     new = ended(head, COMMIT, said(word(CONFIG, life(2), 2, head.round), leased=ALL))
     assert new.plan.contributors == lives(0, 1)
     assert new.plan.catcher(life(2)).fetch == target(CONFIG, 3)
 
 
-def test_the_committer_is_a_holder_whatever_else_the_store_says():
+def test_the_committing_replica_contributes_next_even_without_a_lease():
     head = head_at(CONFIG, 2)
     record = no(CONFIG, life(0), 2, head.round)  # an older word: it has voted yes since
     new = ended(head, COMMIT, said(record, leased=lives(1, 2)))
     assert life(0) in new.plan.contributors
 
 
-def test_a_no_to_another_round_is_not_a_no_to_this_one():
+def test_a_no_vote_on_another_round_is_ignored():
     head = head_at(CONFIG, 2)
     new = ended(head, COMMIT, said(no(CONFIG, life(1), 1, head.round - 1), leased=ALL))
     assert life(1) in new.plan.contributors
 
 
-def test_a_branch_that_was_cut_is_never_a_base_again():
+def test_a_rolled_back_state_is_never_the_base_of_a_plan_again():
     """Schedule 11: however high its step."""
     head = head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 1)))
     zombie = word(CONFIG, life(2), 9, head.round)
@@ -243,7 +246,7 @@ def test_a_branch_that_was_cut_is_never_a_base_again():
 # -- closes, fruitless rounds, penalties -------------------------------------------------------
 
 
-def test_each_close_doubles_how_long_observers_wait_and_a_commit_ends_that():
+def test_each_close_doubles_the_close_timeout_and_a_commit_resets_it():
     head, waits = head_at(CONFIG, 1), []
     for _ in range(8):
         head = ended(head, CLOSE, QUIET)
@@ -254,7 +257,7 @@ def test_each_close_doubles_how_long_observers_wait_and_a_commit_ends_that():
     assert done.closes == 0 and done.plan.durations.close_after == CONFIG.timeouts.close
 
 
-def test_a_round_without_training_does_not_count_for_the_doubling():
+def test_a_catch_up_round_does_not_double_the_close_timeout():
     config = job(min_replicas=3)
     head = head_of(config, catch_up_plan(config, 1), closes=2)
     new = ended(head, CLOSE, said(word(config, life(0), 1, head.round)), config=config)
@@ -275,7 +278,7 @@ FETCHING = Catcher(life(2), target(CONFIG, 1), lives(0))
         ((FETCHING,), (0, 1, 2), (), 0),  # they train
     ],
 )
-def test_fruitless_rounds_are_counted(catchers, holders, behind, fruitless):
+def test_catch_up_rounds_without_progress_are_counted(catchers, holders, behind, fruitless):
     config = job(min_replicas=3, catch_up={"window": 4, "fruitless": 9})
     head = head_of(config, catch_up_plan(config, 1, catchers), fruitless=1)
     records = [word(config, life(r), 1, head.round) for r in holders]
@@ -283,7 +286,7 @@ def test_fruitless_rounds_are_counted(catchers, holders, behind, fruitless):
     assert ended(head, CLOSE, said(*records), config=config).fruitless == fruitless
 
 
-def test_a_round_of_training_is_not_fruitless():
+def test_a_training_round_does_not_count_as_a_catch_up_round_without_progress():
     assert ended(head_at(CONFIG, 1, fruitless=5), CLOSE, QUIET).fruitless == 0
 
 
@@ -295,7 +298,7 @@ def test_an_accused_replica_is_left_out_of_the_next_plan_after_a_close():
     assert new.plan.contributors == lives(0, 1)
 
 
-def test_whom_a_catcher_cannot_reach_is_nobodys_business():
+def test_accusations_by_a_catcher_exclude_no_contributor():
     """A replica that crashes while it joins takes nobody out of the plan with it (design 3.5)."""
     config = job(replicas=4)
     plan = train_plan(config, 1, lives(0, 1, 2), (Catcher(life(3), None, (), life(0)),))
@@ -315,7 +318,9 @@ def test_whom_a_catcher_cannot_reach_is_nobodys_business():
         ((), None, (0, 1, 2, 3), ()),  # it said no for no fault of theirs
     ],
 )
-def test_a_guest_of_the_ring_does_not_fail_its_hosts_twice(accuses, others, leased, out):
+def test_a_catcher_that_sends_zeros_is_penalized_so_that_it_fails_no_second_round(
+    accuses, others, leased, out
+):
     config = job(replicas=4)
     plan = train_plan(config, 1, lives(0, 1, 2), (Catcher(life(3), None, (), None, zeros=True),))
     head = head_of(config, plan)
@@ -326,7 +331,7 @@ def test_a_guest_of_the_ring_does_not_fail_its_hosts_twice(accuses, others, leas
     assert tuple(p.member for p in new.penalties) == lives(*out)
 
 
-def test_after_a_commit_only_those_who_failed_it_because_of_a_peer_wait():
+def test_a_commit_penalizes_only_other_replicas_that_voted_no_and_accused_a_peer():
     head = head_at(CONFIG, 1)
     unhappy = no(CONFIG, life(1), 1, head.round, accuses=(2,))
     assert ended(head, COMMIT, said(unhappy, leased=ALL)).penalties[0].member == life(1)
@@ -335,7 +340,7 @@ def test_after_a_commit_only_those_who_failed_it_because_of_a_peer_wait():
     assert ended(head, COMMIT, said(late, leased=ALL), by=life(0)).penalties == ()
 
 
-def test_accusations_of_a_round_without_training_punish_nobody():
+def test_accusations_in_a_catch_up_round_cause_no_penalty():
     config = job(min_replicas=3)
     head = head_of(config, catch_up_plan(config, 1, (FETCHING,)))
     members = said(word(config, life(0), 1, head.round), no(config, life(2), 0, head.round, accuses=(0,)))
@@ -351,7 +356,7 @@ def lost(*records, leased, head=None):
     return advance(CONFIG, head, head.round, CLOSE, life(2), said(*records, leased=leased))
 
 
-def test_nobody_who_could_hold_the_end_of_the_chain_means_recovering():
+def test_recovery_begins_when_no_replica_can_hold_the_newest_committed_state():
     result = lost(word(CONFIG, life(2), 1, 4), leased=lives(2))
     assert isinstance(result, Next)
     assert (result.head.status, result.head.round, result.head.by) == (Status.RECOVERING, 5, life(2))
@@ -370,7 +375,9 @@ UNDECIDED = [
 
 @pytest.mark.parametrize(("as_of", "decided"), UNDECIDED)
 @pytest.mark.parametrize("stance", list(Stance))
-def test_a_live_contributor_of_the_last_commit_is_undecided_whatever_it_voted(as_of, decided, stance):
+def test_a_live_contributor_of_the_last_commit_counts_as_a_possible_holder_whatever_it_voted(
+    as_of, decided, stance
+):
     """Schedules 1 and 2."""
     head = head_of(
         CONFIG, train_plan(CONFIG, 2, lives(1)), chain=chain(CONFIG, 2, lives(0, 1))
@@ -392,7 +399,7 @@ def test_a_contributor_that_is_gone_is_not_waited_for():
         assert isinstance(result, Next) and result.head.status is Status.RECOVERING
 
 
-def test_a_restore_needs_no_holder_however_long_it_takes():
+def test_a_slow_checkpoint_restore_needs_no_replica_that_holds_the_state():
     head = head_of(CONFIG, catch_up_plan(CONFIG, 2, (Catcher(life(2), target(CONFIG, 2)),), restore="step-2"))
     head = after(head, checkpoints=(stored(CONFIG, 1), stored(CONFIG, 2)))
     new = ended(head, CLOSE, said(word(CONFIG, life(2), 0, head.round)), by=life(2))
@@ -421,11 +428,11 @@ def unreachable(fruitless, *accusers):
         (3, (1, 2), Status.RECOVERING),
     ],
 )
-def test_a_holder_that_nobody_reaches_is_given_up_after_a_bounded_time(fruitless, accusers, status):
+def test_an_unreachable_state_holder_is_given_up_after_a_bounded_time(fruitless, accusers, status):
     assert unreachable(fruitless, *accusers).status is status
 
 
-def test_a_holder_is_unreachable_when_everyone_else_says_so():
+def test_a_state_holder_is_unreachable_when_all_other_replicas_accuse_it():
     head = head_at(CONFIG, 1)
     two = said(word(CONFIG, life(1), 0, 3, accuses=(0,)), word(CONFIG, life(2), 0, 3, accuses=(0, 1)))
     assert unreachable_holders(head, two, {0}) == {0}
@@ -468,30 +475,30 @@ def test_commits_older_than_every_rollback_target_are_forgotten(records, kept_fr
     assert steps(new) == [0, *range(kept_from, 22)]
 
 
-def test_the_chain_back_to_a_checkpoint_stays():
+def test_commits_back_to_a_recorded_checkpoint_stay_in_the_chain():
     new = ended(long_head(CONFIG, 20, checkpoints=(stored(CONFIG, 10),)), COMMIT, QUIET)
     assert steps(new) == [0, *range(10, 22)]
 
 
-def test_never_more_than_the_limit_and_the_genesis():
+def test_the_chain_keeps_at_most_chain_limit_commits_and_the_genesis():
     new = ended(long_head(CONFIG, 40), COMMIT, said(word(CONFIG, life(1), 1, 42), leased=ALL))
     assert steps(new) == [0, *range(41 - CONFIG.chain_limit + 1, 42)]
 
 
-def test_a_checkpoint_stays_a_target_however_far_the_chain_has_gone():
+def test_an_old_checkpoint_stays_a_rollback_target_however_long_the_chain_grows():
     """Without its commit it would not be on the chain: all replicas lost would mean beginning anew."""
     new = ended(long_head(CONFIG, 40, checkpoints=(stored(CONFIG, 4),)), COMMIT, QUIET)
     assert new.on_chain(name(CONFIG, 4))
     assert len(new.chain) <= CONFIG.chain_limit + 2
 
 
-def test_trimming_settles_nothing_anew():
+def test_trimming_the_chain_keeps_the_fate_of_the_remaining_commits():
     head = long_head(CONFIG, 20)
     new = ended(head, COMMIT, QUIET)
     assert all(new.fate(c.round) is COMMIT for c in new.chain[1:])
 
 
-def test_the_ledger_moves_by_what_was_trained_and_by_nothing_else():
+def test_the_ledger_advances_only_by_the_trained_samples():
     head = head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 2)))
     new = ended(head, COMMIT, QUIET)
     before = ledger(CONFIG, 2)

@@ -1,4 +1,4 @@
-"""Taken out by an operator: a replica goes between two steps, and never while others depend on it."""
+"""Tests a replica that is asked to leave: it exits between two steps, and never while others depend on it."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def planned(leaving, holders=(0, 1, 2, 3, 4)):
     return make_plan(FIVE, head, base(FIVE, STEP), lives(*holders), said(*records))
 
 
-def test_who_is_leaving_is_planned_for_no_more():
+def test_a_leaving_replica_is_left_out_of_the_next_plan():
     plan = planned({3})
     assert (plan.kind, plan.contributors) == (Kind.TRAIN, lives(0, 1, 2, 4))
     assert plan.catchers == (), "nobody taps who goes"
 
 
-def test_who_is_needed_to_train_at_all_stays_for_now():
+def test_a_leaving_replica_stays_while_min_replicas_needs_it():
     plan = planned({2, 3, 4})
     assert plan.contributors == lives(0, 1, 2, 3, 4)
 
@@ -49,7 +49,7 @@ def leave(c):
     c._happens(c.leader.leave)
 
 
-def test_a_contributor_says_so_and_finishes_its_round():
+def test_a_leaving_contributor_records_its_request_and_finishes_its_round():
     c = chair()
     leave(c)
     (record,) = c.puts()
@@ -63,7 +63,7 @@ def test_a_contributor_says_so_and_finishes_its_round():
     assert [(e.reason, e.restart) for e in c.exits()] == [(TAKEN_OUT, True)]
 
 
-def test_one_that_the_next_plan_still_counts_on_trains_on():
+def test_a_leaving_replica_trains_on_while_the_next_plan_includes_it():
     c = chair()
     leave(c)
     c.yes(ROUND)
@@ -72,7 +72,7 @@ def test_one_that_the_next_plan_still_counts_on_trains_on():
     assert not c.exits() and c.state == "RUNNING"
 
 
-def test_whoever_holds_the_base_of_a_round_of_catching_up_stays():
+def test_a_leaving_replica_stays_while_catchers_need_its_state():
     behind = (Catcher(life(1), None, ()),)
     c = Chair(CONFIG, head_of(CONFIG, catch_up_plan(CONFIG, 3, behind)))
     leave(c)
@@ -82,13 +82,13 @@ def test_whoever_holds_the_base_of_a_round_of_catching_up_stays():
     assert late.exits(), "of one that lags nobody wants anything"
 
 
-def test_nobody_goes_while_a_rollback_counts_who_is_there():
+def test_no_replica_leaves_during_a_rollback():
     c = Chair(CONFIG, recovering(HEAD))
     leave(c)
     assert not c.exits()
 
 
-def test_one_that_is_not_registered_yet_goes_at_once():
+def test_a_replica_that_is_not_registered_yet_leaves_at_once():
     leader, out = Leader(CONFIG, 0, nonce(0), 0), []
     leader.started(0, out)
     leader.leave(out)
@@ -105,14 +105,14 @@ def leaving(c, *replicas):
         c.hear(word(CONFIG, life(replica), HEAD.plan.base.step, ROUND, leaving=True))
 
 
-def test_notice_to_some_is_a_leave_and_saves_nothing():
+def test_notice_to_some_replicas_makes_them_leave_without_a_checkpoint():
     c = chair()
     notice(c)
     leaving(c, 0, 1)
     assert not c.asked(m.WriteCheckpoint) and not c.exits()
 
 
-def test_notice_to_all_saves_the_newest_state_and_then_everybody_goes():
+def test_notice_to_all_replicas_saves_the_newest_state_before_they_exit():
     first, other = chair(), Chair(CONFIG, HEAD, replica=1)
     for c in (first, other):
         notice(c)
@@ -130,7 +130,7 @@ def test_notice_to_all_saves_the_newest_state_and_then_everybody_goes():
         ]
 
 
-def test_a_step_that_is_committed_after_the_notice_is_saved_too_and_none_begins():
+def test_a_step_committed_after_the_notice_is_saved_and_no_new_step_begins():
     c = chair("COMPLETE")
     notice(c)
     leaving(c, 0, 1, 2)
@@ -155,14 +155,14 @@ def test_on_notice_each_holder_tries_once_and_then_all_say_what_is_lost():
     assert "steps 1 to 2 are not saved: the newest saved state is step 0" in end.reason
 
 
-def test_all_that_an_operator_takes_out_stay_as_long_as_nobody_ends_them():
+def test_replicas_stay_if_an_operator_asks_all_of_them_to_leave():
     c = chair()
     leave(c)
     leaving(c, 0, 1, 2)
     assert not c.asked(m.WriteCheckpoint) and not c.exits()
 
 
-def test_notice_while_too_few_are_there_to_train_saves_the_newest_state():
+def test_notice_below_min_replicas_saves_the_newest_state():
     head = head_of(FIVE, catch_up_plan(FIVE, STEP, ()))
     c = Chair(FIVE, head, records=[word(FIVE, life(0), STEP, head.round)], leased=lives(0))
     notice(c)

@@ -1,4 +1,5 @@
-"""``recover``, checkpoints on record, and the loss of the store."""
+"""Tests rollbacks (``recover``), the recording of checkpoints, and rebuilding the head after the store lost
+its data."""
 
 from __future__ import annotations
 
@@ -55,19 +56,19 @@ def recovered(*records, leased=None, head=HEAD, grace_over=True, config=CONFIG):
 # -- promises ------------------------------------------------------------------------------------
 
 
-def test_every_leased_member_must_have_promised():
+def test_recovery_needs_a_promise_from_every_leased_member():
     quiet = recover(CONFIG, HEAD, ROUND, life(0), said(promise(life(0), 4), leased=ALL), True)
     assert quiet == NotYet(f"1.1 has not promised in round {ROUND}")
     early = [promise(life(0), 4), promise(life(1), 4, as_of=ROUND - 1), promise(life(2), 4)]
     assert recover(CONFIG, HEAD, ROUND, life(0), said(*early), True) == quiet
 
 
-def test_a_promise_of_a_member_without_a_lease_is_not_asked_for_and_does_not_count():
+def test_recovery_ignores_the_promise_of_a_member_without_a_lease():
     head = recovered(promise(life(0), 3), promise(life(1), 4), leased=lives(0))
     assert head.end.step == 3 and head.plan.contributors == lives(0)
 
 
-def test_a_life_that_was_succeeded_is_not_asked_for():
+def test_recovery_needs_no_promise_from_a_replaced_incarnation():
     """Schedule 18: a zombie keeps no recovery from ending."""
     head = succeeded(HEAD, 1)
     records = [promise(life(0), 4), promise(life(1), 4, as_of=0), promise(life(1, 2), 0)]
@@ -76,7 +77,7 @@ def test_a_life_that_was_succeeded_is_not_asked_for():
     assert new.plan.catcher(life(1, 2)).fetch == target(CONFIG, 4)
 
 
-def test_it_waits_for_all_replicas_until_its_grace_is_over():
+def test_recovery_waits_for_all_replicas_until_the_grace_period_ends():
     two = said(promise(life(0), 4), promise(life(2), 4))
     waits = recover(CONFIG, HEAD, ROUND, life(0), two, False)
     assert waits == NotYet("2 of 3 replicas have promised; waiting for the rest")
@@ -85,7 +86,7 @@ def test_it_waits_for_all_replicas_until_its_grace_is_over():
     assert isinstance(recover(CONFIG, HEAD, ROUND, life(0), all_there, False), Next)
 
 
-def test_somebody_must_be_there():
+def test_recovery_needs_at_least_one_live_member():
     assert recover(CONFIG, HEAD, ROUND, life(0), said(), True) == NotYet("nobody is there")
 
 
@@ -99,7 +100,7 @@ def test_somebody_must_be_there():
     ],
     ids=["over", "not recovering", "recovering anew", "succeeded"],
 )
-def test_who_comes_too_late_is_told_so(head, round, answer):
+def test_recovering_a_round_that_has_ended_returns_its_fate(head, round, answer):
     assert recover(CONFIG, head, round, life(0), said(promise(life(0), 4)), True) == answer
 
 
@@ -121,7 +122,7 @@ TARGETS = [
 
 
 @pytest.mark.parametrize(("steps", "checkpoints", "step", "source"), TARGETS)
-def test_the_newest_target_on_the_chain_wins(steps, checkpoints, step, source):
+def test_recovery_chooses_the_newest_available_state_on_the_chain(steps, checkpoints, step, source):
     """Replicas with None hold a branch that was cut: nine steps, and never a target."""
     records = [
         off_chain(life(r), 9) if held is None else promise(life(r), held) for r, held in enumerate(steps)
@@ -142,17 +143,17 @@ def test_the_newest_target_on_the_chain_wins(steps, checkpoints, step, source):
 
 
 @pytest.mark.parametrize(("step", "skipped"), [(4, 3), (3, 2), (2, 1), (0, 0)])
-def test_updates_that_were_skipped_on_what_was_cut_count_no_more(step, skipped):
+def test_a_rollback_forgets_the_skipped_updates_that_it_cuts_off(step, skipped):
     """A job that went back behind its bad steps stopped at the next one, as if it had learnt nothing."""
     assert recovered(promise(life(0), step), head=after(HEAD, skipped=3)).skipped == skipped
 
 
-def test_a_checkpoint_of_a_branch_that_was_cut_is_no_target():
+def test_a_checkpoint_of_a_rolled_back_branch_is_no_rollback_target():
     wrong = msgspec.structs.replace(stored(CONFIG, 3), lineage="cut off")
     assert recovered(promise(life(0), 1), head=after(HEAD, checkpoints=(wrong,))).end.step == 1
 
 
-def test_a_cut_deletes_later_checkpoints_and_counts_anew():
+def test_a_rollback_drops_later_checkpoints_and_resets_the_close_counters():
     wrong = msgspec.structs.replace(stored(CONFIG, 3), lineage="cut off")
     head = after(HEAD, checkpoints=(stored(CONFIG, 1), wrong), closes=4, fruitless=1)
     new = recovered(promise(life(0), 2), head=head)
@@ -160,24 +161,24 @@ def test_a_cut_deletes_later_checkpoints_and_counts_anew():
     assert (new.closes, new.fruitless, new.by) == (0, 0, life(0))
 
 
-def test_without_a_cut_the_last_rollback_stays_on_record():
+def test_a_recovery_that_cuts_nothing_keeps_the_record_of_the_last_rollback():
     known = Rollback(3, 2, 1, name(CONFIG, 1), "live")
     assert recovered(promise(life(0), 4), head=after(HEAD, rollback=known)).rollback == known
 
 
-def test_the_rounds_of_steps_that_were_cut_are_closed_now():
+def test_rolled_back_rounds_count_as_closed():
     new = recovered(promise(life(0), 2))
     assert [new.fate(r) for r in (2, 3, 4, 5)] == [Fate.COMMITTED] * 2 + [Fate.CLOSED] * 2
 
 
-def test_a_cut_step_is_trained_again_from_the_cursors_of_the_survivors():
+def test_a_rolled_back_step_is_trained_again_from_the_survivors_cursors():
     """Schedule 12: the cursors come from the state that survives."""
     new = recovered(promise(life(0), 2), promise(life(1), 1))
     assert new.plan.base.ledger == base(CONFIG, 2).ledger
     assert all(r.start == new.plan.base.ledger[r.stream] for own in new.plan.ranges for r in own)
 
 
-def test_all_replicas_lost_means_everyone_restores_the_checkpoint():
+def test_all_replicas_restore_the_checkpoint_after_all_were_lost():
     head = after(HEAD, checkpoints=(stored(CONFIG, 3),))
     new = recovered(promise(life(0), 0), promise(life(1), 0), head=head)
     assert new.plan.kind is Kind.CATCH_UP and new.plan.restore == "step-3"
@@ -185,7 +186,7 @@ def test_all_replicas_lost_means_everyone_restores_the_checkpoint():
     assert "held by step-3" in new.plan.reason
 
 
-def test_a_checkpoint_far_back_is_still_a_target():
+def test_an_old_checkpoint_is_still_a_rollback_target():
     """Its commit has stayed on the chain when those around it were forgotten."""
     long = head_at(CONFIG, 40, checkpoints=(stored(CONFIG, 4),))
     step = advance(CONFIG, long, long.round, Fate.COMMITTED, life(0), said(leased=ALL))
@@ -195,7 +196,7 @@ def test_a_checkpoint_far_back_is_still_a_target():
     assert new.plan.base == base(CONFIG, 4) and new.plan.restore == "step-4"
 
 
-def test_too_few_holders_hand_the_state_on_first():
+def test_recovery_with_too_few_holders_plans_a_catch_up_round_first():
     """Schedule 13: no plan would mean no catch-up, so never enough again."""
     config = job(min_replicas=2)
     head = recovering(head_at(config, 4))
@@ -218,7 +219,9 @@ def test_too_few_holders_hand_the_state_on_first():
         (2, 3, (1, 2), 4),  # the others are too few by themselves
     ],
 )
-def test_a_holder_that_reaches_the_store_but_no_peer(fruitless, min_replicas, accusers, step):
+def test_a_holder_that_no_peer_reaches_is_rolled_back_past_only_after_failed_catch_ups(
+    fruitless, min_replicas, accusers, step
+):
     config = job(min_replicas=min_replicas, catch_up={"window": 4, "fruitless": 2})
     records = [promise(life(0), 4)]
     records += [promise(life(r), 3, accuses=(0,) if r in accusers else ()) for r in (1, 2)]
@@ -226,7 +229,7 @@ def test_a_holder_that_reaches_the_store_but_no_peer(fruitless, min_replicas, ac
     assert new.end.step == step
 
 
-def test_who_is_left_must_reach_each_other():
+def test_an_unreachable_holder_is_kept_if_the_others_cannot_reach_each_other():
     """0 holds the end and nobody reaches it; 1 and 2 do not reach each other either: nothing is gained."""
     config = job(min_replicas=2, catch_up={"window": 4, "fruitless": 2})
     records = [promise(life(0), 4), promise(life(1), 3, accuses=(0, 2)), promise(life(2), 3, accuses=(0, 1))]
@@ -240,7 +243,7 @@ PROMISES = st.lists(st.one_of(st.none(), st.integers(0, 4)), min_size=3, max_siz
 
 
 @given(PROMISES, st.sets(st.integers(1, 4)), st.permutations(range(3)))
-def test_no_rollback_goes_past_what_a_live_member_holds(steps, checkpoints, order):
+def test_no_rollback_goes_past_a_state_that_a_live_member_holds(steps, checkpoints, order):
     records = [off_chain(life(r), 9) if s is None else promise(life(r), s) for r, s in enumerate(steps)]
     head = after(HEAD, checkpoints=tuple(stored(CONFIG, s) for s in sorted(checkpoints)))
     members = said(*(records[i] for i in order))
@@ -255,13 +258,13 @@ def test_no_rollback_goes_past_what_a_live_member_holds(steps, checkpoints, orde
 # -- checkpoints on record ---------------------------------------------------------------------
 
 
-def test_a_checkpoint_goes_on_record_while_it_is_on_the_chain():
+def test_a_checkpoint_is_recorded_if_its_state_is_on_the_chain():
     head = head_at(CONFIG, 4)
     result = record_checkpoint(CONFIG, head, stored(CONFIG, 3), life(0))
     assert result.head == after(head, checkpoints=(stored(CONFIG, 3),), by=life(0))
 
 
-def test_the_oldest_checkpoints_go():
+def test_the_oldest_checkpoints_are_dropped_from_the_head():
     head = head_at(CONFIG, 6, checkpoints=tuple(stored(CONFIG, s) for s in (2, 4, 5)))
     kept = record_checkpoint(CONFIG, head, stored(CONFIG, 6), life(0)).head.checkpoints
     assert [c.step for c in kept] == [4, 5, 6]
@@ -278,7 +281,7 @@ def test_the_oldest_checkpoints_go():
     ],
     ids=["known", "cut off", "succeeded"],
 )
-def test_a_checkpoint_that_is_not_put_on_record(head, checkpoint, fate):
+def test_a_checkpoint_that_cannot_be_recorded_leaves_the_head_unchanged(head, checkpoint, fate):
     assert record_checkpoint(CONFIG, head, checkpoint, life(0)) == Settled(fate)
 
 
@@ -303,7 +306,7 @@ def newborn(replica):
     return word(CONFIG, life(replica, 0), 0, 0, as_of=0, ready=False)
 
 
-def test_the_head_is_rebuilt_from_the_newest_that_anyone_has_seen():
+def test_the_head_is_rebuilt_from_the_newest_one_that_any_replica_has_seen():
     older, newest = head_at(CONFIG, 3), committed(CONFIG, head_at(CONFIG, 3))
     records = [seen(life(0), older), seen(life(1), newest), seen(life(2), older)]
     new = rebuild(CONFIG, records, None, False).head
@@ -318,7 +321,7 @@ def test_the_head_is_rebuilt_from_the_newest_that_anyone_has_seen():
 
 
 @pytest.mark.parametrize(("version", "round"), [(1, 1), (16, 5), (40, 9)])
-def test_the_rebuilt_head_goes_beyond_all_that_anyone_has_seen(version, round):
+def test_the_rebuilt_head_is_newer_than_every_head_seen_before(version, round):
     """On whatever branch: a number of a round is never used twice."""
     newest = head_at(CONFIG, 4)
     stands = after(newest, version=version, round=round)
@@ -326,7 +329,7 @@ def test_the_rebuilt_head_goes_beyond_all_that_anyone_has_seen(version, round):
     assert (new.version, new.round) == (max(newest.version, version) + 1, max(newest.round, round) + 1)
 
 
-def test_of_two_branches_the_one_with_more_commits_goes_on():
+def test_rebuild_chooses_the_branch_with_more_commits():
     """A store that came back older was written to since: many versions, and fewer commits."""
     ours, theirs = head_at(CONFIG, 4), after(head_at(CONFIG, 2), version=90, round=3)
     new = rebuild(
@@ -335,7 +338,7 @@ def test_of_two_branches_the_one_with_more_commits_goes_on():
     assert new.chain == ours.chain and new.version == 91 and new.round == ours.round + 1
 
 
-def test_all_replicas_must_have_said_what_they_have_seen():
+def test_rebuild_needs_the_last_seen_head_of_every_replica():
     two = [seen(life(0), head_at(CONFIG, 4)), seen(life(2), head_at(CONFIG, 4))]
     assert rebuild(CONFIG, two, None, False) == NotYet(
         "the store lost its head; no record yet from replicas [1]"
@@ -343,7 +346,7 @@ def test_all_replicas_must_have_said_what_they_have_seen():
     assert isinstance(rebuild(CONFIG, two, None, True), Next), "the operator's word opens the job again"
 
 
-def test_a_record_without_a_head_is_from_before_the_loss():
+def test_rebuild_ignores_records_written_before_the_loss():
     records = [
         seen(life(0), head_at(CONFIG, 4)),
         word(CONFIG, life(1), 4, 3),
@@ -352,25 +355,25 @@ def test_a_record_without_a_head_is_from_before_the_loss():
     assert isinstance(rebuild(CONFIG, records, None, False), NotYet)
 
 
-def test_a_process_that_was_started_anew_says_that_its_earlier_life_is_gone():
+def test_a_restarted_process_reports_for_its_earlier_incarnation_in_a_rebuild():
     records = [seen(life(0), head_at(CONFIG, 4)), newborn(1), newborn(2)]
     assert rebuild(CONFIG, records, None, False).head.chain == head_at(CONFIG, 4).chain
 
 
 @pytest.mark.parametrize("confirmed", [False, True])
-def test_without_any_head_nothing_is_invented(confirmed):
+def test_rebuild_does_nothing_if_no_record_has_a_head(confirmed):
     result = rebuild(CONFIG, [newborn(r) for r in range(3)], None, confirmed)
     assert result == NotYet("the store lost its head and no member has seen one: confirm to start anew")
 
 
-def test_the_operator_may_go_on_with_what_the_store_holds():
+def test_the_operator_may_rebuild_from_what_the_store_holds():
     stopped = suspend(head_at(CONFIG, 3))
     records = [newborn(r) for r in range(3)]
     assert isinstance(rebuild(CONFIG, records, stopped, False), NotYet)
     assert rebuild(CONFIG, records, stopped, True).head.end.step == 3
 
 
-def test_a_suspended_head_knows_no_more_than_the_one_that_it_stopped():
+def test_rebuild_prefers_a_committed_head_to_a_suspended_one_of_the_same_version():
     """It has the version of the head that one member has seen, and not its commit."""
     old = head_at(CONFIG, 3)
     newest = committed(CONFIG, old)
@@ -381,7 +384,7 @@ def test_a_suspended_head_knows_no_more_than_the_one_that_it_stopped():
         assert rebuild(CONFIG, order, stopped, False).head.end.step == 4
 
 
-def test_words_of_an_earlier_loss_do_not_count():
+def test_rebuild_ignores_records_from_an_earlier_loss():
     """The store was rebuilt once, and lost its head again: it brought the words of the first loss back."""
     first = head_at(CONFIG, 3)
     second = after(head_at(CONFIG, 4), epoch=2)
@@ -393,7 +396,7 @@ def test_words_of_an_earlier_loss_do_not_count():
     assert rebuild(CONFIG, fresh, None, False).head.epoch == 3
 
 
-def test_what_follows_a_rebuilt_head_is_a_recovery_by_promises():
+def test_a_rebuilt_head_is_followed_by_a_recovery():
     newest = head_at(CONFIG, 4)
     asks = rebuild(CONFIG, [seen(m, newest) for m in ALL], None, False).head
     records = [word(CONFIG, m, 4 if m == life(1) else 3, asks.round) for m in ALL]
@@ -402,5 +405,5 @@ def test_what_follows_a_rebuilt_head_is_a_recovery_by_promises():
     assert new.plan.base == Base(4, "L4", base(CONFIG, 4).ledger)
 
 
-def test_a_no_is_a_promise_like_any_other():
+def test_a_record_with_a_no_vote_also_counts_as_a_promise():
     assert recovered(promise(life(0), 4, stance=Stance.NO)).end.step == 4
