@@ -26,6 +26,7 @@ from rich.console import Console  # noqa: E402
 from rich.markdown import Markdown  # noqa: E402
 
 from benchmarks.comparison import quorum as q  # noqa: E402
+from benchmarks.pages import write_measured  # noqa: E402
 from ftruntime.stores import Where  # noqa: E402
 from ftruntime.wire import Endpoint  # noqa: E402
 
@@ -98,8 +99,7 @@ def main() -> None:
     about = f"Milliseconds, median (8 of 10 lie between), {how}; {cores} cores, load average {load:.0f}.\n"
     Console().print(Markdown(f"{about}\n{table}"))
     if options.torchft_python:
-        notes = (HERE / "vs_stores_notes.md").read_text(encoding="utf-8")
-        (HERE / "vs_stores.md").write_text(f"# Until all know\n\n{about}\n{table}\n{notes}", encoding="utf-8")
+        write_measured(HERE / "vs_stores.md", f"{about}\n{table}")
 
 
 if __name__ == "__main__":

@@ -39,6 +39,7 @@ from benchmarks.comparison import cases as c  # noqa: E402
 from benchmarks.comparison import quorum as q  # noqa: E402
 from benchmarks.comparison.cases import Figure  # noqa: E402
 from benchmarks.comparison.jobs import DEFAULT, ENVIRONMENT, Job, Lost, Ours, Shape, TorchFT  # noqa: E402
+from benchmarks.pages import write_measured  # noqa: E402
 from benchmarks.scale.peer_figures import markdown, seconds_text  # noqa: E402
 from benchmarks.scale.peers import machine, versions  # noqa: E402
 
@@ -55,7 +56,6 @@ ONCE = "split-vote"
 OVERHEAD, QUORUM, FTAR = "overhead", "quorum", "ftar"
 CLIENTS = (2, 12, 64, 256, 512, 1024)
 VOTES = 64  # clients up to which a whole round with all votes is measured
-NOTES = HERE / "vs_torchft_notes.md"
 
 
 def systems(python: str) -> dict[str, type[Ours] | type[TorchFT]]:
@@ -209,20 +209,18 @@ def tables(figures: list[Figure]) -> str:
     return "\n\n".join(parts)
 
 
-def page(figures: list[Figure], options: argparse.Namespace) -> str:
-    """What is written to vs_torchft.md."""
+def measured_part(figures: list[Figure], options: argparse.Namespace) -> str:
+    """Return the part of vs_torchft.md that a run replaces."""
     words = ["PATH" if word == options.torchft_python else word for word in sys.argv[1:]]
     return "\n\n".join(
         [
-            "# Beside torchft",
             f"{date.today().isoformat()}; {machine()}. "
             f"{versions(options.torchft_python, 'torchft-nightly')}. "
             f"Load average over 15 minutes, at the end: {os.getloadavg()[2]:.1f}. Made by",
             f"```sh\n{shlex.join(['python', 'benchmarks/comparison/vs_torchft.py', *words])}\n```",
             tables(figures),
-            NOTES.read_text(encoding="utf-8").strip(),
         ]
-    ) + "\n"  # fmt: skip
+    )
 
 
 def arguments() -> argparse.Namespace:
@@ -276,7 +274,7 @@ def main() -> None:
     if not whole:
         sys.exit(130)
     if options.torchft_python and not options.quick and not options.only:
-        (HERE / "vs_torchft.md").write_text(page(figures, options), encoding="utf-8")
+        write_measured(HERE / "vs_torchft.md", measured_part(figures, options))
 
 
 if __name__ == "__main__":

@@ -37,6 +37,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 sys.path.insert(0, str(ROOT))
 
+from benchmarks.pages import write_measured  # noqa: E402
 from benchmarks.scale.peer_attempts import GIB, Attempt, Limits, attempt  # noqa: E402
 from benchmarks.scale.peer_figures import (  # noqa: E402
     HEADINGS,
@@ -219,11 +220,10 @@ def machine() -> str:
     )
 
 
-def page(rows: list[Row], emulator: Row | None, options: argparse.Namespace, command: str) -> str:
-    """What is written to peers.md."""
+def measured_part(rows: list[Row], emulator: Row | None, options: argparse.Namespace, command: str) -> str:
+    """Return the part of peers.md that a run replaces."""
     peers = [row for row in rows if emulator and row is not emulator and row.ranks]
     parts = [
-        "# The emulator beside its public peers",
         f"{date.today().isoformat()}; {machine()}. Load average over 15 minutes, at the end: "
         f"{os.getloadavg()[2]:.1f}. Made by",
         f"```sh\n{command}\n```",
@@ -232,12 +232,11 @@ def page(rows: list[Row], emulator: Row | None, options: argparse.Namespace, com
         markdown(HEADINGS, [cells(row) for row in rows]),
     ]
     if emulator and peers:
-        said = "How many times better `emulate` did; below 1 it did worse. What each column compares: below."
+        said = "The next table shows how many times better `emulate` did. Below 1 it did worse."
         parts += [said, markdown(RATIOS, [ratio_cells(row, emulator) for row in peers])]
     found = sorted({row.versions for row in rows if row.versions})
     parts += ["Peers: " + "; ".join(found) + "."] if found else []
-    notes = (HERE / "peers_notes.md").read_text(encoding="utf-8").strip()
-    return "\n\n".join([*parts, notes]) + "\n"
+    return "\n\n".join(parts)
 
 
 def show(rows: list[Row], emulator: Row | None) -> None:
@@ -320,7 +319,7 @@ def main() -> None:
     if not whole:
         sys.exit(130)
     if not options.quick and not options.only:
-        (HERE / "peers.md").write_text(page(rows, emulator, options, command_line()), encoding="utf-8")
+        write_measured(HERE / "peers.md", measured_part(rows, emulator, options, command_line()))
 
 
 if __name__ == "__main__":
