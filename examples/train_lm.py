@@ -145,7 +145,7 @@ def main():
         number = update.step - 1  # update.step counts the updates, and steps are numbered from 0
         if job.me.position == 0 and number % 10 == 0:
             line = f"replica {job.me.replica} step {number} loss {update.loss:.4f}"
-            print(f"{line} ({update.replicas} trained)", flush=True)
+            print(f"{line} ({update.replicas} trained)\n", end="", flush=True)  # lines must not mix
 
     job = Trainer(  # (ft)
         model,

@@ -25,12 +25,12 @@ from fthsdp.cli import main
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted(
     [ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")]
-    + list((ROOT / "docs").rglob("*.md"))
+    + [page for folder in ("docs", "benchmarks", "examples") for page in (ROOT / folder).rglob("*.md")]
 )
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))
 HEADING = re.compile(r"^#+ +(.*)$", re.M)
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
-LINK = re.compile(r"(?<!!)\[[^\]]+\]\(([^)\s]+)\)")
+LINK = re.compile(r"\[[^\]]+\]\(([^)\s]+)\)")
 CODE = re.compile(r"`([^`\n]+)`")
 SOURCE = re.compile(r"(?P<file>[\w./-]+\.(?:py|md|txt|toml|json|ini))(?::(?P<name>[\w.]+))?")
 TREE = (
@@ -72,7 +72,7 @@ def test_every_documentation_page_is_checked():
     assert {"docs/design.md", "docs/guarantees.md", "docs/schedules.md"} <= found
 
 
-@pytest.mark.parametrize("page", PAGES, ids=_id)
+@pytest.mark.parametrize("page", DIAGRAMS["pages"](), ids=_id)
 def test_generated_documentation_is_up_to_date(page):
     assert DIAGRAMS["renewed"](_text(page)) == _text(page), "run: python docs/diagrams.py"
 
@@ -150,6 +150,11 @@ def test_relative_links_resolve(page, link):
     target = (page.parent / path).resolve() if path else page
     assert target.exists() and target.is_relative_to(ROOT)
     assert not anchor or anchor in _anchors(target)
+
+
+def test_every_page_is_linked_from_another():
+    linked = {(page.parent / link.partition("#")[0]).resolve() for page in PAGES for link in _links(page)}
+    assert not [_id(page) for page in PAGES if page not in linked and page.name != "README.md"]
 
 
 def _sources(page):
