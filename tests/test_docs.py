@@ -25,6 +25,7 @@ from fthsdp.cli import main
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted(
     [ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")]
+    + list(ROOT.glob("*/museum/README.md"))
     + [page for folder in ("docs", "benchmarks", "examples") for page in (ROOT / folder).rglob("*.md")]
 )
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))

@@ -1,18 +1,16 @@
-"""The exhibits and how each is run, read off ``README.md``, which has their causes and their rules."""
+"""Lists the exhibits. Each is a schedule ``NAME.json``, with the settings of its job in ``NAME.toml``."""
 
 from __future__ import annotations
 
-import re
 from importlib import resources
 from pathlib import Path
 from typing import Final, NamedTuple
 
 FOLDER: Final = Path(str(resources.files(__package__)))
-COMMAND: Final = re.compile(r"^fthsdp emulate --faults emulator/museum/(\S+) (.+)$", re.MULTILINE)
 
 
 class Exhibit(NamedTuple):
-    """``file``: the schedule. ``options``: of ``fthsdp emulate`` beside it."""
+    """A schedule ``file``, and the other ``options`` with which ``fthsdp emulate`` replays it."""
 
     name: str
     file: Path
@@ -20,12 +18,6 @@ class Exhibit(NamedTuple):
 
 
 def exhibits() -> tuple[Exhibit, ...]:
-    """All of them, in their order."""
-    guide = (FOLDER / "README.md").read_text(encoding="utf-8")
-    return tuple(Exhibit(name, FOLDER / name, _options(rest)) for name, rest in COMMAND.findall(guide))
-
-
-def _options(words: str) -> tuple[str, ...]:
-    """Files of this folder are found wherever the command is run."""
-    here = "emulator/museum/"
-    return tuple(str(FOLDER / w.removeprefix(here)) if w.startswith(here) else w for w in words.split())
+    """Return all exhibits, in the order of their numbers."""
+    files = sorted(FOLDER.glob("*.json"))
+    return tuple(Exhibit(file.name, file, ("--config", str(file.with_suffix(".toml")))) for file in files)

@@ -1,4 +1,4 @@
-"""The schedules that broke the emulated stack, replayed by the commands of ``emulator/museum/README.md``."""
+"""Replays the schedules of ``emulator/museum``, each of which once broke an emulated job."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "emulator/museum"
 GUIDE = (FOLDER / "README.md").read_text(encoding="utf-8")
 COMMANDS = {exhibit.name: list(exhibit.options) for exhibit in exhibits()}
-ENTRY = re.compile(r"^## (\d{3}) .+\n[^#]+\n\n\*Rule:\* [^#]+```$", re.MULTILINE)
+ENTRY = re.compile(r"^\| (\d{3}) \| .+ \| .+ \|$", re.MULTILINE)
 
 
 def test_every_schedule_has_its_entry_and_every_entry_its_schedule():
     files = sorted(path.name for path in FOLDER.glob("*.json"))
     assert files == list(COMMANDS) and files
+    assert sorted(path.with_suffix(".json").name for path in FOLDER.glob("*.toml")) == files
     assert ENTRY.findall(GUIDE) == [name[:3] for name in files]
     assert [int(name[:3]) for name in files] == list(range(1, len(files) + 1))
 
