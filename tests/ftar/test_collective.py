@@ -102,7 +102,7 @@ def test_a_round_is_summed_where_the_device_reads_nothing_any_more_and_keeps_no_
 
 def test_nccl_may_not_end_the_process_but_those_of_others_may(monkeypatch):
     """There is no GPU: only what torch would read is looked at."""
-    name, made = "TORCH_NCCL_ASYNC_ERROR_HANDLING", []
+    name, made = "TORCH_NCCL_BLOCKING_WAIT", []
     options = types.SimpleNamespace(config=types.SimpleNamespace())
 
     def group(store, rank, size, options):
@@ -112,12 +112,46 @@ def test_nccl_may_not_end_the_process_but_those_of_others_may(monkeypatch):
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
     monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "")
     monkeypatch.delenv("TORCH_NCCL_NONBLOCKING_TIMEOUT")
-    for before in (None, "3"):
+    for before in (None, "0"):
         if before is not None:
             monkeypatch.setenv(name, before)
         Nccl().group(None, 0, 2, 7.5)
         assert os.environ.get(name) == before
-    assert made == [("2", "7")] * 2 and options.config.blocking is False
+    assert made == [("1", "22")] * 2 and options.config.blocking is False
+
+
+def test_a_collective_of_a_library_without_a_watchdog_is_aborted_at_its_deadline():
+    ended = []
+    stuck = types.SimpleNamespace(allreduce=lambda tensors: types.SimpleNamespace(is_completed=lambda: False))
+    library = types.SimpleNamespace(
+        aborts=True, group=lambda *_: stuck, end=lambda _, busy: ended.append(busy)
+    )
+    ring = Ring(lambda me, dtype: Collective(me, library, dtype, host=HOST, patience=2.0), 2, "float32")
+    reports = ring.reduce(ring.whole((0, 1), (64,)))
+    ring.close()
+    assert [report.reason for report in reports.values()] == ["all-reduce: timed out after 2 s"] * 2
+    assert ended == [True, True]
+
+
+def test_a_member_that_joins_a_round_but_never_has_its_gradient_is_accused():
+    ring = Ring(lambda me, dtype: Collective(me, Gloo(), dtype, host=HOST, patience=3.0), 2, "float32")
+    healthy, hung = ring.ids
+    over = threading.Event()
+
+    def reduce(me, events):
+        grads, sums = torch.zeros(64, dtype=torch.uint8), torch.zeros(64, dtype=torch.uint8)
+        wanted = Summing(1, (healthy, hung), (64,), [grads], [sums], events=events, given_up=over.is_set)
+        with pytest.raises(Failure) as raised:
+            ring.all[me].all_reduce(wanted)
+        return raised.value.report
+
+    waiting = threading.Thread(target=reduce, args=(hung, []))
+    waiting.start()
+    report = reduce(healthy, [None])
+    over.set()
+    waiting.join()
+    ring.close()
+    assert report.accused == (hung.replica,) and "did not finish computing" in report.reason
 
 
 class Late(Gloo):

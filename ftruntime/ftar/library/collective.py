@@ -34,6 +34,7 @@ from .rendezvous import GROUPS, Rendezvous
 Group: TypeAlias = Any  # a process group of torch
 _c10d: Any = dist  # which groups it has depends on the build of torch
 DTYPES: Final = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+CONNECT_FACTOR: Final = 3  # making a communicator may take this many timeouts; a rank ends after four
 
 
 class Library(Protocol):
@@ -55,10 +56,11 @@ class Library(Protocol):
 
 
 class Nccl:
-    """Creates NCCL groups, with one GPU for each member.
+    """Sums with NCCL, on one GPU for each member. Its groups can be aborted, and never end the process.
 
-    Communicators are non-blocking, so that they can be aborted. Torch's defaults are overridden: they end
-    this process when a member dies or is late, and wait half an hour for an absent one (!).
+    They run without torch's watchdog (!). When that thread sees a timeout or an error, it sleeps for a minute
+    and sets a flag of the whole process, after which the monitor of the replica's own group aborts the
+    process. ``Collective`` keeps the deadline instead.
     """
 
     aborts = True
@@ -68,12 +70,11 @@ class Nccl:
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
         options = _c10d.ProcessGroupNCCL.Options()
-        options.config.blocking = False
+        options.config.blocking = False  # or a communicator that is being made could not be aborted
         options._timeout = timedelta(seconds=seconds)
-        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(seconds))))  # read once
-        with _temporary_variable(
-            "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
-        ):  # abort the group, and let the process live
+        # torch reads this once. Without it, it waits half an hour for a member that never connects.
+        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(CONNECT_FACTOR * seconds))))
+        with _set("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
             return _c10d.ProcessGroupNCCL(store, rank, size, options)
 
     def set_timeout(self, group: Group, seconds: float) -> None:
@@ -94,7 +95,7 @@ class Gloo:
     aborts = False
 
     def __init__(self) -> None:
-        self._left: list[tuple[float, Group]] = []
+        self._abandoned: list[tuple[float, Group]] = []
         self._idle: ReconfigurableGloo | None = None
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
@@ -113,9 +114,9 @@ class Gloo:
 
     def end(self, group: Group, busy: bool) -> None:
         now = time.monotonic()
-        self._left = [(until, kept) for until, kept in self._left if until > now]
+        self._abandoned = [(until, kept) for until, kept in self._abandoned if until > now]
         if busy:
-            self._left.append((now + 2 * self._seconds, group))
+            self._abandoned.append((now + 2 * self._seconds, group))
         elif isinstance(group, ReconfigurableGloo):
             self._idle = group
 
@@ -140,11 +141,11 @@ class Collective:
         self._library = library
         self._dtype = DTYPES[dtype]
         self._patience = patience
-        self._rendezvous = Rendezvous(me, host)
+        self._meeting = Rendezvous(me, host)
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
-        self._targets: list[torch.Tensor] = []  # the tensors in which this round is summed
+        self._targets: list[torch.Tensor] = []  # where the present round is summed
         self._made: Round = 0  # the round in which the group was made
         self._met: tuple[Round, tuple[MemberId, ...]] = (0, (me,))
         self.made = 0  # the number of groups created so far
@@ -172,11 +173,13 @@ class Collective:
                 if timeout_s != self._timeout_s:
                     self._library.set_timeout(self._group, timeout_s)
                     self._timeout_s = timeout_s
-            self._wait_for(self._begin(wanted, alone), wanted.given_up)
-            for place, total in zip(self._targets, wanted.sums, strict=True):
-                if place is not total:
-                    total.copy_(place)
-            synchronize_stream(device)
+            works = self._begin(wanted, alone)
+            if not alone:
+                self._wait_for_sums(wanted, works)
+            for target, total in zip(self._targets, wanted.sums, strict=True):
+                if target is not total:
+                    total.copy_(target)
+            catch_up(device)
             whole = True
             if not alone:
                 self._wait_for([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
@@ -194,11 +197,11 @@ class Collective:
         for bucket in as_they_come(wanted):
             total = wanted.sums[bucket]
             # A collective that outlives its round must not write to the sums of a later one (!).
-            place = total if alone or self._library.aborts else torch.empty_like(total)
-            place.zero_() if wanted.grads is None else place.copy_(wanted.grads[bucket])
-            self._targets.append(place)
+            target = total if alone or self._library.aborts else torch.empty_like(total)
+            target.zero_() if wanted.grads is None else target.copy_(wanted.grads[bucket])
+            self._targets.append(target)
             if not alone:
-                works.append(self._sum(place.view(self._dtype)))
+                works.append(self._sum(target.view(self._dtype)))
         return works
 
     def _join(self, wanted: Summing, timeout_s: float) -> None:
@@ -230,14 +233,30 @@ class Collective:
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {first_line(error)}") from None
 
-    def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
-        """Wait until all ``works`` are complete. Raises Failure if one fails or the round is given up."""
-        idle = 0
+    def _wait_for_sums(self, wanted: Summing, works: list[Any]) -> None:
+        """Wait for the round's collectives. If they time out, the Failure accuses members that are late."""
+        self._meeting.submitted(wanted.round, wanted.members)
+        submitted_s = time.monotonic()
         try:
-            while not all(work.is_completed() for work in works):
-                check_given_up(given_up)
-                idle = rest(idle)
+            self._wait_for(works, wanted.given_up)
+        except Failure:
+            # A dead member fails the round at once, and a healthy one may well be computing then.
+            if time.monotonic() - submitted_s > self._timeout_s / 2 and not wanted.given_up():
+                self._meeting.accuse_late(wanted.round, wanted.members)
+            raise
+
+    def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
+        """Wait for ``works``. Raises Failure if one fails, or takes longer than the timeout."""
+        try:
             for work in works:
+                idle = 0
+                deadline_s = time.monotonic() + self._timeout_s
+                while not work.is_completed():
+                    check_given_up(given_up)
+                    if self._library.aborts and time.monotonic() > deadline_s:
+                        reason = f"all-reduce: timed out after {self._timeout_s:g} s"
+                        raise failure(ErrorClass.PEER_LOST, reason)
+                    idle = rest(idle)
                 work.wait()
             self._busy = False
         except RuntimeError as error:

@@ -4,14 +4,18 @@
 Every member runs a small store for the rounds in which it is the first member. Each member writes there the
 round in which its group was created (0: it has none). All read the same values, so all make the same
 decision: keep the common group, or create one. A missing key identifies an absent member.
+
+Each member writes a second key once it has given all its gradients to the library. When a collective times
+out, a missing one identifies a member whose training hangs.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from torch.distributed import Store
 
@@ -88,19 +92,37 @@ class Rendezvous:
     ) -> bool:
         """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all have the
         group created in round ``group``. Raises Failure, which accuses absent members."""
-        store = self.store(members[0])
-        first = members[0]
-        if first == self._me:
-            self._delete_old_keys(round, group)
+        if members[0] == self._me:
+            self._tidy(round, group)
         keys = [f"{round}/{member}" for member in members]
-        try:
+        with self._asking(members[0]) as store:
             store.set(f"{round}/{self._me}", str(group))
             self._wait(store, keys, members, patience, given_up)
             said = store.multi_get(keys)
+        return group > 0 and all(word == said[0] for word in said)
+
+    def submitted(self, round: Round, members: tuple[MemberId, ...]) -> None:
+        """Record that this member has given all its gradients of ``round`` to the library."""
+        with self._asking(members[0]) as store:
+            store.set(f"{round}/submitted/{self._me}", "")
+
+    def accuse_late(self, round: Round, members: tuple[MemberId, ...]) -> None:
+        """Raise a Failure that accuses the members that have not ``submitted``, if there are any."""
+        with self._asking(members[0]) as store:
+            late = [member for member in members if not store.check([f"{round}/submitted/{member}"])]
+        if late:
+            reason = f"{', '.join(map(str, late))} did not finish computing gradients"
+            raise failure(ErrorClass.PEER_LOST, reason, tuple(member.replica for member in late))
+
+    @contextlib.contextmanager
+    def _asking(self, first: MemberId) -> Iterator[Store]:
+        """Give the store of ``first``, and turn its errors into a Failure that accuses that member."""
+        store = self.store(first)
+        try:
+            yield store
         except RuntimeError as error:
             self.forget(first)
             raise failure(ErrorClass.PEER_LOST, f"{first}: {first_line(error)}", (first.replica,)) from None
-        return group > 0 and all(word == said[0] for word in said)
 
     def _wait(
         self,
