@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,7 +18,8 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
-from .device.cuda_driver import require_supported
+from .device.cuda_driver import remote_write_flush, require_supported
+from .transport import ucx
 from .transport.wire import WireError
 
 if TYPE_CHECKING:
@@ -61,13 +63,28 @@ def _check_system(device: str) -> None:
     if choice not in ("", "native", "python"):
         raise ConfigError(f"{LOOP_VARIABLE} is {choice!r}: write native or python")
     if device != "cpu":
-        require_supported(int(device.partition(":")[2] or 0))
+        require_supported(_gpu_index(device))
     try:
         if choice != "python":
             library()
     except BuildError as error:
         if _needs_native_loop(device):
             raise ConfigError(f"{error}; or set {LOOP_VARIABLE}=python") from None
+
+
+def _gpu_index(device: str) -> int:
+    return int(device.partition(":")[2] or 0)
+
+
+def _report_transport(me: MemberId, device: str) -> None:
+    """Print how this rank's gradients travel, and warn if a GPU has to do without RDMA."""
+    from .transport.nixl_wire import ucx_library
+
+    found = ucx.transports(ucx_library())
+    rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
+    say(f"{rank} sums by ftar over {ucx.describe(found)}")
+    if warning := ucx.warning(found):
+        say(f"WARNING: {rank}: {warning}")
 
 
 def _needs_native_loop(device: str) -> bool:
@@ -102,10 +119,19 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     stream, blocks = _stream(device)
     sent_as = dtype if ftar.wire_dtype == "same" else ftar.wire_dtype
     engine = Engine(
-        stream, ftar.slots, ftar.chunk_bytes, dtype, device=device, blocks=blocks, wire_dtype=sent_as
+        stream,
+        ftar.slots,
+        ftar.chunk_bytes,
+        dtype,
+        device=device,
+        blocks=blocks,
+        wire_dtype=sent_as,
+        flush=None if device == "cpu" else remote_write_flush(_gpu_index(device)),
     )
     wire = NixlWire(me, engine.sent, engine.received)
     patience = Patience(chunk=chunk, kernel=2 * chunk, retries=ftar.retries)
+    if device != "cpu" and config.replicas > 1:
+        _report_transport(me, device)
     loop = _native_loop(me, engine)
     tier = Tier[ftar.tier.upper()]
     return Communicator(engine, wire, me, loop=loop, patience=patience, tier_of=lambda peer: tier)

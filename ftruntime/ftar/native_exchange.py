@@ -18,8 +18,8 @@ from .device.engine import Engine
 from .device.sum_buffers import offsets
 from .exchange import Exchange, RoundSpec
 from .native.loop import NativeLoop, Progress, Setup, chunk_table
-from .transport.wire import Gone, Heard, Wire, WireEvent
-from .waiting import failure
+from .transport.wire import Gone, Heard, Sight, Wire
+from .waiting import failure, flush_failed
 
 SUPERVISE_S: Final = 2e-3  # between turns: how long it takes to notice that a round was given up
 
@@ -61,33 +61,37 @@ class NativeExchange(Exchange):
         spec = self._spec
         shape = self._geometry
         shared = (shape.buckets, shape.members, shape.chunk_bytes, shape.slots, engine.device.type)
+        flags_address, queue_address = engine.flags.addresses
         return Setup(
-            spec.round,
-            zlib.crc32(repr(shared).encode()),
-            shape.members,
-            shape.total,
-            len(shape.buckets),
-            spec.contributing,
-            self.me.replica,
-            self.me.incarnation,
-            self.left.replica,
-            self.left.incarnation,
-            self.right.replica,
-            self.right.incarnation,
-            shape.slots,
-            shape.chunk_bytes,
-            engine.item,
-            spec.window.size,
-            spec.window.credit,
-            GAIN[spec.window.tier],
-            engine.device.index or 0,
-            engine.sent.data_ptr(),
-            engine.received.data_ptr(),
-            self.registered_sums,
-            self._on_host,
-            *engine.flags.addresses,
-            engine.flags.capacity,
-            engine.blocks,
+            round=spec.round,
+            signature=zlib.crc32(repr(shared).encode()),
+            members=shape.members,
+            chunks=shape.total,
+            buckets=len(shape.buckets),
+            contributing=spec.contributing,
+            replica=self.me.replica,
+            incarnation=self.me.incarnation,
+            left_replica=self.left.replica,
+            left_incarnation=self.left.incarnation,
+            right_replica=self.right.replica,
+            right_incarnation=self.right.incarnation,
+            slots=shape.slots,
+            chunk_bytes=shape.chunk_bytes,
+            item_bytes=engine.item,
+            window=spec.window.size,
+            window_credit=spec.window.credit,
+            window_gain=GAIN[spec.window.tier],
+            device=engine.device.index or 0,
+            send_slots=engine.sent.data_ptr(),
+            receive_slots=engine.received.data_ptr(),
+            registered_sums=self.registered_sums,
+            on_host=self._on_host,
+            flags=flags_address,
+            queue=queue_address,
+            queue_length=engine.flags.capacity,
+            blocks=engine.blocks,
+            flush=engine.flush.address if engine.flush else 0,
+            flush_scope=engine.flush.scope if engine.flush else 0,
         )
 
     def launch(self, bucket: int) -> None:
@@ -116,6 +120,8 @@ class NativeExchange(Exchange):
                 f"replica {self.right.replica} has other buckets, chunks or devices in round {self.round}"
             )
             self.failure = ErrorReport(ErrorClass.JOB_FATAL, reason)
+        if progress.flush_status:
+            self.failure = flush_failed(progress.flush_status)
         if self._timer_due(now):
             self.replay(now)
         self._watch(now)

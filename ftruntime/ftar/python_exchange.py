@@ -29,7 +29,7 @@ from .device.engine import Engine
 from .exchange import Exchange, RoundSpec, is_cut
 from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Wire, WireError, WireEvent
 from .transport.wire_errors import error_class
-from .waiting import rest
+from .waiting import flush_failed, rest
 
 
 class PythonExchange(Exchange):
@@ -128,6 +128,8 @@ class PythonExchange(Exchange):
             word = word.join
         if isinstance(word, Quiet) or word.round != self.round:
             self.ignored["stale"] += not isinstance(word, Quiet)
+        elif isinstance(word, m.Chunk) and self._engine.flush and (status := self._engine.flush()):
+            self.failure = flush_failed(status)
         elif isinstance(word, m.Chunk) and word.data is not None:
             self._check(peer, word, now)
         else:

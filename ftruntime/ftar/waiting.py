@@ -19,6 +19,10 @@ def failure(kind: ErrorClass, reason: str, accused: tuple[Replica, ...] = ()) ->
     return Failure(ErrorReport(kind, reason, accused))
 
 
+def flush_failed(status: int) -> ErrorReport:
+    return ErrorReport(ErrorClass.LOCAL_FATAL, f"CUDA error {status} in the flush of RDMA writes")
+
+
 def check_given_up(given_up: Callable[[], bool]) -> None:
     """Raise Failure if the caller of the all-reduce has given up the round."""
     if given_up():

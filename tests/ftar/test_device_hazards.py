@@ -1,6 +1,7 @@
 """What a GPU may do to FTAR, played by stand-ins: blocked calls, a stopped host, unsupported systems."""
 
 import contextlib
+import ctypes
 import itertools
 import subprocess
 import sys
@@ -116,10 +117,14 @@ def system(monkeypatch, tmp_path):
         value._obj.value = driver.attributes[number]
 
     driver = SimpleNamespace(
-        attributes={75: 9, 100: 0, 118: 100}, modes=[], cuInit=int, cuDeviceGet=lambda *_: 0,
+        attributes={75: 9, 100: 0, 117: 1, 118: 100},
+        modes=[],
+        cuFlushGPUDirectRDMAWrites=None,
+        cuInit=int,
+        cuDeviceGet=lambda *_: 0,
         cuDeviceGetAttribute=attribute,
         cuThreadExchangeStreamCaptureMode=lambda mode: driver.modes.append(mode._obj.value),
-    )  # fmt: skip
+    )
     (tmp_path / "mlx5_0").touch()
     monkeypatch.setattr(cuda_driver, "driver", lambda: driver)
     monkeypatch.setattr(cuda_driver, "RDMA_DEVICES", tmp_path)
@@ -129,14 +134,47 @@ def system(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "attributes, reason", [({75: 8}, "capability 8"), ({100: 1}, "coherent"), ({118: 0}, "does not order")]
+    "attributes, scope",
+    [({75: 8}, 200), ({100: 1}, 200), ({118: 0}, 100)],
+    ids=["A100", "GH200", "unordered"],
 )
-def test_a_gpu_that_needs_a_flush_is_refused_where_there_is_rdma(system, tmp_path, attributes, reason):
+def test_a_gpu_beside_an_rdma_card_gets_its_flush_or_is_refused_without_one(
+    system, tmp_path, attributes, scope
+):
+    assert cuda_driver.remote_write_flush(0) is None
     system.attributes |= attributes
-    with pytest.raises(ConfigError, match=f"{reason}.*FTHSDP_SUMS=nccl$"):
+    cuda_driver.require_supported(0)
+    assert cuda_driver.remote_write_flush(0).scope == scope
+    system.attributes[117] = 0
+    with pytest.raises(ConfigError, match=r"needs a flush.*FTHSDP_SUMS=nccl$"):
         cuda_driver.require_supported(0)
     (tmp_path / "mlx5_0").unlink()
-    cuda_driver.require_supported(0)
+    assert cuda_driver.remote_write_flush(0) is None
+
+
+def flush_of(function):
+    return cuda_driver.Flush(ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_int)(function), 200)
+
+
+@both_loops
+def test_received_chunks_are_flushed_with_the_scope_of_the_gpu(loop):
+    calls = []
+    with contextlib.closing(Members(3, loop=loop)) as members:
+        members.all[members.ids[0]].engine.flush = flush_of(lambda *arguments: calls.append(arguments) or 0)
+        members.check(members.reduce(1, [4000, 40]))
+    assert len(calls) >= 2 and set(calls) == {(0, 200)}
+
+
+@both_loops
+def test_a_chunk_whose_flush_failed_is_not_summed_and_ends_the_rank(loop):
+    with contextlib.closing(Members(2, loop=loop, patience=Patience(0.5, 9))) as members:
+        me, other = members.ids
+        members.all[me].engine.flush = flush_of(lambda *arguments: 801)
+        ended = members.reduce(1, [400])
+    assert (
+        ended[me].report.error_class is ErrorClass.LOCAL_FATAL and "CUDA error 801" in ended[me].report.reason
+    )
+    assert not ended[me].whole and not ended[other].whole
 
 
 def test_blocking_launches_are_refused(system, monkeypatch):

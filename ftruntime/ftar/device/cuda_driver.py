@@ -7,15 +7,18 @@ import functools
 import os
 import weakref
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
 # Values of cuda.h.
 CAPABILITY_MAJOR: Final = 75
 USES_HOST_PAGE_TABLES: Final = 100
+RDMA_FLUSH_OPTIONS: Final = 117
+FLUSH_FROM_HOST: Final = 1
 RDMA_WRITES_ORDERING: Final = 118
-ORDERED_FOR_OWNER: Final = 100
+OWNER: Final = 100  # a scope of ordering and of a flush
+ALL_DEVICES: Final = 200
 CAPTURE_MODE_RELAXED: Final = 2
 REGISTER_PORTABLE: Final = 1
 
@@ -85,22 +88,43 @@ def require_supported(index: int) -> None:
         raise ConfigError(f"CUDA_LAUNCH_BLOCKING={blocking}: {reason}; unset it, or {REMEDY}")
     if driver() is None:
         raise ConfigError(f"FTAR's kernel needs NVIDIA's driver, and libcuda.so.1 is not here: {REMEDY}")
-    if any(RDMA_DEVICES.glob("*")) and (reason := _needs_flush(index)):
-        raise ConfigError(
-            f"GPU {index} {reason} and needs a flush after RDMA writes, which FTAR lacks: {REMEDY}"
-        )
+    remote_write_flush(index)
 
 
-def _needs_flush(index: int) -> str:
-    """Return why a running kernel on GPU ``index`` may miss an RDMA write that the host saw complete, or ""
-    if it cannot."""
-    if (major := _attribute(index, CAPABILITY_MAJOR)) < 9:
-        return f"has compute capability {major}.x"
-    if _attribute(index, USES_HOST_PAGE_TABLES):  # flags and data then reach the GPU by different links
-        return "is cache-coherent with its CPU"
-    if _attribute(index, RDMA_WRITES_ORDERING) < ORDERED_FOR_OWNER:
-        return "does not order remote writes"
-    return ""
+class Flush(NamedTuple):
+    """Makes the RDMA writes that have reached this host visible to a kernel that is already running.
+
+    ``function`` is a C function with the signature of ``cuFlushGPUDirectRDMAWrites``. Unlike most calls of
+    the driver it does not wait for kernels, so the thread that feeds a kernel may call it.
+    """
+
+    function: Any
+    scope: int
+
+    def __call__(self) -> int:
+        """Flush for the calling thread's context, and return the driver's status."""
+        return int(self.function(0, self.scope))
+
+    @property
+    def address(self) -> int:
+        return ctypes.cast(self.function, ctypes.c_void_p).value or 0
+
+
+def remote_write_flush(index: int) -> Flush | None:
+    """Return the flush that GPU ``index`` needs after RDMA writes, or None if it needs none. Raises
+    ConfigError if it needs one that its driver does not offer."""
+    if not any(RDMA_DEVICES.glob("*")):
+        return None
+    ordering = _attribute(index, RDMA_WRITES_ORDERING)
+    # NCCL flushes on GPUs before Hopper, and where flags and data reach a cache-coherent GPU by different
+    # links. The driver skips a flush whose scope the GPU claims to order itself, so these get the wider one.
+    distrusted = _attribute(index, CAPABILITY_MAJOR) < 9 or _attribute(index, USES_HOST_PAGE_TABLES)
+    scope = ALL_DEVICES if distrusted else OWNER
+    if ordering >= scope:
+        return None
+    if not _attribute(index, RDMA_FLUSH_OPTIONS) & FLUSH_FROM_HOST:
+        raise ConfigError(f"GPU {index} needs a flush after RDMA writes, which its driver lacks: {REMEDY}")
+    return Flush(driver().cuFlushGPUDirectRDMAWrites, scope)
 
 
 def _attribute(index: int, attribute: int) -> int:

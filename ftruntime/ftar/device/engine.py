@@ -24,6 +24,7 @@ from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import Layout, layout
 
 from . import kernels
+from .cuda_driver import Flush
 from .flags import ABSENT, EXACT_BYTES, OWN, RECEIVED, SENT, UNIT, ZEROS, padded, shared
 from .processor import CpuStream
 from .stream import Stream, synchronize_stream
@@ -45,6 +46,7 @@ class Engine:
     sent, received:      the slots, bytes [C, S] on the device, which the wire reads and writes
     checker:             a stream that verifies received chunks; without one, chunks have no checksums
     wire_dtype:          "bfloat16" halves what float32 gradients send; empty: the type of the gradients
+    flush:               makes received chunks visible to the kernel, on GPUs that need it
     on_host:             a CPU does the kernel's work, and no call can block on a device
     Raises ConfigError for sizes and types that the kernels cannot do.
     """
@@ -62,7 +64,9 @@ class Engine:
         tile_bytes: int = TILE_BYTES,
         checker: Stream | None = None,
         wire_dtype: str = "",
+        flush: Flush | None = None,
     ) -> None:
+        self.flush = flush
         self.dtypes = (dtype, wire_dtype or dtype)
         _check(slots, chunk_bytes, *self.dtypes, checker is not None)
         self.slots = slots

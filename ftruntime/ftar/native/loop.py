@@ -57,6 +57,8 @@ class Setup(NamedTuple):
     queue: int
     queue_length: int
     blocks: int
+    flush: int = 0  # the function of a ``cuda_driver.Flush``, or 0
+    flush_scope: int = 0
 
 
 class Progress(NamedTuple):
@@ -72,6 +74,7 @@ class Progress(NamedTuple):
     right_down: int = 0
     mismatch: int = 0
     idle_ns: int = 0
+    flush_status: int = 0
 
 
 class Costs(NamedTuple):

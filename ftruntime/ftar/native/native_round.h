@@ -1,6 +1,6 @@
 // The chunks of one round at one member, under the rules of protocol/ring_flow.py.
 //
-//   chunks from the left:  arrived >= taken (in the kernel's queue) >= consumed (kernel done) >= credited
+//   chunks from the left:  arrived >= visible (flushed) >= taken (queued) >= consumed (kernel done) >= credited
 //   chunks to the right:   given (in the queue) >= filled (kernel done) >= posted >= written >= acked
 //
 // Each chunk is written once, and announced only when its write is complete and the round still runs (!).
@@ -20,7 +20,7 @@ struct Setup {
   int64_t replica, incarnation, left_replica, left_incarnation, right_replica, right_incarnation;
   int64_t slots, chunk_bytes, item_bytes, window, window_credit, window_gain;
   int64_t device, send_slots, receive_slots, registered_sums;
-  int64_t on_host, flags, queue, queue_length, blocks;
+  int64_t on_host, flags, queue, queue_length, blocks, flush, flush_scope;
 };
 struct Chunk {
   int64_t bucket, step, per_step, sent_start, sent_bytes, received_start, received_bytes;
@@ -29,7 +29,7 @@ struct Bucket {
   int64_t offset, wire_item_bytes;  // offset: within registered sums
 };
 struct Progress {
-  int64_t ready, joined, arrived, written, acked, finished, left_down, right_down, mismatch, idle_ns;
+  int64_t ready, joined, arrived, written, acked, finished, left_down, right_down, mismatch, idle_ns, flush_status;
 };
 
 // Counts are cumulative, so signals may be repeated and reordered. A JOIN is followed by its sender's card.
@@ -86,6 +86,7 @@ class Round {
   }
 
   void advance() {
+    flush_arrivals();
     // On the host one operation a turn: its result is sent while it is in the cache.
     while ((give_own_share() || take()) && !setup.on_host) {}
     collect_operations();
@@ -113,7 +114,7 @@ class Round {
   Progress progress(int64_t idle_ns) const {
     bool left_down = !links_.is_up(left), right_down = joined_ && !links_.is_up(right);
     return {ready(),    joined_,   arrived_,   written_,  acked_,
-            finished(), left_down, right_down, mismatch_, idle_ns};
+            finished(), left_down, right_down, mismatch_, idle_ns, flush_status_};
   }
 
  private:
@@ -136,6 +137,13 @@ class Round {
   }
   int64_t own_share(int64_t start) const { return setup.contributing ? start / FTAR_UNIT : FTAR_ZEROS; }
 
+  // On some GPUs a running kernel may miss a write that the card has completed, until it is flushed (!).
+  void flush_arrivals() {
+    if (visible_ == arrived_ || flush_status_) return;
+    if (setup.flush) flush_status_ = reinterpret_cast<int (*)(int, int)>(setup.flush)(0, setup.flush_scope);
+    if (!flush_status_) visible_ = arrived_;
+  }
+
   bool give_own_share() {
     if (given_ == setup.chunks || !slot_is_free()) return false;
     const Chunk& chunk = chunks_[given_];
@@ -150,7 +158,7 @@ class Round {
   }
 
   bool take() {
-    if (taken_ == arrived_) return false;
+    if (taken_ == visible_) return false;
     const Chunk& chunk = chunks_[taken_];
     bool forwarded = chunk.step < 2 * setup.members - 3;
     if (forwarded && (given_ != taken_ + chunk.per_step || !slot_is_free())) return false;
@@ -230,7 +238,7 @@ class Round {
   std::deque<Queued> queued_;
   int64_t* flags_;
   int64_t published_, window_, window_credit_;
-  int64_t arrived_ = 0, taken_ = 0, consumed_ = 0, credited_ = 0;
+  int64_t arrived_ = 0, visible_ = 0, flush_status_ = 0, taken_ = 0, consumed_ = 0, credited_ = 0;
   int64_t given_ = 0, filled_ = 0, posted_ = 0, written_ = 0, acked_ = 0;
   Signal grant_{};
   bool joined_ = false, mismatch_ = false;

@@ -36,6 +36,7 @@ from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
+from . import ucx
 from .nixl_credits import CELLS, Credits
 from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 from .wire_errors import UNREACHABLE, error_class
@@ -413,12 +414,8 @@ def agent_name(me: MemberId) -> str:
 
 
 def _nixl() -> Any:
-    """Import and return the ``nixl`` package, which loads its build for the CUDA version of the installed
-    torch. Raises WireError if it is not installed."""
-    for library in ("NIXL", "UCX"):
-        os.environ.setdefault(f"{library}_LOG_LEVEL", "FATAL")  # errors are reported by this module
-    # A blocking connect to a host that has vanished would hang every member for minutes (!).
-    os.environ.setdefault("UCX_TCP_CONN_NB", "y")
+    """The ``nixl`` package loads its build for the CUDA version of the installed torch."""
+    ucx.configure()
     try:
         nixl = importlib.import_module("nixl")
     except ImportError as error:
@@ -428,11 +425,19 @@ def _nixl() -> Any:
 
 
 def c_library() -> Path:
-    """Return the path of nixl's C library: the one in its wheel, or else a name for the dynamic loader to
-    find. Raises WireError if nixl is not installed."""
+    """Return the path of nixl's C interface. Raises WireError without nixl."""
+    return _shipped("libnixl_capi.so", "libnixl_capi.so")
+
+
+def ucx_library() -> Path:
+    """Return the path of the UCX that nixl uses. Raises WireError without nixl."""
+    return _shipped("libucp-*.so*", "libucp.so.0")
+
+
+def _shipped(pattern: str, otherwise: str) -> Path:
+    """Find a library in nixl's wheel. If nixl was built from source, the loader finds ``otherwise``."""
     package = Path(_nixl()._bindings.__file__).parent
-    name = "libnixl_capi.so"
-    return next(package.parent.glob(f"*{package.name}*.libs/{name}"), Path(name))
+    return next(package.parent.glob(f"*{package.name}*.libs/{pattern}"), Path(otherwise))
 
 
 def _agent(name: str, backend: str) -> Any:

@@ -1,0 +1,107 @@
+"""Configures UCX, which carries nixl's writes, and finds out which transports it has on this host."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import resource
+import tempfile
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ftruntime.protocol.errors import ConfigError
+
+DEFAULTS: Final = {
+    # The wire reports errors itself, and a dead neighbour would otherwise fill every member's log.
+    "NIXL_LOG_LEVEL": "FATAL",
+    "UCX_LOG_LEVEL": "FATAL",
+    # A blocking connect to a host that has vanished would hang every member for minutes (!).
+    "UCX_TCP_CONN_NB": "y",
+    # UCX never unmaps what it has mapped by CUDA IPC, so a GPU could not free a killed rank's buffers (!).
+    "UCX_TLS": "^cuda_ipc",
+    # A chunk that is striped over two cards is not ordered before its announcement (!).
+    "UCX_MAX_RMA_RAILS": "1",
+}
+RDMA_TRANSPORTS: Final = ("rc_", "dc_", "srd")  # those with one-sided writes; "srd" is AWS's EFA
+LEAST_LOCKED_BYTES: Final = 64 << 20  # a rough floor for the queues and registered buffers of one rank
+
+# Values of ucp.h.
+API_VERSION: Final = (1, 14)
+PARAM_FIELD_FEATURES: Final = 1
+FEATURE_RMA: Final = 2
+
+
+class Transport(NamedTuple):
+    """A way in which UCX can move data, such as ``rc_mlx5`` on the device ``mlx5_0:1``."""
+
+    name: str
+    device: str
+
+    @property
+    def is_rdma(self) -> bool:
+        return self.name.startswith(RDMA_TRANSPORTS)
+
+
+def configure() -> None:
+    """Set the variables that the user has not set, and raise the limit of locked memory as far as allowed.
+    UCX reads them when it is loaded, and RDMA cards only reach locked memory."""
+    for name, value in DEFAULTS.items():
+        os.environ.setdefault(name, value)
+    hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
+
+
+def transports(library: Path) -> list[Transport]:
+    """Ask the UCX in ``library`` what it can use under the current settings. Raises ConfigError."""
+    try:
+        ucp = ctypes.CDLL(str(library))
+    except OSError as error:
+        raise ConfigError(f"UCX cannot be loaded ({error}): pip install 'fthsdp[rdma]'") from None
+    parameters = (ctypes.c_uint64 * 32)(PARAM_FIELD_FEATURES, FEATURE_RMA)
+    context = ctypes.c_void_p()
+    if ucp.ucp_init_version(*API_VERSION, parameters, None, ctypes.byref(context)) & 0xFF:
+        chosen = " and ".join(
+            f"{name}={os.environ.get(name, 'all')}" for name in ("UCX_TLS", "UCX_NET_DEVICES")
+        )
+        raise ConfigError(f"UCX finds no transport with {chosen}: correct them; UCX_LOG_LEVEL=warn says more")
+    libc = ctypes.CDLL(None)
+    libc.fopen.restype = ctypes.c_void_p
+    with tempfile.NamedTemporaryFile("r") as listing:
+        stream = ctypes.c_void_p(libc.fopen(os.fsencode(listing.name), b"w"))
+        ucp.ucp_context_print_info(context, stream)
+        libc.fclose(stream)
+        ucp.ucp_cleanup(context)
+        # UCX has no call that returns its resources. A line is: "# resource 1 : md 1 dev 1 flags -- tcp/lo".
+        return [Transport(*found) for found in re.findall(r"resource \d+ +:.* (\w+)/(\S+)", listing.read())]
+
+
+def describe(found: list[Transport]) -> str:
+    """Say in a few words how gradients reach other hosts."""
+    cards = sorted({transport.device for transport in found if transport.is_rdma})
+    if cards:
+        return f"RDMA on {', '.join(cards)}"
+    interfaces = sorted({transport.device for transport in found if transport.name == "tcp"})
+    return f"TCP on {', '.join(interfaces)}" if interfaces else "shared memory only"
+
+
+def warning(found: list[Transport], devices: Path = Path("/sys/class/infiniband")) -> str:
+    """Return why a rank on a GPU will not get RDMA's speed, with the remedy, or "" if nothing is wrong."""
+    locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    too_little = 0 <= locked_bytes < LEAST_LOCKED_BYTES
+    unlock = f"only {locked_bytes >> 10} KiB may be locked: set ulimit -l unlimited, or add IPC_LOCK"
+    if any(transport.is_rdma for transport in found):
+        return f"RDMA may fail, because {unlock}" if too_little and not _may_lock_all() else ""
+    if not any(devices.glob("*")):
+        reason = "this host or container has no RDMA card: ask the scheduler for one"
+    elif too_little and not _may_lock_all():
+        reason = unlock
+    else:
+        reason = "UCX uses none of this host's RDMA cards: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
+    return f"gradients do NOT travel by RDMA and are copied through host memory, which is slow; {reason}"
+
+
+def _may_lock_all() -> bool:
+    """Return whether this process has the capability IPC_LOCK, which lifts the limit."""
+    effective = re.search(r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text(encoding="utf-8"), re.M)
+    return effective is not None and bool(int(effective[1], 16) >> 14 & 1)

@@ -1,0 +1,44 @@
+"""What a rank says about the transport of its gradients."""
+
+import resource
+
+import pytest
+
+from ftruntime.ftar.transport import ucx
+from ftruntime.ftar.transport.nixl_wire import ucx_library
+from ftruntime.protocol.errors import ConfigError
+
+TCP = [ucx.Transport("tcp", "eth0"), ucx.Transport("ud_verbs", "mlx5_0:1")]
+RDMA = [*TCP, ucx.Transport("rc_mlx5", "mlx5_0:1"), ucx.Transport("dc_mlx5", "mlx5_0:1")]
+
+
+def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
+    pytest.importorskip("nixl")
+    library = ucx_library()
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    assert ucx.describe(ucx.transports(library)) == "TCP on lo"
+    monkeypatch.setenv("UCX_TLS", "rc")
+    with pytest.raises(ConfigError, match="no transport with UCX_TLS=rc and UCX_NET_DEVICES=lo"):
+        ucx.transports(library)
+
+
+@pytest.mark.parametrize(
+    "found, has_card, locked_bytes, said",
+    [
+        (RDMA, True, -1, ""),
+        (RDMA, True, 8 << 20, "RDMA may fail, because only 8192 KiB may be locked"),
+        (TCP, False, -1, "has no RDMA card"),
+        (TCP, True, 65536, "slow; only 64 KiB may be locked: set ulimit -l unlimited"),
+        (TCP, True, -1, "UCX uses none of this host's RDMA cards"),
+    ],
+)
+def test_a_rank_without_rdma_is_warned_with_the_reason(
+    tmp_path, monkeypatch, found, has_card, locked_bytes, said
+):
+    monkeypatch.setattr(resource, "getrlimit", lambda which: (locked_bytes, locked_bytes))
+    monkeypatch.setattr(ucx, "_may_lock_all", lambda: False)
+    if has_card:
+        (tmp_path / "mlx5_0").mkdir()
+    warning = ucx.warning(found, tmp_path)
+    assert said in warning and bool(warning) == bool(said)
+    assert ucx.describe(found) == ("RDMA on mlx5_0:1" if found is RDMA else "TCP on eth0")
