@@ -17,6 +17,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
 from ftruntime.wire.interface import interface_name
+from ftruntime.wire.nccl_settings import nccl_settings
 
 from .error_output import ErrorOutput
 from .gpu_loss import LAYOUTS
@@ -97,9 +98,12 @@ class LocalRanks:
         if (earlier := self._failure_files.get((replica, position))) is not None:
             earlier.unlink(missing_ok=True)
         self._failure_files[replica, position] = failure_file
+        interface = interface_name(self._address)
+        ranks_here = min(job.local_ranks, job.ranks)  # of this replica
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
-            "GLOO_SOCKET_IFNAME": interface_name(self._address),
+            "GLOO_SOCKET_IFNAME": interface,
+            "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
             **os.environ,
             **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
             "FTHSDP_JOB": job.name,
@@ -117,6 +121,10 @@ class LocalRanks:
             "FTHSDP_MISSING": ",".join(map(str, missing)),
             "RANK": str(position - sum(other < position for other in missing)),
             "LOCAL_RANK": str((replica * job.ranks + position) % job.local_ranks),
+            "LOCAL_WORLD_SIZE": str(
+                ranks_here - sum(p // ranks_here == position // ranks_here for p in missing)
+            ),
+            "GROUP_RANK": str(position // ranks_here),
             "WORLD_SIZE": str(job.ranks - len(missing)),
             "MASTER_ADDR": meeting.host,
             "MASTER_PORT": str(meeting.port),

@@ -13,6 +13,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .ends import Endpoint, family
 from .names import addresses
+from .nccl_settings import chosen_ports, nccl_settings, ucx_equivalents
 
 
 class UnknownHost(ConfigError):
@@ -58,12 +59,24 @@ def interface_name(address: str) -> str:
 
 def confine_libraries(address: str, devices: Path = Path("/sys/class")) -> None:
     """Have gloo and UCX listen on the interface of ``address`` alone, unless the user has chosen for them.
-    UCX keeps all RDMA ports. It is left alone for an interface that it cannot use: an alias, or a bridge."""
+
+    UCX also gets the RDMA ports, the traffic class and the GID that the site has chosen for NCCL. Its devices
+    are left alone for an interface that it cannot use, such as an alias or a bridge, unless NCCL's are
+    restricted. Raises ConfigError if NCCL's settings allow no port.
+    """
     name = interface_name(address)
     ports = [f"{port.parents[1].name}:{port.name}" for port in sorted(devices.glob("infiniband/*/ports/*"))]
     os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
+    settings = nccl_settings()
+    for variable, value in ucx_equivalents(settings).items():
+        os.environ.setdefault(variable, value)
+    if "UCX_NET_DEVICES" in os.environ:
+        return
+    chosen = chosen_ports(ports, settings)
     if (devices / "net" / name).exists() and not (devices / "net" / name / "bridge").exists():
-        os.environ.setdefault("UCX_NET_DEVICES", ",".join([*ports, name]))
+        os.environ["UCX_NET_DEVICES"] = ",".join([*chosen, name])
+    elif chosen != ports:
+        os.environ["UCX_NET_DEVICES"] = ",".join(chosen)
 
 
 def _towards(endpoint: Endpoint | None) -> str:
