@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional as F
 
-from ftruntime.train import Trainer, replica_mesh
+from ftruntime.train import Trainer, local_device, replica_mesh
 
 STEPS, SAMPLES = 60, 8  # samples of a rank in a step
 
@@ -22,7 +22,7 @@ class Largest:
 
 
 def loss_of(model, samples):
-    tokens = torch.tensor([list(sample) for sample in samples])
+    tokens = torch.tensor([list(sample) for sample in samples], device=local_device())
     return F.cross_entropy(model(F.one_hot(tokens[:, :3], 10).float()), tokens[:, 3], reduction="sum")
 
 

@@ -32,6 +32,7 @@ def device(monkeypatch):
     """The memory of a device that is none."""
     monkeypatch.setattr(torch, "Stream", far.Stream)
     monkeypatch.setattr(torch.accelerator, "current_stream", far.Stream)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", lambda device: None)
     monkeypatch.setattr(accelerator, "pinned", bytearray)
     return accelerator.OnDevice(torch.device("cpu"))
 

@@ -120,7 +120,8 @@ class TorchShelf:
         try:
             dcp.save(
                 content,
-                storage_writer=FileSystemWriter(folder),
+                # The tensors are on the host. Copying ahead would create a context on GPU 0.
+                storage_writer=FileSystemWriter(folder, per_thread_copy_ahead=0),
                 process_group=self._group,
                 no_dist=self._group is None,
             )

@@ -6,10 +6,11 @@ device-agnostic interface, and has not been run on a GPU yet (docs/results.md).
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -20,10 +21,13 @@ from torch.distributed.device_mesh import DeviceMesh
 from ftruntime.driver.compute_memory import ComputeMemory, OnHost
 from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
 from ftruntime.memory import Bytes, Pool
+from ftruntime.observe import say
 from ftruntime.seams import AllReduce
 
 from .pinned_memory import pinned
 from .stand_in import emulated
+
+NORM_ELEMENTS: Final = 1 << 22  # torch converts them to float64 in one temporary tensor, of 32 MiB
 
 
 def local_device() -> torch.device:
@@ -35,9 +39,20 @@ def local_device() -> torch.device:
     found = None if emulated() else torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         return torch.device("cpu")
-    index = int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count()
-    torch.accelerator.set_device_index(index)
-    return torch.device(found.type, index)
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    count = torch.accelerator.device_count()
+    if local_rank >= count and "FTHSDP_LIFE" in os.environ:  # other launchers may show each rank one GPU
+        _warn_of_sharing(local_rank, count)
+    torch.accelerator.set_device_index(local_rank % count)
+    return torch.device(found.type, local_rank % count)
+
+
+@functools.cache
+def _warn_of_sharing(local_rank: int, count: int) -> None:
+    say(
+        f"WARNING: local rank {local_rank} shares GPU {local_rank % count} with another rank, because "
+        f"this host has {count}; to use several hosts, give fthsdp launch --ranks-per-node {count}"
+    )
 
 
 def backend_of(device: torch.device) -> str:
@@ -72,28 +87,44 @@ class OnDevice:
         self.pool = Pool(pinned)
         self._of_thread = threading.local()
 
+    def _use_device(self) -> None:
+        """Make this device the current one of the calling thread. A thread begins with device 0, and torch
+        would create a context there whenever it switches back to it (!)."""
+        if not hasattr(self._of_thread, "uses_device"):
+            torch.accelerator.set_device_index(self._device)
+            self._of_thread.uses_device = True
+
     @property
     def _side(self) -> torch.Stream:
         """Return this thread's copy stream. Entering a stream stores the previous stream in the object, so
         threads cannot share one (!)."""
         if not hasattr(self._of_thread, "stream"):
+            self._use_device()
             self._of_thread.stream = torch.Stream(self._device)
             ignore_graph_captures()
         stream: torch.Stream = self._of_thread.stream
         return stream
 
     def take(self, size: int) -> Tensor:
+        self._use_device()
         return torch.empty(size, dtype=torch.uint8, device=self._device)
 
     def tensor(self, block: Any) -> Tensor:
+        self._use_device()
         return as_tensor(block).to(self._device)
 
     def mark(self) -> torch.Event:
-        return torch.accelerator.current_stream(self._device).record_event()  # a thread begins with device 0
+        self._use_device()
+        return torch.accelerator.current_stream(self._device).record_event()
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
-        parts = [self.tensor(block).view(getattr(torch, dtype)) for block in blocks]
-        return sum(float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts)
+        """Return the squared norm of ``blocks``. The host waits for the device only once."""
+        norms = [
+            torch.linalg.vector_norm(piece, dtype=torch.float64)
+            for block in blocks
+            for piece in self.tensor(block).view(getattr(torch, dtype)).split(NORM_ELEMENTS)
+        ]
+        return sum(norm * norm for norm in torch.stack(norms).tolist()) if norms else 0.0
 
     def finite(self, block: Any, dtype: str) -> bool:
         return bool(torch.isfinite(self.tensor(block).view(getattr(torch, dtype))).all())
@@ -119,7 +150,7 @@ class OnDevice:
             at += len(part)
 
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
-        torch.accelerator.set_device_index(self._device)
+        self._use_device()
         torch.accelerator.set_stream(torch.Stream(self._device, priority=-1))
         ignore_graph_captures()
         return make()
