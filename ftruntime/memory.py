@@ -26,7 +26,7 @@ MAPPED = 1 << 20  # bytes from which a block is mapped
 
 
 class Pool:
-    """Blocks by size, which ``fresh`` makes. Free bytes are limited to the reserve plus the peak use.
+    """Hands out blocks that ``fresh`` allocates. Free bytes are limited to the reserve plus the peak use.
 
     used, most:  bytes in use now, and at most so far
     """
@@ -35,14 +35,18 @@ class Pool:
         self._fresh = fresh or _fresh
         self._free: dict[int, list[Block]] = {}
         self._lock = threading.RLock()  # the collector may give a block back in the middle of ``_give`` (!)
-        self.used = self.most = self.free = self._reserved = 0
+        self._reserved_sizes: list[int] = []
+        self._idle: dict[int, int] = {}  # by size, the number of blocks that were free ever since ``trim``
+        self.used = self.most = self.free = 0
 
     def take(self, size: int) -> Bytes:
-        """``size`` uninitialised bytes, as uint8. Raises MemoryError."""
+        """Return ``size`` uninitialised bytes, as uint8. Raises MemoryError."""
         with self._lock:
             blocks = self._free.get(size)
             block = blocks.pop() if blocks else None
             self.free -= size if block is not None else 0
+            if size in self._idle:
+                self._idle[size] = min(self._idle[size], len(blocks or ()))
             self.used += size
             self.most = max(self.most, self.used)
         if block is None:
@@ -52,7 +56,7 @@ class Pool:
         return np.frombuffer(cast(bytearray, lease), np.uint8)  # numpy's types omit ctypes arrays
 
     def take_free(self, size: int) -> Bytes | None:
-        """As ``take``, but None where that would allocate."""
+        """Return a free block of ``size`` bytes, or None if that would need an allocation."""
         with self._lock:
             return self.take(size) if self._free.get(size) else None
 
@@ -61,15 +65,28 @@ class Pool:
         block = self._fresh(size)
         np.frombuffer(block, np.uint8)[:: mmap.PAGESIZE] = 0
         with self._lock:
-            self._reserved += size
+            self._reserved_sizes.append(size)
             self.free += size
             self._free.setdefault(size, []).append(block)
+
+    def trim(self) -> None:
+        """Give the blocks that nobody has needed since the last call back to the system, except the reserve.
+
+        Catching up takes many times the memory of a step, and on a GPU host that memory is pinned.
+        """
+        surplus: list[Block] = []  # freed on return, outside the lock: unpinning may wait for the device
+        with self._lock:
+            for size, count in self._idle.items():
+                for _ in range(min(count, len(self._free[size]) - self._reserved_sizes.count(size))):
+                    surplus.append(self._free[size].pop())
+                    self.free -= size
+            self._idle = {size: len(blocks) for size, blocks in list(self._free.items())}
 
     def _give(self, block: Block) -> None:
         size = len(block)
         with self._lock:
             self.used -= size
-            if self.free + size <= self.most + self._reserved:
+            if self.free + size <= self.most + sum(self._reserved_sizes):
                 self.free += size
                 self._free.setdefault(size, []).append(block)
 

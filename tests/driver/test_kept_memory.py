@@ -81,3 +81,16 @@ def test_the_collector_may_give_blocks_back_while_another_one_is_given_back():
         gc.enable()
     assert not thread.is_alive(), "it waits for itself"
     assert pool.used == 8 * len(rings) and pool.used + pool.free == 80
+
+
+def test_trimming_frees_the_peak_of_a_catch_up_but_keeps_the_reserve_and_what_steps_use():
+    allocated = []
+    pool = memory.Pool(lambda size: allocated.append(size) or bytearray(size))
+    pool.reserve(1000)
+    held_rounds = [pool.take(64) for _ in range(20)]
+    del held_rounds
+    for _ in range(3):
+        pool.trim()
+        gradient_and_sum = [pool.take(64), pool.take(64)]
+        del gradient_and_sum
+    assert pool.free == 1000 + 2 * 64 and len(allocated) == 21

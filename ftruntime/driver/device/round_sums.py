@@ -20,6 +20,7 @@ from .rank_state import RankState
 from .threads import DeviceThreads
 
 SMALL_BYTES: Final = 64 << 10  # the norm of such sums takes less time than handing them to another thread
+TRIM_EVERY_STEPS: Final = 32
 
 
 class RoundSums:
@@ -122,6 +123,8 @@ class RoundSums:
         """Close the plan's round, queue the optimizer step from its sums, and return them."""
         sums = self.rounds.pop(plan.round).sums
         self._state.apply(sums, plan, scalars, done)
+        if plan.base.step % TRIM_EVERY_STEPS == 0:
+            self._threads.transfer(self._memory.pool.trim)
         return sums
 
     def resources(self) -> dict[str, int]:
