@@ -63,7 +63,7 @@ spec:
             # The name of the RDMA resource is your device plugin's: see kubectl describe node.
             limits: {nvidia.com/gpu: "8", rdma/rdma_shared_device_a: "1"}
           securityContext:
-            capabilities: {add: [IPC_LOCK]}  # RDMA cards only reach locked memory
+            capabilities: {add: [IPC_LOCK]}  # RDMA NICs only reach locked memory
           volumeMounts:
             - {name: shared, mountPath: /shared}
             - {name: shm, mountPath: /dev/shm}

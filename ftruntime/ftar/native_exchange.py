@@ -18,7 +18,7 @@ from .device.engine import Engine
 from .device.sum_buffers import offsets
 from .exchange import Exchange, RoundSpec
 from .native.loop import NativeLoop, Progress, Setup, chunk_table
-from .transport.wire import Gone, Heard, Sight, Wire
+from .transport.wire import Gone, Heard, Wire, WireEvent
 from .waiting import failure, flush_failed
 
 SUPERVISE_S: Final = 2e-3  # between turns: how long it takes to notice that a round was given up

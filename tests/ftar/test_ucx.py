@@ -27,9 +27,9 @@ def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
     [
         (RDMA, True, -1, ""),
         (RDMA, True, 8 << 20, "RDMA may fail, because only 8192 KiB may be locked"),
-        (TCP, False, -1, "has no RDMA card"),
+        (TCP, False, -1, "has no RDMA NIC"),
         (TCP, True, 65536, "slow; only 64 KiB may be locked: set ulimit -l unlimited"),
-        (TCP, True, -1, "UCX uses none of this host's RDMA cards"),
+        (TCP, True, -1, "UCX uses none of this host's RDMA NICs"),
     ],
 )
 def test_a_rank_without_rdma_is_warned_with_the_reason(

@@ -74,7 +74,7 @@ class Nccl:
         options._timeout = timedelta(seconds=seconds)
         # torch reads this once. Without it, it waits half an hour for a member that never connects.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(CONNECT_FACTOR * seconds))))
-        with _set("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
+        with _temporary_variable("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
             return _c10d.ProcessGroupNCCL(store, rank, size, options)
 
     def set_timeout(self, group: Group, seconds: float) -> None:
@@ -141,7 +141,7 @@ class Collective:
         self._library = library
         self._dtype = DTYPES[dtype]
         self._patience = patience
-        self._meeting = Rendezvous(me, host)
+        self._rendezvous = Rendezvous(me, host)
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
@@ -179,7 +179,7 @@ class Collective:
             for target, total in zip(self._targets, wanted.sums, strict=True):
                 if target is not total:
                     total.copy_(target)
-            catch_up(device)
+            synchronize_stream(device)
             whole = True
             if not alone:
                 self._wait_for([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
@@ -235,14 +235,14 @@ class Collective:
 
     def _wait_for_sums(self, wanted: Summing, works: list[Any]) -> None:
         """Wait for the round's collectives. If they time out, the Failure accuses members that are late."""
-        self._meeting.submitted(wanted.round, wanted.members)
+        self._rendezvous.submitted(wanted.round, wanted.members)
         submitted_s = time.monotonic()
         try:
             self._wait_for(works, wanted.given_up)
         except Failure:
             # A dead member fails the round at once, and a healthy one may well be computing then.
             if time.monotonic() - submitted_s > self._timeout_s / 2 and not wanted.given_up():
-                self._meeting.accuse_late(wanted.round, wanted.members)
+                self._rendezvous.accuse_late(wanted.round, wanted.members)
             raise
 
     def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:

@@ -93,7 +93,7 @@ class Rendezvous:
         """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all have the
         group created in round ``group``. Raises Failure, which accuses absent members."""
         if members[0] == self._me:
-            self._tidy(round, group)
+            self._delete_old_keys(round, group)
         keys = [f"{round}/{member}" for member in members]
         with self._asking(members[0]) as store:
             store.set(f"{round}/{self._me}", str(group))

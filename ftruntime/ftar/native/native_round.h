@@ -137,7 +137,7 @@ class Round {
   }
   int64_t own_share(int64_t start) const { return setup.contributing ? start / FTAR_UNIT : FTAR_ZEROS; }
 
-  // On some GPUs a running kernel may miss a write that the card has completed, until it is flushed (!).
+  // On some GPUs a running kernel may miss a write that the NIC has completed, until it is flushed (!).
   void flush_arrivals() {
     if (visible_ == arrived_ || flush_status_) return;
     if (setup.flush) flush_status_ = reinterpret_cast<int (*)(int, int)>(setup.flush)(0, setup.flush_scope);

@@ -20,7 +20,7 @@ DEFAULTS: Final = {
     "UCX_TCP_CONN_NB": "y",
     # UCX never unmaps what it has mapped by CUDA IPC, so a GPU could not free a killed rank's buffers (!).
     "UCX_TLS": "^cuda_ipc",
-    # A chunk that is striped over two cards is not ordered before its announcement (!).
+    # A chunk that is striped over two NICs is not ordered before its announcement (!).
     "UCX_MAX_RMA_RAILS": "1",
 }
 RDMA_TRANSPORTS: Final = ("rc_", "dc_", "srd")  # those with one-sided writes; "srd" is AWS's EFA
@@ -45,7 +45,7 @@ class Transport(NamedTuple):
 
 def configure() -> None:
     """Set the variables that the user has not set, and raise the limit of locked memory as far as allowed.
-    UCX reads them when it is loaded, and RDMA cards only reach locked memory."""
+    UCX reads them when it is loaded, and RDMA NICs only reach locked memory."""
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
     hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
@@ -78,9 +78,9 @@ def transports(library: Path) -> list[Transport]:
 
 def describe(found: list[Transport]) -> str:
     """Say in a few words how gradients reach other hosts."""
-    cards = sorted({transport.device for transport in found if transport.is_rdma})
-    if cards:
-        return f"RDMA on {', '.join(cards)}"
+    nics = sorted({transport.device for transport in found if transport.is_rdma})
+    if nics:
+        return f"RDMA on {', '.join(nics)}"
     interfaces = sorted({transport.device for transport in found if transport.name == "tcp"})
     return f"TCP on {', '.join(interfaces)}" if interfaces else "shared memory only"
 
@@ -93,11 +93,11 @@ def warning(found: list[Transport], devices: Path = Path("/sys/class/infiniband"
     if any(transport.is_rdma for transport in found):
         return f"RDMA may fail, because {unlock}" if too_little and not _may_lock_all() else ""
     if not any(devices.glob("*")):
-        reason = "this host or container has no RDMA card: ask the scheduler for one"
+        reason = "this host or container has no RDMA NIC: ask the scheduler for one"
     elif too_little and not _may_lock_all():
         reason = unlock
     else:
-        reason = "UCX uses none of this host's RDMA cards: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
+        reason = "UCX uses none of this host's RDMA NICs: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
     return f"gradients do NOT travel by RDMA and are copied through host memory, which is slow; {reason}"
 
 
