@@ -1,4 +1,4 @@
-"""What is used no more is given back at once, and a collector that comes at a bad moment does no harm."""
+"""Tests that unused memory is released at once, and that garbage collection at any moment does no harm."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class BackEnd:
         pass
 
 
-def test_a_summed_round_keeps_no_memory_until_the_collector_comes():
+def test_a_summed_rounds_memory_is_released_without_garbage_collection():
     loop, ended = Loop(), []
     reported = SumCallbacks(lambda: None, lambda summed: (ended.append(summed), loop.stop()), loop.stop)
     sums = ExternalSums(loop, lambda me: BackEnd(), lambda peer: b"", PATIENCE_S, reported)
@@ -52,7 +52,7 @@ def test_a_summed_round_keeps_no_memory_until_the_collector_comes():
 
 
 @pytest.mark.slow
-def test_the_collector_may_give_blocks_back_while_another_one_is_given_back():
+def test_garbage_collection_may_free_a_block_while_another_is_being_freed():
     pool = memory.Pool()
     rings = [[pool.take(8)] for _ in range(9)]
     for ring in rings:

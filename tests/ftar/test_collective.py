@@ -41,14 +41,14 @@ def sums(ring, *numbers):
     return [ring.all[me].made for me in ring.ids]
 
 
-def test_a_group_serves_as_long_as_its_members_stay(ring):
+def test_a_group_is_reused_while_its_members_stay_the_same(ring):
     assert sums(ring, 0, 1, 2) == sums(ring, 0, 1, 2) == [1, 1, 1]
     assert sums(ring, 2, 0) == [2, 1, 2]
     assert sums(ring, 1) == [2, 1, 2]
     assert sums(ring, 0, 1, 2) == [3, 2, 3]
 
 
-def test_who_failed_alone_has_no_group_and_all_make_a_new_one(ring):
+def test_all_members_make_a_new_group_after_one_failed_alone(ring):
     """One member gave a round up after the others had their sums: the group that they kept is of no use."""
     assert sums(ring, 0, 1, 2) == [1, 1, 1]
     ring.all[ring.ids[1]]._end_group()
@@ -65,14 +65,14 @@ def test_one_group_is_reconfigured_also_when_the_member_with_the_store_is_gone(r
     assert ring.all[ring.ids[1]]._group is group
 
 
-def test_a_type_that_cannot_be_summed_is_refused():
+def test_an_unsupported_dtype_is_refused():
     with pytest.raises(ConfigError, match="int8 cannot be summed"):
         Collective(MemberId(0, 1), Gloo(), "int8", host=HOST)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim, how", [(1, signal.SIGKILL), (1, signal.SIGSTOP), (0, signal.SIGSTOP)])
-def test_a_process_that_dies_or_stands_still_costs_one_round(tmp_path, victim, how):
+def test_a_process_that_dies_or_stalls_costs_one_round(tmp_path, victim, how):
     """The first one has the store in which they meet."""
     others = [replica for replica in range(3) if replica != victim]
     rounds = [[0, 1, 2], [0, 1, 2], others]
@@ -89,7 +89,7 @@ def test_a_process_that_dies_or_stands_still_costs_one_round(tmp_path, victim, h
         job.end()
 
 
-def test_a_round_is_summed_where_the_device_reads_nothing_any_more_and_keeps_no_memory():
+def test_a_round_waits_for_the_device_before_writing_sums_and_keeps_no_memory():
     alone, sums = Collective(MemberId(0, 1), Gloo(), host=HOST), torch.zeros(64, dtype=torch.uint8)
     grads, kept, seen = torch.ones(16), weakref.ref(sums), []
     begins = types.SimpleNamespace(query=lambda: bool(seen.append(int(kept().sum())) or len(seen) > 2))
@@ -100,7 +100,7 @@ def test_a_round_is_summed_where_the_device_reads_nothing_any_more_and_keeps_no_
     assert kept() is None
 
 
-def test_nccl_may_not_end_the_process_but_those_of_others_may(monkeypatch):
+def test_nccl_error_handling_is_changed_only_for_ftars_own_groups(monkeypatch):
     """There is no GPU: only what torch would read is looked at."""
     name, made = "TORCH_NCCL_BLOCKING_WAIT", []
     options = types.SimpleNamespace(config=types.SimpleNamespace())
@@ -172,7 +172,7 @@ class Late(Gloo):
         return types.SimpleNamespace(allreduce=allreduce)
 
 
-def test_a_round_that_was_given_up_writes_into_no_later_one():
+def test_an_abandoned_round_does_not_write_into_a_later_rounds_sums():
     """gloo cannot abort: who stood still in the old round goes on, and brings the sums to an end there."""
     libraries = iter([quick := Late(), slow := Late()])
     ring = Ring(lambda me, dtype: Collective(me, next(libraries), dtype, host=HOST), 2, "float32")

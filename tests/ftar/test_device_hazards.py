@@ -64,7 +64,7 @@ def test_a_call_that_never_returns_is_fatal_for_its_rank(loop):
 
 
 @pytest.mark.parametrize("stream", [lambda: InterpreterStream(1), CpuStream], ids=["kernel", "processor"])
-def test_a_kernel_waits_for_a_living_host_only(stream):
+def test_a_kernel_stops_waiting_when_its_host_stalls(stream):
     sizes = (64, 64)
     with contextlib.closing(Engine(stream(), 2, 64, blocks=1, threads=32, tile_bytes=64)) as engine:
         grads, sums = gradients(sizes, "float32", 1), zeros(sizes)
@@ -193,7 +193,7 @@ def test_the_launching_thread_gets_the_callers_stream_and_ignores_graph_captures
 
 
 @pytest.mark.slow
-def test_no_race_on_mock_gpus():
+def test_ftar_has_no_stream_race_on_mock_gpus():
     command = [sys.executable, "-m", "tests.ftar.mock_gpu_cases"]
     result = subprocess.run(
         command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=600
