@@ -58,7 +58,8 @@ COMMANDS: dict[str, Command] = {
     "node": Command(
         "ftruntime.launch.command:node", "Offer this host to a launcher, for ranks or as a spare."
     ),
-    "status": Command("fthsdp.commands.status:status", "Show the live status of a training job."),
+    "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
+    "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
     "tell": Command("ftruntime.launch.tell:tell", "Send an operator's command to a training job."),
     "check": Command("fthsdp.commands.check:check_run", "Check the event logs of a finished training job."),
     "mutants": Command("fthsdp.mutants.command:hunt_all", "Take safeguards out: does a campaign notice?"),

@@ -1,4 +1,4 @@
-"""``fthsdp status``: the status of a real job, once or live."""
+"""``fthsdp status``: the status of a real job, once or live, also after it has ended or died."""
 
 from __future__ import annotations
 
@@ -8,16 +8,20 @@ import time
 from typing import Any
 
 import click
+from rich import box
 from rich.console import Console, Group
 from rich.live import Live
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
+from ftruntime.launch.run_status import RunStatus
+from ftruntime.observe import status_text as text
 from ftruntime.observe.serve import LivePage
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.stores.query import Connect, Unreachable, connect, look
+from ftruntime.stores.query import Unreachable
 
+STALE_S = 15.0  # beyond --every; the page then stops trusting its last frame
 EXAMPLES = """\b
 Examples:
   fthsdp status run                        # the folder of fthsdp launch --folder run
@@ -38,114 +42,135 @@ Examples:
     "--serve", metavar="[HOST:]PORT", help="Go on showing it on a page; other machines need its token."
 )
 def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve: str | None) -> None:
-    """Show a job's status: replicas, step, lineage, catch-up progress, recent failures.
+    """Show a job's step, loss, newest checkpoint, replicas, hosts, spares and latest failures.
 
-    STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN; RUN is the folder
-    of a run.
+    RUN is the folder of a run, which also shows a job that has ended or died. STORE names the job's store as
+    FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN.
+
+    Exit status: 0 the job is alive, has ended or was stopped; 1 it is dead or cannot be reached; 2 bad input.
     """
     try:
-        at = connect(where, job)
+        run = RunStatus(where, job)
         if serve is not None:
-            _serve(at, serve, every)
+            _serve(run, serve, every)
         elif watch:
-            _watch(at, as_json, every)
-        else:
-            found = look(at)
-            print(json.dumps(found)) if as_json else Console().print(shown(found))
+            _watch(run, as_json, every)
+        found = run.read()
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
     except Unreachable as error:
         print(f"fthsdp status: {error}", file=sys.stderr)
         sys.exit(1)
+    print(json.dumps(found)) if as_json else Console().print(shown(found))
+    if "problem" in found and found["status"] in ("dead", "stalled"):
+        sys.exit(1)
 
 
-def _watch(at: Connect, as_json: bool, every: float) -> None:
+def _watch(run: RunStatus, as_json: bool, every: float) -> None:
     """Show the status repeatedly, and keep trying while the store is unavailable."""
     if as_json:
         while True:
-            print(json.dumps(_tried(at)), flush=True)
+            print(json.dumps(_tried(run)), flush=True)
             time.sleep(every)
     with Live(console=Console(), auto_refresh=False) as live:
         while True:
-            found = _tried(at)
+            found = _tried(run)
             live.update(shown(found) if "step" in found else Text(found["problem"]), refresh=True)
             time.sleep(every)
 
 
-def _serve(at: Connect, where: str, every: float) -> None:
+def _serve(run: RunStatus, where: str, every: float) -> None:
     """Follow the job on a page, until Ctrl-C. Raises ConfigError."""
     with LivePage(where) as page:
         print(f"follow it on {page.url}", file=sys.stderr)
         began = time.monotonic()
+        last: dict[str, Any] = {"states": [], "step": 0, "facts": {}}
+        answered = time.time()
         while True:
-            found = _tried(at)
+            found = _tried(run)
             if "step" in found:
-                page.publish(time.monotonic() - began, **frame(found))
+                last = frame(found)
+                answered = time.time()
+            else:
+                last = _without_news(last, found, answered)
+            page.publish(time.monotonic() - began, **last, stale_seconds=every + STALE_S)
             time.sleep(every)
 
 
 def frame(found: dict[str, Any]) -> dict[str, Any]:
     """Convert a job's status to a frame of the live page."""
-    failures = found["failures"]
+    update = found.get("update")
+    facts = {
+        **({} if update is None else {"loss": text.number_text(update["loss"])}),
+        "a step": f"{found['step_seconds']:.2f} s",
+        "newest checkpoint": text.saved_text(found),
+        "lost so far": f"{sum(found['lost_seconds'].values()):,.1f} s",
+        **({"spare hosts": str(found["spares"]["count"])} if found.get("spares") else {}),
+    }
+    tables = (text.failure_table(found), text.replica_rows(found))
     return {
         "states": [replica["state"] for replica in found["replicas"]],
-        "title": f"job {found['job']}: {found['status']}",
+        "title": "; ".join([f"job {found['job']}: {found['status']}", *text.remarks(found)]),
+        "status": found["status"],
         "step": found["step"],
-        "facts": {
-            "a step": f"{found['step_seconds']:.2f} s",
-            "lost so far": f"{sum(found['lost_seconds'].values()):,.1f} s",
-            "round": f"{found['round']:,}",
-            "last failure": f"replica {failures[0]['culprit']}: {failures[0]['cause']}"
-            if failures
-            else "none",
-        },
+        "facts": facts,
+        "alerts": text.alerts(found),
+        "tables": [table._asdict() for table in tables if table.rows],
     }
 
 
-def _tried(at: Connect) -> dict[str, Any]:
+def _without_news(last: dict[str, Any], found: dict[str, Any], answered: float) -> dict[str, Any]:
+    """Return the frame for a job whose store has not answered since the Unix time ``answered``."""
+    return last | {
+        "states": ["absent"] * len(last["states"]),
+        "title": f"job {found['job']}: its store has not answered since {text.moment(answered)}",
+        "status": "unreachable",
+        "alerts": [found["problem"]],
+    }
+
+
+def _tried(run: RunStatus) -> dict[str, Any]:
     try:
-        return look(at)
-    except Unreachable as error:
-        return {"job": at.job, "problem": str(error)}
+        return run.read()
+    except (Unreachable, ConfigError) as error:
+        return {"job": run.job, "problem": str(error)}
 
 
 def shown(found: dict[str, Any]) -> Group:
     """Render a job's status for the terminal."""
+    alerts = [Text(plain(line), style="bold red") for line in text.alerts(found)]
+    tables = [_table(rows) for rows in (text.replica_rows(found), text.failure_table(found)) if rows.rows]
+    headline, *lines = _cells(*_summary(found))
+    return Group(headline, *alerts, *lines, *tables)
+
+
+def _summary(found: dict[str, Any]) -> list[str]:
     up = sum(replica["state"] == "up" for replica in found["replicas"])
     lost = ", ".join(f"{phase} {seconds:.1f}" for phase, seconds in found["lost_seconds"].items() if seconds)
     lines = [
         f"job {found['job']}: {found['status']}, step {found['step']}, round {found['round']}, "
         f"{up} of {len(found['replicas'])} replicas up, {found['step_seconds'] * 1000:.0f} ms a step",
-        f"lineage {found['lineage']}",
-        f"lost seconds: {lost or 'none'}",
+        f"newest checkpoint: {text.saved_text(found)}",
     ]
-    if found["reason"]:
+    if update := found.get("update"):
+        loss, norm = map(text.number_text, (update["loss"], update["grad_norm"]))
+        lines.append(f"step {update['step']} had loss {loss} and gradient norm {norm}")
+    if spares := found.get("spares"):
+        lines.append(f"spare hosts: {text.hosts_text(spares['hosts'], spares['count']) or 'none'}")
+    lines += [*text.remarks(found), f"lost seconds: {lost or 'none'}", f"lineage {found['lineage']}"]
+    if found["reason"] and found["status"] not in text.OVER:
         lines.append(f"plan: {found['reason']}")
-    lines += found.get("waits", [])
-    table = Table("replica", "life", "state", "phase", "step", "behind", "how far", "cause")
-    for replica in found["replicas"]:
-        table.add_row(
-            *_cells(
-                replica["replica"], replica["incarnation"], replica["state"], replica["phase"],
-                replica["step"], replica["behind"], _how_far(replica), replica["cause"],
-            )
-        )  # fmt: skip
-    failures = Table("when", "culprit", "cause", "seen by", title="last failures")
-    for failure in found["failures"]:
-        when = time.strftime("%H:%M:%S", time.localtime(failure["time"]))
-        failures.add_row(*_cells(when, failure["culprit"], failure["cause"], ", ".join(failure["seen_by"])))
-    return Group(*_cells(*lines), table, *([failures] if found["failures"] else []))
+    return lines
+
+
+def _table(rows: text.Rows) -> Table:
+    columns = (Column(name, overflow="fold") for name in rows.columns)
+    table = Table(*columns, title=rows.title, title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False)
+    for row in rows.rows:
+        table.add_row(*_cells(*row))
+    return table
 
 
 def _cells(*values: object) -> list[Text]:
     """Literal text: rich would parse "[batch, seq]" as markup, and a terminal would interpret escapes."""
     return [Text(plain(str(value))) for value in values]
-
-
-def _how_far(replica: dict[str, Any]) -> str:
-    if replica["state"] != "catching up":
-        return ""
-    if replica["ranges"]:
-        donors = ", ".join(map(str, replica["donors"]))
-        return f"{replica['staged']} of {replica['ranges']} ranges from {donors}"
-    return f"{replica['behind']} steps behind"

@@ -5,15 +5,23 @@ A checkpoint is valid once the head has listed it. Obsolete checkpoints are dele
     checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
                                      recorded.json   added once the head lists the checkpoint
                                      format.json     the number of the format; the first release wrote none
+                                     withdrawn       added if an operator gives the checkpoint up
+                    step-50-9a8b7c6d-milestone/  never deleted
                     initial/                     the state with which the job began
 
 ``JOB`` is the beginning of the job's lineage root, so no two jobs share a folder.
+
+An object store cannot rename a folder. There a replica uploads the files to ``step-40-1f2e3d4c.by-WRITER/``,
+where they stay. One small object, ``step-40-1f2e3d4c/files.json``, then names that upload, and so makes the
+checkpoint appear whole or not at all.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Sequence
@@ -22,11 +30,21 @@ from typing import Any
 
 import msgspec
 
-from ftruntime.formats import refusal_of_json
+from ftruntime.formats import refusal, refusal_of_json
 from ftruntime.protocol.head import MILESTONE, Checkpoint
 from ftruntime.protocol.ids import Lineage, Step
 
+from .object_path import ObjectPath
+
 RECORDED = "recorded.json"
+WITHDRAWN = "withdrawn"
+METADATA = ".metadata"
+PART = ".part-"  # in the name of a folder that is being written
+UPLOAD = ".by-"  # in the name of an upload to an object store
+POINTER = "files.json"
+POINTER_FORMAT = 1
+SHARD = b"FTSHARD"  # begins a raw state; the number of the format follows, as a digit
+SHARD_FORMAT = 1
 NUMBER = "format.json"
 # Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
 FORMAT = 2
@@ -45,6 +63,13 @@ class Manifest(msgspec.Struct, frozen=True):
     ledger: tuple[int, ...]
 
 
+class Pointer(msgspec.Struct, frozen=True):
+    """Names the upload beside a checkpoint that holds the checkpoint's files."""
+
+    folder: str
+    format: int = POINTER_FORMAT
+
+
 def folder_of(checkpoints: Path, root: Lineage) -> Path:
     """Return the folder below ``checkpoints`` that belongs to the job with the lineage root ``root``."""
     return checkpoints / root[:12]
@@ -56,6 +81,9 @@ def durable(path: Path, *parts: Any) -> None:
     The temporary name is random: replicas in containers with equal process ids may write the same file at
     once (!).
     """
+    if isinstance(path, ObjectPath):
+        path.write_bytes(b"".join(parts))
+        return
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}.new")
     try:
@@ -70,6 +98,20 @@ def durable(path: Path, *parts: Any) -> None:
     flush(path.parent)
 
 
+def create_once(path: Path, content: bytes) -> None:
+    """Write ``content`` to ``path`` unless that exists. Of several writers the first wins. Raises OSError."""
+    with contextlib.suppress(FileExistsError):
+        if isinstance(path, ObjectPath):
+            path.write_bytes(content, exclusive=True)
+            return
+        offer = path.with_name(f"offer-{secrets.token_hex(8)}")
+        durable(offer, content)
+        try:
+            os.link(offer, path)
+        finally:
+            offer.unlink()
+
+
 def flush(folder: Path) -> None:
     """Sync the directory ``folder``, so that files created or renamed in it survive a power loss."""
     descriptor = os.open(folder, os.O_RDONLY)
@@ -79,21 +121,22 @@ def flush(folder: Path) -> None:
         os.close(descriptor)
 
 
-def settle(folder: Path, recorded: Sequence[Checkpoint], kept: int) -> None:
+def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     """Mark the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
 
     Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
     protects the newest one and any that is still being written. Milestones are never deleted, and do not
     count towards ``kept``. Raises OSError.
     """
-    for c in recorded:
+    for c in listed:
         if (folder / c.name).is_dir() and not (folder / c.name / RECORDED).exists():
             durable(folder / c.name / RECORDED, msgspec.json.encode(Manifest(c.step, c.lineage, c.ledger)))
-    rotating = [c for c in recorded if not c.milestone]
+    rotating = [c for c in listed if not c.milestone]
     if len(rotating) >= kept:
         oldest = min(c.step for c in rotating)
-        for path in folder.glob("step-*"):
-            if not path.name.endswith(MILESTONE) and int(path.name.split("-")[1]) < oldest:
+        for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
+            milestone = MILESTONE in path.name and PART not in path.name
+            if not milestone and int(path.name.split("-")[1]) < oldest:
                 delete(path)
 
 
@@ -101,7 +144,42 @@ def delete(path: Path) -> None:
     """Delete a checkpoint. Its marker goes first, so that a half-deleted checkpoint is never taken as
     valid."""
     (path / RECORDED).unlink(missing_ok=True)
-    shutil.rmtree(path, ignore_errors=True)
+    if isinstance(path, ObjectPath):
+        path.remove_all()
+    else:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def files_of(path: Path) -> Path:
+    """Return the folder that holds the files of the checkpoint at ``path``. Raises OSError, BadCheckpoint."""
+    try:
+        content = (path / POINTER).read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return path
+    if why := refusal_of_json(content, POINTER_FORMAT):
+        raise BadCheckpoint(f"{path / POINTER}: {why}")
+    try:
+        return path.with_name(msgspec.json.decode(content, type=Pointer).folder)
+    except ValueError as error:
+        raise BadCheckpoint(f"{path / POINTER} is damaged: {error}") from None
+
+
+def publish_upload(upload: Path, final: Path) -> bool:
+    """Make the complete ``upload`` the checkpoint ``final``. Returns False if another replica's was first.
+
+    Raises OSError, after which it is not known whether the upload is in use.
+    """
+    create_once(final / POINTER, msgspec.json.encode(Pointer(upload.name)))
+    return files_of(final) == upload
+
+
+def recorded(path: Path) -> list[Path]:
+    """Return the checkpoint at ``path``, or the recorded ones up to two levels below it that no operator has
+    withdrawn. Raises OSError."""
+    if (path / RECORDED).exists():
+        return [path]
+    markers = [*path.glob(f"*/{RECORDED}"), *path.glob(f"*/*/{RECORDED}")]
+    return [file.parent for file in markers if not (file.parent / WITHDRAWN).exists()]
 
 
 def newest(path: Path) -> Path:
@@ -110,26 +188,69 @@ def newest(path: Path) -> Path:
 
     Raises BadCheckpoint if there is none.
     """
-    found = [*path.glob(RECORDED), *path.glob(f"*/{RECORDED}"), *path.glob(f"*/*/{RECORDED}")]
+    found = recorded(path)
     if not found:
         raise BadCheckpoint(f"{path} has no recorded checkpoint: give a folder in which a job has saved some")
-    found.sort(key=lambda file: (manifest(file.parent).step, file.stat().st_mtime), reverse=True)
-    for file in found:
-        if whole(file.parent):
-            return file.parent
+    found.sort(key=lambda one: (manifest(one).step, (one / RECORDED).stat().st_mtime), reverse=True)
+    for one in found:
+        if whole(one):
+            return one
     raise BadCheckpoint(f"{path} has {len(found)} recorded checkpoints, and all are damaged")
 
 
 def whole(path: Path) -> bool:
-    """Whether the checkpoint has exactly the torch files that its ranks wrote, with matching checksums."""
-    sums: dict[str, str] = {}
+    """Whether the checkpoint has all files that its ranks wrote, with matching checksums."""
+    return not damage(path)
+
+
+def damage(path: Path) -> str:
+    """Read the whole checkpoint at ``path``, and return what is wrong with it, or "" if nothing is."""
     try:
-        for file in path.glob("sums-*.json"):
+        if (path / RECORDED).exists():
+            manifest(path)
+        folder = files_of(path)
+        shards = sorted(folder.glob("rank-*.shard"))
+        for shard in shards:
+            read_shard(shard)
+        return "" if shards else _torch_damage(folder)
+    except FileNotFoundError as error:
+        return f"{error.filename or error} is missing"
+    except (OSError, BadCheckpoint) as error:
+        return str(error)
+
+
+def _torch_damage(folder: Path) -> str:
+    """The metadata is a pickle, so it is searched for the names of files and never loaded."""
+    sums: dict[str, str] = {}
+    for file in folder.glob("sums-*.json"):
+        try:
             sums |= msgspec.json.decode(file.read_bytes(), type=dict[str, str])
-        there = {file.name for file in path.glob("*.distcp")} | {".metadata"} | (sums.keys() & {NUMBER})
-        return there == sums.keys() and all(checksum(path / name) == sums[name] for name in sums)
-    except (OSError, ValueError):
-        return False
+        except ValueError as error:
+            return f"{file} is damaged: {error}"
+    named = {name.decode() for name in re.findall(rb"__\d+_\d+\.distcp", (folder / METADATA).read_bytes())}
+    for name in sorted({METADATA, *named, *(file.name for file in folder.glob("*.distcp"))} - sums.keys()):
+        return f"{folder / name} has no checksum: a file sums-*.json is missing"
+    for name, expected in sums.items():
+        if checksum(folder / name) != expected:
+            return f"{folder / name} is damaged: its checksum does not fit"
+    return ""
+
+
+def write_shard(path: Path, state: memoryview) -> None:
+    """Write one rank's raw ``state`` to ``path``, behind its format and its checksum. Raises OSError."""
+    durable(path, SHARD + b"%d" % SHARD_FORMAT + hashlib.blake2b(state, digest_size=16).digest(), state)
+
+
+def read_shard(path: Path) -> bytes:
+    """Return the raw state that ``write_shard`` has written. Raises OSError and BadCheckpoint."""
+    content = path.read_bytes()
+    number = content[len(SHARD) : len(SHARD) + 1]
+    if content.startswith(SHARD) and number.isdigit() and (why := refusal(int(number), SHARD_FORMAT)):
+        raise BadCheckpoint(f"{path}: {why}")
+    state = content[len(SHARD) + 17 :]
+    if not content.startswith(SHARD + b"%d" % SHARD_FORMAT + hashlib.blake2b(state, digest_size=16).digest()):
+        raise BadCheckpoint(f"{path} is damaged: its checksum does not fit")
+    return state
 
 
 def write_format(path: Path) -> None:
@@ -139,7 +260,7 @@ def write_format(path: Path) -> None:
 
 def check_format(path: Path) -> None:
     """Verify that this release can read the format of the checkpoint at ``path``. Raises BadCheckpoint."""
-    file = path / NUMBER
+    file = files_of(path) / NUMBER
     if file.exists() and (why := refusal_of_json(file.read_bytes(), FORMAT)):
         raise BadCheckpoint(f"{file}: {why}")
 

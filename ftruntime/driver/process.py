@@ -125,6 +125,8 @@ class Driver:
         self.sums = self._external_sums(trainee.dtype, place)
         self._sinks = Sinks(settings.observe, *self.address)
         self._observer = self._create_observer()
+        if self._observer is not None:
+            self._observer.update = lambda: getattr(trainee, "last_update", None)
         self._is_warm = False
         self._until: Step = 0
         self._notice_s = notice_seconds()

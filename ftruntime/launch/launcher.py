@@ -21,24 +21,27 @@ from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.limits import hang_seconds
-from ftruntime.observe import Failure, Report, say
+from ftruntime.observe import Failure, Report, say, short
+from ftruntime.observe.report import FAILURES, HOSTS
 from ftruntime.protocol import store as s
-from ftruntime.protocol.head import Head
+from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Position, Replica
 from ftruntime.protocol.leader import GROWS
+from ftruntime.protocol.steering import proceed
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from .gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
+from .leader_requests import tell_leader
 from .processes import KILL_S, Hosts, Process, ThisMachine, kill_all
 from .supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
 from .supervisor import FINAL as FINAL
 from .supervisor import ProcessState as ProcessState
-from .tell import tell_leader
 
 DRAIN_S = 1.0  # time for the last requests to reach the store
 RETRY_S = 0.5  # interval between attempts to get hosts
 REPEAT_S = 10.0  # interval between messages about a replica that waits for hosts
+REPORT_S = 1.0  # interval between checks whether the store has all reports
 GROW_S = 1.0  # interval between checks for repaired GPUs
 VERDICT_S = 0.5  # time for the rank whose GPU is lost to exit, if a peer has exited first
 Spawn = Callable[[Replica, Position, int], Process]
@@ -119,7 +122,11 @@ class Launcher:
         self.noticed = False  # once set, no replica is started any more
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
+        self._continues = False  # whether it is taking back the stop that ended an earlier launch
+        self._store_has_reports = False
+        self._spares: tuple[list[str], dict[str, str]] | None = None
         loop.soon(self._start_all)
+        loop.after(REPORT_S, self._refresh_reports)
         if gpu_loss is not None:
             loop.after(GROW_S, partial(self._grow, gpu_loss))
 
@@ -387,6 +394,7 @@ class Launcher:
 
     def _publish(self, replica: _Replica) -> None:
         """Put the replica's state into the store, where ``fthsdp status`` reads it."""
+        nodes = self._hosts.nodes_of(replica.number)
         self._client.publish(
             Report(
                 "launcher",
@@ -396,8 +404,22 @@ class Launcher:
                 replica.state.value,
                 failures=tuple(replica.failures),
                 waiting=replica.waiting,
+                hosts=tuple(nodes[:HOSTS]),
+                host_count=len(nodes),
             )
         )
+
+    def _refresh_reports(self) -> None:
+        """Report the spare nodes when they change, and everything to a store that has just come up."""
+        self._loop.after(REPORT_S, self._refresh_reports)
+        fresh = self._client.up and not self._store_has_reports
+        self._store_has_reports = self._client.up
+        for replica in self._replicas.values() if fresh else ():
+            self._publish(replica)
+        spares = self._hosts.spares()
+        if spares is not None and (fresh or spares != self._spares):
+            self._spares = spares
+            self._client.publish(_spares_report(*spares))
 
     def give_notice(self) -> None:
         """Ask every replica to save its state if no other has it, and to exit. ``close`` kills the rest."""
@@ -423,9 +445,30 @@ class Launcher:
 
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
+            before = self.head
             self.head = change.head
+            self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
+
+    def _follow_orders(self, before: Head | None, head: Head) -> None:
+        """Act on an operator's orders in the head. A new launch continues a job that was stopped."""
+        stopped = head.finished and head.steering.goal is not None and head.status is not Status.LOST
+        self._continues = stopped and (before is None or self._continues)
+        if self._continues:  # repeated for each new head, because a replica's registration may come first
+            self._calls += 1
+            self._client.ask(self._calls, s.Cas(*head.order, proceed(head)))
+        if before is None:
+            if stopped:
+                say(f"the job was told to stop after step {head.end.step}, and now continues")
+            return
+        if head.steering.goal is not None and head.until != before.until:
+            say(f"the job was told to stop after step {head.until}")
+        if head.steering.revive is not None and head.steering.revive != before.steering.revive:
+            for number in head.steering.revive[1]:
+                say(f"an operator asks to revive replica {number}")
+                if refusal := self.revive(number):
+                    say(f"replica {number} is not revived: {refusal}")
 
     def _found_leaders(self, ranks: tuple[RankEndpoint, ...]) -> None:
         for rank in ranks:
@@ -463,6 +506,15 @@ class Launcher:
                 self._journal([kind, self._journal.now(), replica, incarnation, *fields])
             except OSError as error:  # the job is worth more than its log
                 say(f"the launcher's journal lacks the {kind} of replica {replica}: {error}")
+
+
+def _spares_report(idle: list[str], excluded: dict[str, str]) -> Report:
+    unused = [f"node {name} is not used: {short(reason)}" for name, reason in excluded.items()]
+    more = [f"{len(unused) - FAILURES} more nodes are not used"] if len(unused) > FAILURES else []
+    waiting = "\n".join(unused[:FAILURES] + more)
+    return Report(
+        "spares", -1, 0, time.time(), "", waiting=waiting, hosts=tuple(idle[:HOSTS]), host_count=len(idle)
+    )
 
 
 def _cause(status: int) -> str:

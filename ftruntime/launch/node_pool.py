@@ -204,6 +204,13 @@ class NodePool:
         self._excluded[node] = reason
         say(f"node {node} is excluded until `fthsdp node` is started there again: {reason}")
 
+    def nodes_of(self, replica: Replica) -> list[str]:
+        return [part.node for part in self._parts.get(replica, ()) if part.node]
+
+    def spares(self) -> tuple[list[str], dict[str, str]]:
+        idle = sorted(node.report.name for node in self._free() if node.home is None)
+        return idle, {name: reason for name, reason in self._excluded.items() if name in self._nodes}
+
     def finish(self, status: int, done: Callable[[], object]) -> None:
         """Have all nodes exit with ``status``, then call ``done``."""
         self._finished = done

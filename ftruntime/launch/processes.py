@@ -50,6 +50,12 @@ class Hosts(Protocol):
     def exclude(self, node: str, reason: str) -> None:
         """Start no more ranks on ``node``."""
 
+    def nodes_of(self, replica: Replica) -> list[str]:
+        """Return the names of the nodes that run the newest life of ``replica``, if it runs on nodes."""
+
+    def spares(self) -> tuple[list[str], dict[str, str]] | None:
+        """Return the idle nodes, and the reason for each excluded one. Without nodes, return None."""
+
 
 class ThisMachine:
     """Implements ``Hosts`` for ranks that are children of this process."""
@@ -76,6 +82,12 @@ class ThisMachine:
 
     def exclude(self, node: str, reason: str) -> None:
         """Do nothing: this machine is the only one."""
+
+    def nodes_of(self, replica: Replica) -> list[str]:
+        return []
+
+    def spares(self) -> tuple[list[str], dict[str, str]] | None:
+        return None
 
 
 def raise_file_limit() -> None:

@@ -1,139 +1,138 @@
-"""``fthsdp tell``: sends an operator's request to the leaders of a running job."""
+"""``fthsdp tell``: gives an operator's order to a job (docs/steer.md)."""
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from collections.abc import Callable, Collection
-from functools import partial
-from typing import Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import click
 
-from ftruntime.driver.peers.operator import EVENTS, OPERATOR, OperatorReply, OperatorRequest, decode_reply
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ids import Replica
-from ftruntime.stores import RankEndpoint, StoreCallbacks, connect, where
-from ftruntime.stores.query import Connect
-from ftruntime.stores.query import connect as known
-from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, checked_token
+from ftruntime.stores.query import Connect, Unreachable, connect
 
-SECONDS: Final = 10.0  # how long to wait for all replies
+from .leader_requests import Teller
+from .operator_orders import Operator, OrderFailed
+
 HEARD_S: Final = 5.0  # time for every live replica to report what it knows after the store was lost
-SETTLED_S: Final = 2.0  # after this time, no further leader is expected to register its address
 EXAMPLES = """\b
 Examples:
+  fthsdp tell run save --keep              # a checkpoint now, which is never deleted
+  fthsdp tell run stop                     # end after this step; the same launch continues later
+  fthsdp tell run skip 1210 1260           # after a loss spike: never train these samples again ...
+  fthsdp tell run go-back 1200             # ... and return to a checkpoint from before them
   fthsdp tell run leave --replica 2        # it leaves between two rounds, and is started anew
   fthsdp tell run rebuild                  # the store came back empty, and a replica is gone for good
   FTHSDP_TOKEN=... fthsdp tell host:29600 leave --replica 0 --job llama
 """
 
 
-def tell_leader(
-    loop: Loop, token: bytes, job: str, leader: RankEndpoint, word: str, done: Callable[[str], object]
-) -> None:
-    """Send the request ``word`` to one leader. ``done`` receives "" if the leader accepts it, and otherwise
-    the reason why it did not."""
+class Word(NamedTuple):
+    """What an order takes: the numbers of steps that it accepts, how they are written, and its options."""
 
-    def met(connection: Connection, who: PeerIdentity) -> None:
-        def answered(message: OperatorReply, payload: object) -> None:
-            connection.close()
-            done(message.refusal)
-
-        connection.on_message = answered
-        connection.on_lost = done
-        connection.send(Frame(OperatorRequest(word)))
-
-    def failed(reason: str) -> None:
-        done(f"nobody answers at {leader.endpoint}: {reason}")
-
-    Dial(loop, leader.endpoint, token, PeerIdentity(OPERATOR, job), decode_reply, met, failed)
+    steps: tuple[int, ...] = (0,)
+    usage: str = ""
+    options: tuple[str, ...] = ()
 
 
-class Teller:
-    """Sends the request ``word`` to the leaders of ``replicas``, or to all known leaders if ``replicas`` is
-    empty.
-
-    answers:  for each replica, "" if its leader accepted the request, and otherwise the reason why it did not
-    """
-
-    def __init__(self, at: Connect, word: str, replicas: Collection[Replica]) -> None:
-        self._loop = Loop()
-        self._at = at
-        self._word = word
-        self._wanted = set(replicas)
-        self._token = checked_token(at.token)
-        self.answers: dict[Replica, str] = {}
-        self._asked: dict[Replica, RankEndpoint] = {}
-        callbacks = StoreCallbacks(lambda call, answer: None, None, self._found)
-        self._store = connect(
-            self._loop, where(at.store), self._token, PeerIdentity("observer", at.job), callbacks
-        )
-
-    def tell(self) -> dict[Replica, str]:
-        """Send the request, wait at most ``SECONDS`` for the replies, and return ``answers``."""
-        self._loop.after(SECONDS, self._loop.stop)
-        self._loop.run()
-        self._store.close()
-        return self.answers
-
-    def _found(self, endpoints: tuple[RankEndpoint, ...]) -> None:
-        """Send the request to each leader that the store reports. Only the newest life of a replica is
-        asked."""
-        for leader in endpoints:
-            wanted = not self._wanted or leader.replica in self._wanted
-            known = self._asked.get(leader.replica)
-            if leader.position == 0 and wanted and (known is None or known.life < leader.life):
-                self._asked[leader.replica] = leader
-                tell_leader(
-                    self._loop,
-                    self._token,
-                    self._at.job,
-                    leader,
-                    self._word,
-                    partial(self._record_reply, leader),
-                )
-        self._loop.after(0.0 if self._wanted else SETTLED_S, self._stop_if_answered)
-
-    def _record_reply(self, leader: RankEndpoint, refusal: str) -> None:
-        """Record a leader's first reply. A leader that leaves then disconnects, which is not a refusal."""
-        if self._asked[leader.replica] is leader:
-            self.answers.setdefault(leader.replica, refusal)
-        self._stop_if_answered()
-
-    def _stop_if_answered(self) -> None:
-        if self._wanted <= self._asked.keys() and self._asked.keys() <= self.answers.keys():
-            self._loop.stop()
+WORDS: Final = {
+    "leave": Word(options=("--replica",)),
+    "rebuild": Word(options=("--replica",)),
+    "grow": Word(options=("--replica",)),
+    "revive": Word(options=("--replica",)),
+    "save": Word(options=("--keep", "--no-wait")),
+    "stop": Word((0, 1), "[STEP]"),
+    "continue": Word(),
+    "go-back": Word((1,), "STEP", ("--no-verify",)),
+    "forget": Word((1,), "STEP"),
+    "skip": Word((1, 2), "FIRST [LAST]"),
+}
+TO_LEADERS: Final = ("leave", "rebuild", "grow")
 
 
 @click.command(epilog=EXAMPLES)
 @click.argument("where", metavar="STORE|RUN")
-@click.argument("word", type=click.Choice(list(EVENTS)))
+@click.argument("word", type=click.Choice(list(WORDS)), metavar="ORDER")
+@click.argument("steps", type=click.IntRange(0, 2**62), nargs=-1, metavar="[STEP]...")
 @click.option("--replica", "replicas", type=click.IntRange(0), multiple=True, help="Whom; may be repeated.")
+@click.option("--keep", is_flag=True, help="With save: make it a milestone, which is never deleted.")
+@click.option("--no-wait", is_flag=True, help="With save: return before the checkpoint is written.")
+@click.option("--no-verify", is_flag=True, help="With go-back: do not read the checkpoint first.")
 @click.option("--job", default="job", show_default=True, help="Name of the job; a run's folder knows it.")
-def tell(where: str, word: str, replicas: tuple[int, ...], job: str) -> None:
-    """Tell leaders of a job what only an operator can know.
+def tell(
+    where: str,
+    word: str,
+    steps: tuple[int, ...],
+    replicas: tuple[int, ...],
+    keep: bool,
+    no_wait: bool,
+    no_verify: bool,
+    job: str,
+) -> None:
+    """Give an order to a training job.
 
-    leave: the replica leaves when a round is planned without it, so that no step is lost; its launcher starts
-    it anew. rebuild: the store lost what the job agreed on, and a replica that could know of more will never
-    come back; the others go on with the newest step that they know, some seconds later. grow: a shrunk
-    replica restarts between two steps; fthsdp launch says so itself when a GPU is back.
+    \b
+    save               write a checkpoint now, and wait for it
+    stop [STEP]        end the job after this step, or after STEP, with a checkpoint
+    continue           take a stop back; fthsdp launch does that itself
+    go-back STEP       return to the checkpoint of STEP; 0 is the initial state
+    skip FIRST [LAST]  never again train the samples of these steps
+    forget STEP        never return to the checkpoint of STEP, nor wait for it
+    revive             start a --replica again that the launcher has given up
+    leave              restart a --replica between two steps, so that none is lost
+    grow               restart a shrunk replica between two steps, with more GPUs
+    rebuild            refill a store that lost its data, without the missing replicas
 
-    STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN; RUN is the folder
-    of a run. Exit status: 0 somebody acts on it; 1 nobody does; 2 bad input.
+    RUN is the folder of a run; with it, go-back, skip and forget also work while the job is not running.
+    STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN.
+
+    Exit status: 0 the order was taken; 1 it did not arrive, or has failed; 2 bad input.
     """
-    if word == "leave" and not replicas:
-        raise click.UsageError("leave whom? Name a replica with --replica")
+    given = {"--replica": replicas, "--keep": keep, "--no-wait": no_wait, "--no-verify": no_verify}
+    _check(word, steps, [option for option, value in given.items() if value])
     try:
-        at = known(where, job)
-        if word == "rebuild":
-            time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
-        answers = Teller(at, word, replicas).tell()
+        at = connect(where, job)
+        if word in TO_LEADERS:
+            sys.exit(_tell_leaders(at, where, word, replicas))
+        operator = Operator(at, Path(where) if Path(where).is_dir() else None, os.environ)
+        orders: dict[str, Callable[[], None]] = {
+            "revive": lambda: operator.revive(replicas),
+            "save": lambda: operator.save(keep, wait=not no_wait),
+            "stop": lambda: operator.stop(*steps),
+            "continue": operator.proceed,
+            "go-back": lambda: operator.go_back(steps[0], verify=not no_verify),
+            "forget": lambda: operator.forget(steps[0]),
+            "skip": lambda: operator.skip(steps[0], steps[-1]),
+        }
+        orders[word]()
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
+    except (Unreachable, OrderFailed, OSError) as error:
+        sys.exit(f"fthsdp tell: {error}")
+
+
+def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
+    takes = WORDS[word]
+    if len(steps) not in takes.steps:
+        raise click.UsageError(f"{word} got {len(steps)} steps: write {f'{word} {takes.usage}'.strip()}")
+    for option in options:
+        if option not in takes.options:
+            raise click.UsageError(f"{word} takes no {option}: leave it out")
+    if word in ("leave", "revive") and "--replica" not in options:
+        raise click.UsageError(f"{word} whom? Name a replica with --replica")
+
+
+def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:
+    """Send ``word`` to leaders, print their replies, and return the exit status."""
+    if word == "rebuild":
+        time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
+    answers = Teller(at, word, replicas).tell()
     for replica in sorted({*answers, *replicas}):
         said = answers.get(replica, "it is not known where it listens")
         print(f"replica {replica}: {said or 'it does'}", file=sys.stderr if said else sys.stdout)
     if not answers:
         print(f"fthsdp tell: no leader was found by the store at {where}", file=sys.stderr)
-    sys.exit(0 if "" in answers.values() else 1)
+    return 0 if "" in answers.values() else 1

@@ -7,6 +7,7 @@ follows the rounds in the store's head, any other rank in the plans and outcomes
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -55,6 +56,8 @@ class Observer:
     me:         returns its current member id
     ranges:     number of ranges in a whole state
     now, wall:  the loop's clock and Unix time, in seconds
+
+    ``update`` may be set to a function that returns the script's latest ``Update``, if there is one.
     """
 
     def __init__(
@@ -71,6 +74,8 @@ class Observer:
         self._sinks, self._now, self._wall = tuple(sinks), now, wall
         self.stalls = StallClock()
         self.phase = "starting"
+        self.update: Callable[[], Any] = lambda: None
+        self._recorded_at: tuple[str, float] | None = None  # the newest checkpoint, and when it was listed
         self.changed = False  # since the last report
         self._head: Head | None = None  # only at a leader
         self._open: Plan | None = None  # at other ranks: the last plan, until its outcome is known
@@ -114,13 +119,28 @@ class Observer:
         self.changed = False
         head = self._head
         end = None if head is None else head.end
+        update = self.update()
         return Report(
-            "leader", self._replica, self._me().incarnation, self._wall(), self.phase,
-            0 if end is None else end.step, "" if end is None else end.lineage,
-            0 if head is None else head.round, len(self._staged), self._ranges if self._fetch else 0,
-            self.stalls.expected, dict(self.stalls.lost), tuple(self._failures), slow=self._slow,
+            "leader",
+            self._replica,
+            self._me().incarnation,
+            self._wall(),
+            self.phase,
+            0 if end is None else end.step,
+            "" if end is None else end.lineage,
+            0 if head is None else head.round,
+            len(self._staged),
+            self._ranges if self._fetch else 0,
+            self.stalls.expected,
+            dict(self.stalls.lost),
+            tuple(self._failures),
+            slow=self._slow,
             waiting=self._waiting,
-        )  # fmt: skip
+            hosts=(socket.gethostname(),),
+            host_count=1,
+            saved=self._recorded_at,
+            update=None if update is None else (update.step, float(update.loss), float(update.grad_norm)),
+        )
 
     # -- output --------------------------------------------------------------------------------
 
@@ -149,7 +169,7 @@ class Observer:
             round = self._round
         last = self._failures[-1] if self._failures else None
         if last is None or (last.culprit, last.cause, last.round) != (culprit, cause, round):
-            self._failures.append(Failure(self._wall(), round, culprit, cause))
+            self._failures.append(Failure(self._wall(), round, culprit, cause, event))
             self._emit(event, culprit=culprit, cause=cause)
 
     # -- events --------------------------------------------------------------------------------
@@ -210,6 +230,9 @@ class Observer:
         if before is not None and head.order <= before.order:
             return
         self._head, self._round, self._step = head, head.round, head.end.step
+        if before is not None and head.checkpoints and head.checkpoints[-1] not in before.checkpoints:
+            self._recorded_at = (head.checkpoints[-1].name, self._wall())
+            self._emit("recorded", name=head.checkpoints[-1].name)
         if before is None or head.round == before.round:
             return
         if head.fate_of(before.plan) is Fate.COMMITTED:

@@ -17,6 +17,7 @@ from .stderr import plain
 MOST_BYTES: Final = 8 << 10
 MOST_SOURCES: Final = 16_384
 FAILURES: Final = 8  # kept for each source
+HOSTS: Final = 32  # named in a report
 WORDS: Final = 240  # characters of a cause
 
 
@@ -25,18 +26,21 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
     time:     Unix seconds
     culprit:  the replica held responsible, -1 if there is none
+    kind:     the name of the event in the log, such as "peer-lost"; a launcher gives none
     """
 
     time: float
     round: Round
     culprit: Replica
     cause: str
+    kind: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
     """The newest report of one source.
 
-    source:   "leader", "launcher", or "store" for one that refuses writes; with ``replica`` it is the key
+    source:   "leader"; "launcher"; "spares" for a launcher's idle nodes; or "store" for one that refuses
+              writes. With ``replica`` it is the key
     time:     Unix seconds at which it was made
     phase:    the replica's protocol phase; from a launcher, the state of the processes
     staged, ranges:  of the state that is being fetched: ranges received, and their total
@@ -44,6 +48,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     lost:     seconds by phase of a stall (``stalls.PHASES``)
     slow:     what makes the replica a straggler, while it is one
     waiting:  why the source makes no progress; "" while it does
+    hosts, host_count:  the first ``HOSTS`` of the source's hosts, and how many it has
+    update:   the step, the loss and the gradient norm of the latest update, if the trainee reports them
+    saved:    the name of the newest checkpoint, and the Unix time at which the leader saw it being recorded
     """
 
     source: str
@@ -61,6 +68,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     failures: tuple[Failure, ...] = ()
     slow: str = ""
     waiting: str = ""
+    hosts: tuple[str, ...] = ()
+    host_count: int = 0
+    update: tuple[Step, float, float] | None = None
+    saved: tuple[str, float] | None = None
 
     @property
     def key(self) -> tuple[str, Replica]:

@@ -87,7 +87,9 @@ class LivePage:
         """Publish the job's status at ``time`` (seconds).
 
         states: of each replica: "up", "down" or "restarting"; any other value means recovering
-        facts:  the rest of a frame: title, step, steps (if they are known), facts (name -> text)
+        facts:  the rest of a frame: title, step, steps (if they are known), facts (name -> text).
+                A real job adds status, alerts (lines), tables, and stale_seconds, after which the page no
+                longer trusts the frame
         """
         with self._news:
             if not self._changes or self._changes[-1][1] != states:

@@ -2,58 +2,124 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Collection, Iterable
 from typing import Any
 
+from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.plan import Catcher
+from ftruntime.protocol.skips import ahead
 from ftruntime.protocol.store import View
 
-from .report import Failure, Report, short
+from .failure_rows import failure_rows
+from .report import Report, short
 from .stalls import PHASES
 
 SHOWN = 8  # failures
-SAME_S = 10.0  # reports of one failure come within this time
 FRESH_S = 90.0  # a leader that waits repeats its report sooner
 UP, CATCHING_UP, WAITING, DOWN, ABSENT = "up", "catching up", "waiting", "down", "absent"
 
 
 def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
-    """Plain values, for JSON and for a table. A store without a head has an empty job."""
+    """Return the status as plain values, for JSON and tables. A store without a head has an empty job."""
     found = {report.key: report for report in reports}
-    failures = _failures(found.values())
+    failures = failure_rows(found.values())
     head = view.head
     leaders = [report for report in found.values() if report.source == "leader"]
-    newest = max(leaders, key=lambda report: (report.step, report.time), default=None)
+    newest = max(leaders, key=lambda report: (report.round, report.time), default=None)
+    spares = found.get(("spares", -1))
     common: dict[str, Any] = {
         "step_seconds": 0.0 if newest is None else newest.step_seconds,
         "lost_seconds": dict.fromkeys(PHASES, 0.0) if newest is None else newest.lost,
-        "failures": failures,
+        "failures": failures[:SHOWN],
         "waits": [_wait(report) for report in found.values() if report.waiting and _current(view, report)],
+        "update": _update(leaders),
+        "spares": None if spares is None else {"hosts": list(spares.hosts), "count": spares.host_count},
+        "reported": max((report.time for report in leaders), default=None),
     }
     if head is None:
-        return {
-            "step": 0,
-            "lineage": "",
-            "round": 0,
-            "status": "empty",
-            "reason": "",
-            "replicas": [],
-            **common,
-        }
+        empty = {"step": 0, "lineage": "", "round": 0, "status": "empty", "reason": "", "replicas": []}
+        return empty | common
     return {
         "step": head.end.step,
         "lineage": head.end.lineage,
         "round": head.round,
         "status": "stalled" if _stalled(head, view, found.values()) else head.status.name.lower(),
-        "reason": head.plan.reason,
+        "finished": head.finished,
+        "reason": head.plan.reason if head.status is Status.RUNNING else "",
         "replicas": [
             _replica(head, view, replica, found.get(("leader", replica)), _cause(failures, replica))
+            | _placement(found.get(("launcher", replica)), found.get(("leader", replica)))
             for replica in range(len(head.incarnations))
         ],
+        "paused": any(record.paused and record.member in view.leased for record in view.records),
+        **_checkpoints(head, view, leaders, failures),
+        **_orders(head),
         **common,
+    }
+
+
+def _update(leaders: Iterable[Report]) -> dict[str, Any] | None:
+    """Describe the latest update. JSON has no NaN or infinity, so such a value becomes None."""
+    reporting = [report for report in leaders if report.update is not None]
+    newest = max(reporting, key=lambda report: (report.round, report.update), default=None)
+    if newest is None or newest.update is None:
+        return None
+    step, loss, norm = newest.update
+    return {
+        "step": step,
+        "loss": loss if math.isfinite(loss) else None,
+        "grad_norm": norm if math.isfinite(norm) else None,
+    }
+
+
+def _checkpoints(
+    head: Head, view: View, leaders: Iterable[Report], failures: list[dict[str, Any]]
+) -> dict[str, Any]:
+    """Describe the listed checkpoints, the newest one's age, and any attempt that has failed since."""
+    saved = None
+    at = None
+    if head.checkpoints:
+        name = head.checkpoints[-1].name
+        at = min((r.saved[1] for r in leaders if r.saved is not None and r.saved[0] == name), default=None)
+        age_s = None if at is None else max(0.0, time.time() - at)
+        saved = {"step": head.checkpoints[-1].step, "name": name, "time": at, "age_seconds": age_s}
+    unsaved = (row["cause"] for row in failures if row["kind"] == "unsaved" and row["time"] > (at or 0.0))
+    live = (record for record in view.records if record.member in view.leased)
+    return {
+        "saved": saved,
+        "checkpoints": [checkpoint.name for checkpoint in head.checkpoints],
+        "unsaved": next(unsaved, ""),
+        "unreadable": sorted({name for record in live for name in record.unreadable}),
+    }
+
+
+def _orders(head: Head) -> dict[str, Any]:
+    """Describe the latest rollback, and the orders of an operator that are still in force."""
+    back = head.rollback
+    skips = head.steering.skips
+    rollback = None
+    if back is not None:
+        rollback = {"from_step": back.from_step, "to_step": back.to_step, "source": back.source}
+    return {
+        "rollback": rollback,
+        "stops_after": None if head.steering.goal is None else head.until,
+        "samples_to_skip": sample_count(ahead(head.plan.base.ledger, skips)),
+    }
+
+
+def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]:
+    """Describe where a replica runs. Only a launcher of nodes knows more hosts than the leader's."""
+    source = launcher if launcher is not None and launcher.hosts else leader
+    if source is None and launcher is None:
+        return {}
+    return {
+        "hosts": [] if source is None else list(source.hosts),
+        "host_count": 0 if source is None else source.host_count,
+        "given_up": launcher is not None and launcher.phase == "away",
     }
 
 
@@ -67,7 +133,11 @@ def _current(view: View, report: Report) -> bool:
 
 
 def _wait(report: Report) -> str:
-    return report.waiting if report.source == "store" else f"replica {report.replica} {report.waiting}"
+    return (
+        report.waiting
+        if report.source in ("store", "spares")
+        else f"replica {report.replica} {report.waiting}"
+    )
 
 
 def _stalled(head: Head, view: View, reports: Collection[Report]) -> bool:
@@ -84,7 +154,7 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
     catcher = head.plan.catcher(member)
     state = _state(head, view, member, catcher)
     own = report if report is not None and report.incarnation == member.incarnation else None
-    held = head.plan.base.step if state == UP else 0 if record is None else record.held.step
+    held = head.end.step if state == UP else 0 if record is None else record.held.step
     slow = "" if own is None or state == DOWN else own.slow
     missing = record.layout.missing if record and record.layout and state != DOWN else ()
     shrunk = short(f"shrunk: no GPU at position {', '.join(map(str, missing))}") if missing else ""
@@ -107,11 +177,9 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
 
 
 def _cause(failures: list[dict[str, Any]], replica: Replica) -> str:
-    """The replica's latest failure cause. A launcher's report of about that time is preferred to a peer's."""
-    own = [failure for failure in failures if failure["culprit"] == replica]
-    recent = [failure for failure in own if failure["time"] > own[0]["time"] - SAME_S]
-    first = [failure for failure in recent if "launcher" in failure["seen_by"]] or recent
-    return str(first[0]["cause"]) if first else ""
+    """Return the cause of the replica's latest failure, or else of its latest warning."""
+    own = [row for row in failures if row["culprit"] == replica]
+    return str(min(own, key=lambda row: row["kind"] != "failure")["cause"]) if own else ""
 
 
 def _state(head: Head, view: View, member: MemberId, catcher: Catcher | None) -> str:
@@ -119,25 +187,8 @@ def _state(head: Head, view: View, member: MemberId, catcher: Catcher | None) ->
         return ABSENT
     if member not in view.leased:
         return DOWN
+    if head.status is not Status.RUNNING:
+        return WAITING
     if member in head.plan.contributors:
         return UP
     return CATCHING_UP if catcher is not None else WAITING
-
-
-def _failures(reports: Iterable[Report]) -> list[dict[str, Any]]:
-    """The latest failures, newest first. Those with equal culprit and cause are merged."""
-    seen: dict[tuple[Replica, str], dict[str, Any]] = {}
-    every: list[tuple[Failure, Report]] = [(f, report) for report in reports for f in report.failures]
-    for failure, report in sorted(every, key=lambda pair: pair[0].time):
-        key = (failure.culprit, failure.cause)
-        who = "launcher" if report.source == "launcher" else f"replica {report.replica}"
-        known = seen.pop(key, None)
-        by = [who] if known is None else sorted({*known["seen_by"], who})
-        seen[key] = {
-            "time": failure.time,
-            "round": failure.round,
-            "culprit": failure.culprit,
-            "cause": failure.cause,
-            "seen_by": by,
-        }
-    return sorted(seen.values(), key=lambda f: -f["time"])[:SHOWN]

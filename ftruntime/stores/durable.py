@@ -16,6 +16,7 @@ from .messages import RankEndpoint
 from .snapshot import Seats, Snapshot, sit, snapshot
 from .wal import DamagedLog, WriteAheadLog, is_known, read_records
 
+LOG = "store.wal"
 KEPT = "store.history"  # marker file, so that a restart without --history still keeps the history
 COMPACT = 64 << 20  # log size at which it is replaced by a snapshot
 CHANGING = (store.Cas, store.Put, store.Renew, store.Expire)
@@ -55,7 +56,7 @@ class DurableRegister:
         self.register = Register()
         self.seats: Seats = {}
         self._claim = Claim(folder)  # before the log is read and its tail truncated (!)
-        self._log = WriteAheadLog(folder / "store.wal")
+        self._log = WriteAheadLog(folder / LOG)
         self._pending: list[LoggedRequest | LoggedEndpoint] = []
         try:
             if history:
@@ -118,7 +119,7 @@ class DurableRegister:
 def history_of(folder: Path) -> Iterator[LoggedRequest]:
     """All changes that a store has made durable, in order. Raises DamagedLog, OSError, and ConfigError if its
     log has been compacted."""
-    path = folder / "store.wal"
+    path = folder / LOG
     content = path.read_bytes()
     if is_known(content, path):
         for record in _decoded(read_records(content, path)[0], path):
@@ -126,6 +127,21 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
                 raise ConfigError(f"{path} was shortened since the job began: run it with --history")
             if isinstance(record, LoggedRequest):
                 yield record
+
+
+def register_in(folder: Path) -> Register:
+    """Return the register that the log in ``folder`` describes, without locking or changing the folder.
+    Raises DamagedLog and OSError."""
+    path = folder / LOG
+    content = path.read_bytes()
+    register = Register()
+    for record in _decoded(read_records(content, path)[0] if is_known(content, path) else [], path):
+        if isinstance(record, Snapshot):
+            register = record.restored()[0]
+        elif isinstance(record, LoggedRequest):
+            register.execute(record.request, record.time)
+            register.changes.clear()
+    return register
 
 
 def _decoded(bodies: list[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:

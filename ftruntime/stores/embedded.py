@@ -14,6 +14,7 @@ from ftruntime.observe import Board
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, Timer, decoder
 from ftruntime.wire.frames import MAX_BODY
 
+from .at_rest import PULSE_S, write_pulse
 from .durable import DurableRegister
 from .messages import (
     Announce,
@@ -87,6 +88,12 @@ class EmbeddedStore:
             raise
         loop.on_pause = lambda: self._durable.register.prolong(loop.now())
         self._arm()
+        self._folder = folder
+        self._beat()
+
+    def _beat(self) -> None:
+        write_pulse(self._folder, self._board.all())
+        self._pulse_timer = self._loop.after(PULSE_S, self._beat)
 
     @property
     def endpoint(self) -> Endpoint:
@@ -136,6 +143,8 @@ class EmbeddedStore:
             return [(None, RankEndpoints((message.seat,)))] if self._durable.sit(message.seat) else []
         if isinstance(message, Publish):
             self._board.put(message.report)
+            if message.report.phase == "away":  # the launcher may end the job, and kill this process, next
+                write_pulse(self._folder, self._board.all())
             return []
         if isinstance(message, StatusRequest):
             return [(guest, StatusReply(self._durable.register.view(), self._board.all()))]
@@ -173,6 +182,8 @@ class EmbeddedStore:
             self._timer = self._loop.after(max(0.0, due - self._loop.now()), self._serve)
 
     def close(self) -> None:
+        self._pulse_timer.cancel()
+        write_pulse(self._folder, self._board.all())
         self._listener.close()
         for guest in self._guests.values():
             guest.connection.close()

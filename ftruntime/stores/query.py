@@ -87,6 +87,11 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
 
 def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
     """The job's current ``status``. Raises Unreachable, ConfigError."""
+    return {"job": at.job, **status(*read_store(at, seconds))}
+
+
+def read_store(at: Connect, seconds: float = 5.0) -> tuple[View, tuple[Report, ...]]:
+    """Return the store's content and the reports that it keeps. Raises Unreachable, ConfigError."""
     store, token = parsed(at.store), checked_token(at.token)
     who = PeerIdentity("observer", at.job)
     try:
@@ -98,7 +103,7 @@ def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
         refuses = "etcdserver:" in str(away)
         problem = f"refuses: {away}" if refuses else f"does not answer: {away}; has the job ended?"
         raise Unreachable(f"the store at {at.store} (job {at.job!r}) {problem}") from None
-    return {"job": at.job, **status(*found)}
+    return found
 
 
 def _looked(

@@ -69,10 +69,10 @@ def test_status_shows_a_kill_with_its_cause_and_then_the_return(job):
 
     job.kill(2, 0, signal.SIGKILL)
     job.until(lambda: _look(job)["replicas"][2]["state"] == "down" and "SIGKILL" in _cause(job))
-    job.until(lambda: any("launcher" not in f["seen_by"] for f in _look(job)["failures"]))
+    job.until(lambda: len(_look(job)["failures"][0]["seen_by"]) > 1)
     seen = _look(job)
     assert "SIGKILL" in seen["replicas"][2]["cause"]
-    assert {f["culprit"] for f in seen["failures"]} == {2}
+    assert [f["culprit"] for f in seen["failures"]] == [2], "one row for the failure, whoever has seen it"
     job.until(lambda: _metric(job, 0, 'fthsdp_failures_total{culprit="2"') >= 1)
 
     states = []

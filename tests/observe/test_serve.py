@@ -124,11 +124,19 @@ def test_the_live_page_can_follow_an_emulation(tmp_path, capsys, monkeypatch):
 
 
 def test_a_status_is_converted_to_a_frame_of_the_page():
+    row = dict.fromkeys(("replica", "incarnation", "step", "host_count", "given_up"), 0)
+    row |= {"phase": "", "cause": "", "hosts": []}
     found = {
-        "job": "llama", "status": "open", "step": 7, "round": 9, "step_seconds": 2.0,
-        "lost_seconds": {"detect": 1.5, "retry": 0.5}, "replicas": [{"state": "up"}, {"state": "down"}],
-        "failures": [{"culprit": 1, "cause": "killed"}],
-    }  # fmt: skip
+        "job": "llama",
+        "status": "open",
+        "step": 7,
+        "round": 9,
+        "step_seconds": 2.0,
+        "lost_seconds": {"detect": 1.5, "retry": 0.5},
+        "replicas": [row | {"state": "up"}, row | {"state": "down"}],
+        "failures": [{"time": 0.0, "culprit": 1, "cause": "killed", "seen_by": ["launcher"]}],
+    }
     shown = frame(found)
     assert (shown["step"], shown["states"]) == (7, ["up", "down"])
-    assert shown["facts"]["lost so far"] == "2.0 s" and shown["facts"]["last failure"] == "replica 1: killed"
+    assert shown["facts"]["lost so far"] == "2.0 s"
+    assert [cells[1:3] for cells in shown["tables"][0]["rows"]] == [["1", "killed"]]

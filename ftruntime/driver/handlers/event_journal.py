@@ -13,6 +13,7 @@ from ftruntime.driver.worker import Work
 from ftruntime.limits import LIVES_KEPT, log_bytes
 from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.observe import say
+from ftruntime.observe.sample_log import SampleLog
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.plan import Plan
@@ -30,6 +31,9 @@ class EventJournal:
         self._position = settings.position
         self._audit = settings.audit
         self._log = _open(settings)
+        self._samples: SampleLog | None = None
+        if settings.journal is not None and settings.position == 0:
+            self._samples = SampleLog(settings.journal.parent, settings.replica)
         self._shrunk = [] if settings.layout is None else shrunk_fields(settings.config, settings.layout)
         self._growing = False
         self.source = ""
@@ -101,6 +105,8 @@ class EventJournal:
         self, plan: Plan, scalars: Sequence[float], base: tuple[Lineage, int], sums: Sequence[Any]
     ) -> Callable[[], None]:
         """Return a function that records the update, to be called once the device holds the new state."""
+        if self._samples is not None:
+            self._samples.committed(plan, self._rank.member.me)
         if self._log is None:
             return _nothing
         numbers = (list(scalars), plan.divisor, plan.lr_factor)
@@ -137,6 +143,8 @@ class EventJournal:
         return self._device.gradients.as_lists(buffers) if self._audit else []
 
     def close(self) -> None:
+        if self._samples is not None:
+            self._samples.close()
         if self._log is not None:
             self._log.close()
 

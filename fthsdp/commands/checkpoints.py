@@ -1,0 +1,89 @@
+"""``fthsdp checkpoints``: lists the checkpoints of a run, and verifies them."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+
+import click
+
+from ftruntime.checkpoints.catalogue import RECORDED, damage
+from ftruntime.checkpoints.inventory import ELSEWHERE, Entry, checkpoints_of, inventory
+from ftruntime.checkpoints.object_path import is_url, location
+from ftruntime.observe.stderr import plain
+from ftruntime.protocol.errors import ConfigError
+
+EXAMPLES = """\b
+Examples:
+  fthsdp checkpoints run                   # the folder of fthsdp launch --folder run
+  fthsdp checkpoints run --verify
+  fthsdp checkpoints s3://bucket/llama --json
+"""
+COLUMNS = "{:>9}  {:<10}  {:>10}  {:<19}  {}"
+
+
+@click.command(epilog=EXAMPLES)
+@click.argument("where", metavar="RUN|FOLDER|URL")
+@click.option("--verify", is_flag=True, help="Read every file, and compare its checksum.")
+@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+def checkpoints(where: str, verify: bool, as_json: bool) -> None:
+    """List the checkpoints of a run, of a folder or of an object store. The job need not be running.
+
+    A recorded checkpoint is deleted when newer ones replace it, and a milestone never is. A withdrawn one was
+    given up by fthsdp tell. An unrecorded one is being written, or was left by a save that failed.
+
+    Exit status: 0 all is well; 1 there is no checkpoint, or one is damaged or cannot be read; 2 bad input.
+    """
+    try:
+        place = _place(where)
+        entries = inventory(place)
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
+    except (OSError, ValueError) as error:
+        sys.exit(f"fthsdp checkpoints: {error}")
+    if not entries:
+        sys.exit(f"fthsdp checkpoints: {place} holds no checkpoint")
+    if not as_json:
+        print(COLUMNS.format("step", "state", "size", "written", "path"))
+    problems = []
+    for entry in entries:
+        problem = _verified(entry) if verify and entry.state != "unrecorded" else None
+        problems.append(problem)
+        print(_json(entry, problem) if as_json else plain(_line(entry, problem)), flush=True)
+    sys.exit(1 if any(problems) else 0)
+
+
+def _place(where: str) -> Path:
+    place = location(where)
+    if is_url(place):
+        return place
+    if not place.is_dir():
+        raise ConfigError(f"there is no folder {where}: name that of a run, or one that holds checkpoints")
+    is_run = (place / ELSEWHERE).exists() or (place / "checkpoints").is_dir()
+    return checkpoints_of(place) if is_run else place
+
+
+def _verified(entry: Entry) -> str | None:
+    """Return what is wrong with the checkpoint, "" if it is intact, or None if it was just deleted."""
+    problem = damage(entry.path)
+    try:
+        return problem if not problem or (entry.path / RECORDED).exists() else None
+    except OSError:
+        return problem
+
+
+def _json(entry: Entry, problem: str | None) -> str:
+    return json.dumps({**entry._asdict(), "path": str(entry.path), "damage": problem})
+
+
+def _line(entry: Entry, problem: str | None) -> str:
+    written = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.written))
+    verdict = "" if problem is None else f"  DAMAGED: {problem}" if problem else "  intact"
+    return COLUMNS.format(entry.step, entry.state, _size(entry.size_bytes), written, entry.path) + verdict
+
+
+def _size(size_bytes: int) -> str:
+    power = min(4, max(1, (size_bytes.bit_length() - 1) // 10))
+    return f"{size_bytes / 1024**power:.1f} {' KMGT'[power]}iB"

@@ -1,0 +1,83 @@
+"""Lists the checkpoints in a folder or an object store, and finds the place where a run keeps its own."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import MILESTONE
+from ftruntime.protocol.ids import Step
+
+from .catalogue import RECORDED, UPLOAD, WITHDRAWN, durable, files_of
+from .object_path import location
+
+ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
+
+
+class Entry(NamedTuple):
+    """One checkpoint in the storage.
+
+    state:    "recorded"; "milestone"; "withdrawn" by an operator; or "unrecorded", if it is being written or
+              its job never listed it
+    written:  Unix time
+    """
+
+    path: Path
+    step: Step
+    state: str
+    size_bytes: int
+    written: float
+
+
+def checkpoints_of(folder: Path) -> Path:
+    """Return where the run in ``folder`` keeps its checkpoints. Raises ConfigError and OSError."""
+    note = folder / ELSEWHERE
+    return location(note.read_text()) if note.exists() else folder / "checkpoints"
+
+
+def choose_checkpoints(folder: Path, given: str) -> Path:
+    """Return where the run in ``folder`` is to keep its checkpoints: at ``given``, or else as before.
+
+    It writes a small file there first, so that wrong credentials stop the launch and not the first save.
+    Raises ConfigError and OSError.
+    """
+    if not given:
+        place = checkpoints_of(folder)
+        if not (folder / ELSEWHERE).exists():
+            place.mkdir(parents=True, exist_ok=True)
+        return place.resolve()
+    place = location(given).resolve()
+    try:
+        durable(place / "written-by-fthsdp")
+    except OSError as error:
+        raise ConfigError(f"--checkpoints {given} cannot be written: {error}") from None
+    durable(folder / ELSEWHERE, str(place).encode())
+    return place
+
+
+def inventory(place: Path) -> list[Entry]:
+    """Return the checkpoint at ``place``, or those up to two levels below it, by step. Raises OSError."""
+    paths = [place] if (place / RECORDED).exists() else [*place.glob("step-*"), *place.glob("*/step-*")]
+    used = {files_of(path) for path in paths if UPLOAD not in path.name}
+    shown = (path for path in paths if UPLOAD not in path.name or path not in used)
+    return sorted(filter(None, map(_entry, shown)), key=lambda entry: (entry.step, entry.written))
+
+
+def _entry(path: Path) -> Entry | None:
+    """Describe the checkpoint at ``path``, or return None if a running job has just deleted it."""
+    try:
+        stats = [file.stat() for file in files_of(path).iterdir()]
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if not stats and not (path / RECORDED).exists():
+        return None
+    state = "milestone" if path.name.endswith(MILESTONE) else "recorded"
+    if (path / WITHDRAWN).exists():
+        state = "withdrawn"
+    elif not (path / RECORDED).exists():
+        state = "unrecorded"
+    number = path.name.removeprefix("step-").partition("-")[0]
+    size = sum(stat.st_size for stat in stats)
+    written = max((stat.st_mtime for stat in stats), default=0.0)
+    return Entry(path, int(number) if number.isdecimal() else 0, state, size, written)

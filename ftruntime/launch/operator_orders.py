@@ -1,0 +1,193 @@
+"""Carries out the orders of ``fthsdp tell`` that go through the head: checks each, writes it, and reports."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from ftruntime.checkpoints.catalogue import WITHDRAWN, damage, durable, folder_of
+from ftruntime.checkpoints.inventory import checkpoints_of
+from ftruntime.checkpoints.object_path import location
+from ftruntime.observe import say
+from ftruntime.observe.sample_log import samples_of_steps
+from ftruntime.protocol import steering
+from ftruntime.protocol.batch import sample_count
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Checkpoint, Head
+from ftruntime.protocol.ids import Replica, Step
+from ftruntime.protocol.skips import ahead, merged
+from ftruntime.stores.query import Connect, look
+
+from .head_change import Order, change_head, current_head
+
+POLL_S: Final = 0.25
+REMIND_S: Final = 30.0  # interval between messages while a checkpoint is awaited
+REVIVE_S: Final = 10.0  # time for the launcher to act
+
+
+class OrderFailed(Exception):
+    """An order was valid, but the job cannot carry it out. The message says why."""
+
+
+class Operator:
+    """Gives orders to the job whose store is ``at``, and prints what comes of each.
+
+    The job's files are found in ``folder``, or else through the ``variables`` that its ranks have. Every
+    method raises ConfigError, Unreachable, OrderFailed and OSError.
+    """
+
+    def __init__(self, at: Connect, folder: Path | None, variables: Mapping[str, str]) -> None:
+        self._at = at
+        self._folder = folder
+        self._variables = variables
+
+    def save(self, keep: bool, wait: bool) -> None:
+        """Ask for a checkpoint and, if ``wait``, return only once it is recorded or has failed."""
+        self._need_running("write a checkpoint")
+        before = _failed_saves(look(self._at))
+        request = self._give(lambda head: steering.save(head, keep)).steering.save
+        assert request is not None
+        print(f"asked for a checkpoint of step {request.step} or a later one", flush=True)
+        for found in self._statuses("the checkpoint") if wait else ():
+            head = current_head(self._at, self._folder)[0]
+            if saved := next(filter(request.met_by, head.checkpoints), None):
+                print(f"step {saved.step} is saved ({saved.name})")
+                return
+            for _, cause in _failed_saves(found) - before:
+                raise OrderFailed(cause)
+            if head.steering.save is None:
+                raise OrderFailed("a later order has cancelled the checkpoint")
+
+    def stop(self, step: Step | None = None) -> None:
+        if step is None:
+            self._need_running("stop")
+        head = self._give(lambda head: steering.stop(head, step))
+        print(f"the job stops after step {head.until}")
+
+    def proceed(self) -> None:
+        head = self._give(steering.proceed)
+        print(f"the job goes on {f'to step {head.until}' if head.until else 'without an end'}")
+
+    def go_back(self, step: Step, verify: bool) -> None:
+        """Read the checkpoint first, because the replicas drop their newer state for it."""
+        head = current_head(self._at, self._folder)[0]
+        planned = steering.go_back(head, step).rollback
+        assert planned is not None
+        folder = self._checkpoints(head)
+        if verify and folder is None:
+            raise ConfigError(
+                "the checkpoint cannot be verified: name the run's folder, set FTHSDP_CHECKPOINTS, or give "
+                "--no-verify"
+            )
+        if verify and folder is not None:
+            print(f"verifying {folder / planned.source}", flush=True)
+            if problem := damage(folder / planned.source):
+                raise OrderFailed(f"the job stays where it is, because {problem}")
+        back = self._give_and_withdraw(lambda head: steering.go_back(head, step)).rollback
+        assert back is not None
+        print(f"the job goes back from step {back.from_step} to step {back.to_step} ({back.source})")
+
+    def forget(self, step: Step) -> None:
+        head = self._give_and_withdraw(lambda head: steering.forget(head, step))
+        newest = f"that of step {head.checkpoints[-1].step}" if head.checkpoints else "its initial state"
+        print(f"the job has forgotten the checkpoint of step {step}; its newest one is {newest}")
+
+    def skip(self, first: Step, last: Step) -> None:
+        """Look up the samples of the steps ``first`` to ``last``, and have the job skip them."""
+        if not 0 < first <= last:
+            raise ConfigError(f"there are no steps from {first} to {last}: the first step is 1")
+        journals = (
+            self._variables.get("FTHSDP_JOURNALS") if self._folder is None else self._folder / "journals"
+        )
+        if not journals:
+            raise ConfigError(
+                "the samples of a step are in the journals: name the run's folder, or set FTHSDP_JOURNALS"
+            )
+        head = current_head(self._at, self._folder)[0]
+        samples = merged(samples_of_steps(Path(journals), head, first, last))
+        head = self._give(lambda head: steering.skip(head, samples))
+        count = sample_count(samples)
+        print(f"the {count} samples of steps {first} to {last} are skipped from now on")
+        # While the job is on its way back, the plan still shows the state that it gives up.
+        states = [c for c in (head.plan.base, *head.checkpoints) if c.step <= head.end.step]
+        clean = [state.step for state in states if sample_count(ahead(state.ledger, samples)) == count]
+        if head.end.step not in clean and len(head.chain) > 1:
+            where = self._folder or self._at.store
+            command = f"fthsdp tell {where} go-back {max(clean, default=0)}"
+            print(f"the model has trained on them; to undo that: {command}")
+
+    def revive(self, replicas: Iterable[Replica]) -> None:
+        """Have the launcher start ``replicas`` again, and wait until it has."""
+        self._need_running("revive a replica; fthsdp launch starts all of them")
+        wanted = sorted(set(replicas))
+        rows = look(self._at)["replicas"]
+        for replica in wanted:
+            if replica >= len(rows):
+                raise ConfigError(f"the job has no replica {replica}: it has 0 to {len(rows) - 1}")
+            if not rows[replica].get("given_up"):
+                raise OrderFailed(
+                    f"replica {replica} is {rows[replica]['state']}; no launcher has given it up"
+                )
+        self._give(lambda head: steering.revive(head, wanted))
+        deadline = time.monotonic() + REVIVE_S
+        for found in self._statuses("the launcher"):
+            if not any(found["replicas"][replica].get("given_up") for replica in wanted):
+                print(f"replica {', '.join(map(str, wanted))} starts again")
+                return
+            if time.monotonic() > deadline:
+                raise OrderFailed("the launcher has not started it, or has given it up again: see its output")
+
+    def _give(self, order: Order) -> Head:
+        head, served = change_head(self._at, self._folder, order)
+        if not served:
+            print("the job is not running: the order takes effect when it is launched again")
+        return head
+
+    def _give_and_withdraw(self, order: Order) -> Head:
+        """Give ``order``, and mark the checkpoints that it drops, so that no job continues from them."""
+        before: tuple[Checkpoint, ...] = ()
+
+        def noting(head: Head) -> Head:
+            nonlocal before
+            before = head.checkpoints
+            return order(head)
+
+        head = self._give(noting)
+        for name in (checkpoint.name for checkpoint in before if checkpoint not in head.checkpoints):
+            try:
+                if (folder := self._checkpoints(head)) is None:
+                    raise OSError("FTHSDP_CHECKPOINTS is not set")
+                if not (folder / name).exists():
+                    raise OSError(f"it is not in {folder}")
+                durable(folder / name / WITHDRAWN)
+            except (OSError, ConfigError) as error:
+                say(f"warning: {name} cannot be marked as withdrawn, so a job may begin with it: {error}")
+        return head
+
+    def _checkpoints(self, head: Head) -> Path | None:
+        """Return the folder that holds the checkpoints of ``head``, if it is known."""
+        if self._folder is not None:
+            return folder_of(checkpoints_of(self._folder), head.chain[0].lineage)
+        given = self._variables.get("FTHSDP_CHECKPOINTS")
+        return folder_of(location(given), head.chain[0].lineage) if given else None
+
+    def _need_running(self, what: str) -> None:
+        if not current_head(self._at, self._folder)[1]:
+            raise OrderFailed(f"the job is not running, so it cannot {what}")
+
+    def _statuses(self, awaited: str) -> Iterator[dict[str, Any]]:
+        """Yield the job's status again and again, and say from time to time what is awaited."""
+        remind_at = time.monotonic() + REMIND_S
+        while True:
+            found = look(self._at)
+            yield found
+            if time.monotonic() > remind_at:
+                remind_at += REMIND_S
+                say(f"waiting for {awaited}; the job is {found['status']} at step {found['step']}")
+            time.sleep(POLL_S)
+
+
+def _failed_saves(found: dict[str, Any]) -> set[tuple[int, str]]:
+    return {(row["round"], row["cause"]) for row in found["failures"] if row["kind"] == "unsaved"}

@@ -1,0 +1,106 @@
+"""Finds a job's status from its store or, if that does not answer, from the files in the run's folder."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from ftruntime.checkpoints.catalogue import RECORDED
+from ftruntime.observe.disk import full_disk
+from ftruntime.observe.status import status
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.store import View
+from ftruntime.stores import DamagedLog, at_rest
+from ftruntime.stores.claim import is_claimed
+from ftruntime.stores.durable import LOG
+from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
+
+DEAD: Final = "dead"
+SILENT_S: Final = 30.0  # a job whose leaders all report nothing for this long, plus three steps, is stalled
+
+
+class RunStatus:
+    """The status of the job that ``where`` names: the folder of a run, or a store. Raises ConfigError."""
+
+    def __init__(self, where: str, job: str) -> None:
+        self._where = where
+        self._folder = Path(where) if Path(where).is_dir() else None
+        self._has_log = self._folder is not None and (self._folder / "store" / LOG).exists()
+        self.job = job
+        self._connection()
+
+    def read(self) -> dict[str, Any]:
+        """Return the status now. It has "problem" if the store did not answer. Raises Unreachable if there
+        are no files to read instead."""
+        try:
+            at = self._connection()
+            if at is None:
+                raise Unreachable(f"{self._folder}/{CONNECT} cannot be read, so the store was not asked")
+            found = look(at)
+        except Unreachable as error:
+            found = self._from_files(error)
+        if found.get("finished") and found["status"] in ("running", DEAD):
+            found["status"] = "ended" if found["stops_after"] is None else "stopped"
+        _notice_silence(found)
+        if self._folder is not None:
+            self._add_from_folder(self._folder, found)
+        return found
+
+    def _connection(self) -> Connect | None:
+        """Read the store's address each time, because a job that is launched again gets another port."""
+        try:
+            at = connect(self._where, self.job)
+        except ConfigError:
+            if self._has_log:
+                return None
+            raise
+        self.job = at.job
+        return at
+
+    def _from_files(self, error: Unreachable) -> dict[str, Any]:
+        if self._folder is None or not (self._folder / "store" / LOG).exists():
+            raise error
+        try:
+            view, reports, written, served = at_rest.remains(self._folder / "store")
+        except (OSError, DamagedLog) as unreadable:
+            raise Unreachable(f"{error}; and its log cannot be read: {unreadable}") from None
+        found = {"job": self.job, "problem": str(error), "heard": written}
+        if served:
+            return found | status(view, reports)
+        if is_claimed(self._folder):  # by the launcher, which starts the store again
+            return found | status(view, reports) | {"status": "stalled"}
+        found |= status(msgspec.structs.replace(view, leased=()), reports)
+        return found | {"status": _how_it_ended(view), "waits": [], "spares": None}
+
+    @staticmethod
+    def _add_from_folder(folder: Path, found: dict[str, Any]) -> None:
+        """Add the full disk, and the time of a checkpoint that no live leader has seen being recorded."""
+        found["disk"] = "" if found["status"] in ("running", "ended") else full_disk(folder)
+        saved = found.get("saved")
+        if saved is not None and saved["time"] is None:
+            with contextlib.suppress(OSError):
+                for marker in (folder / "checkpoints").glob(f"*/{saved['name']}/{RECORDED}"):
+                    saved["time"] = marker.stat().st_mtime
+                    saved["age_seconds"] = max(0.0, time.time() - saved["time"])
+
+
+def _notice_silence(found: dict[str, Any]) -> None:
+    """Call a job stalled whose processes are all frozen or cut off, so that none can report a wait."""
+    if found["status"] == "running" and found["reported"] is not None and not found["paused"]:
+        silent_s = time.time() - found["reported"]
+        if silent_s > SILENT_S + 3 * found["step_seconds"]:
+            found["status"] = "stalled"
+            found["waits"].append(f"no replica has reported for {silent_s:.0f} s")
+
+
+def _how_it_ended(view: View) -> str:
+    """Return "stopped" for a job that has saved its state on a notice, and otherwise "dead"."""
+    head = view.head
+    if head is None:
+        return DEAD
+    left = any(record.leaving and head.current(record.member) for record in view.records)
+    return "stopped" if left and head.stored(head.end.lineage) else DEAD

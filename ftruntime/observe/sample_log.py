@@ -1,0 +1,110 @@
+"""Records which samples each step has trained, so that an operator can look them up and have them skipped.
+
+The first two contributors of a step each append one JSON line to ``samples-REPLICA.jsonl`` among the
+journals. Two write it so that the record survives the loss of one, and no more so that its size grows only
+with the number of replicas.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.formats import refusal
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import Lineage, MemberId, Step
+from ftruntime.protocol.ledger import SampleRange
+from ftruntime.protocol.plan import Plan
+
+from .log import Log
+from .observed_event import ObservedEvent
+from .stderr import say
+
+FORMAT: Final = 1
+WRITERS: Final = 2
+
+
+class TrainedStep(msgspec.Struct, frozen=True):
+    """One line of the log: ``step`` trained ``ranges`` on the state ``base``, which gave ``lineage``."""
+
+    time: float
+    step: Step
+    base: Lineage
+    lineage: Lineage
+    ranges: tuple[SampleRange, ...]
+    format: int = FORMAT
+
+
+class SampleLog:
+    """The part of the record that one leader writes into ``folder``. An error ends it, but not the job."""
+
+    def __init__(self, folder: Path, replica: int) -> None:
+        self._log: Log | None = None
+        try:
+            self._log = Log(str(folder / f"samples-{replica}.jsonl"), "json")
+        except OSError as error:
+            say(f"replica {replica} cannot record which samples it trains: {error}")
+
+    def committed(self, plan: Plan, me: MemberId) -> None:
+        """Record the samples of ``plan``, if ``me`` is one of its writers."""
+        if self._log is not None and me in plan.contributors[:WRITERS]:
+            ranges = sorted(r for owned in plan.ranges for r in owned)
+            more = {
+                "format": FORMAT,
+                "base": plan.base.lineage,
+                "lineage": plan.lineage_after,
+                "ranges": ranges,
+            }
+            rank = (me.replica, me.incarnation, 0)
+            self._log(ObservedEvent(time.time(), "samples", *rank, plan.round, plan.base.step + 1, more))
+
+    def close(self) -> None:
+        if self._log is not None:
+            self._log.close()
+
+
+def samples_of_steps(folder: Path, head: Head, first: Step, last: Step) -> list[SampleRange]:
+    """Return the samples that the steps ``first`` to ``last`` have trained. Raises ConfigError.
+
+    If a rollback has made the job train step ``last`` more than once, the latest time counts, together with
+    the steps that led to it.
+    """
+    steps = {line.lineage: line for line in _lines(folder) if first <= line.step <= last}
+    committed = [commit.lineage for commit in head.chain if commit.step == last]
+    logged = sorted((line for line in steps.values() if line.step == last), key=lambda line: line.time)
+    if not (committed or logged) and last > head.end.step:
+        raise ConfigError(
+            f"step {last} was never trained, so it has no samples: the job is at {head.end.step}"
+        )
+    lineage = committed[0] if committed else logged[-1].lineage if logged else ""
+    ranges: list[SampleRange] = []
+    for step in range(last, first - 1, -1):
+        if lineage not in steps:
+            raise ConfigError(
+                f"{folder} has no record of the samples of step {step}: name the steps after it. "
+                "FTHSDP_LOG_MB limits how far back the record goes"
+            )
+        ranges += steps[lineage].ranges
+        lineage = steps[lineage].base
+    return ranges
+
+
+def _lines(folder: Path) -> Iterator[TrainedStep]:
+    """Yield all whole lines. A writer that was killed may have left part of one."""
+    for path in folder.glob("samples-*.jsonl*"):
+        try:
+            with path.open("rb") as file:
+                for text in file:
+                    with contextlib.suppress(msgspec.DecodeError):
+                        line = msgspec.json.decode(text, type=TrainedStep)
+                        if why := refusal(line.format, FORMAT):
+                            raise ConfigError(f"{path}: {why}")
+                        yield line
+        except OSError as error:
+            raise ConfigError(f"{path} cannot be read: {error.strerror}") from None

@@ -1,0 +1,129 @@
+"""Puts a job's status into words and table rows, which the terminal and the live page both show."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final, NamedTuple
+
+Found = dict[str, Any]  # the result of ``status.status``
+MOST_ROWS: Final = 64  # a larger job shows only the replicas that are not training undisturbed
+NAMED_HOSTS: Final = 3
+OVER: Final = ("ended", "stopped", "dead")
+
+
+class Rows(NamedTuple):
+    """A table of text."""
+
+    title: str
+    columns: list[str]
+    rows: list[list[str]]
+
+
+def duration(seconds: float) -> str:
+    for unit, size in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{max(0.0, seconds):.0f} s"
+
+
+def moment(unix_s: float) -> str:
+    """Return the local time of day, preceded by the date unless that is today."""
+    then = time.localtime(unix_s)
+    return time.strftime("%H:%M:%S" if then[:3] == time.localtime()[:3] else "%Y-%m-%d %H:%M:%S", then)
+
+
+def saved_text(found: Found) -> str:
+    """Say which step is the newest saved one, and how old its checkpoint is."""
+    saved = found.get("saved")
+    if saved is None:
+        return "none"
+    age = "" if saved["age_seconds"] is None else f", {duration(saved['age_seconds'])} ago"
+    return f"step {saved['step']}{age}"
+
+
+def number_text(value: float | None) -> str:
+    return "not a number" if value is None else f"{value:.5g}"
+
+
+def hosts_text(hosts: list[str], count: int) -> str:
+    more = f" and {count - NAMED_HOSTS} more" if count > NAMED_HOSTS else ""
+    return ", ".join(hosts[:NAMED_HOSTS]) + more
+
+
+def alerts(found: Found) -> list[str]:
+    """Return a line for each thing that is wrong now, the most basic first."""
+    lines = [found.get("disk", "")]
+    if "heard" in found:
+        since = f"{moment(found['heard'])}, {duration(time.time() - found['heard'])} ago"
+        if found["status"] == "dead":
+            lines.append(f"the job's store and launcher are gone; the last sign of life was at {since}")
+        elif found["status"] not in OVER:
+            lines.append(f"{found['problem']} This is what it had written by {since}")
+    elif "problem" in found:
+        lines.append(found["problem"])
+    saved = found.get("saved")
+    if found.get("status") in OVER and found["step"] > (0 if saved is None else saved["step"]):
+        lines.append(f"step {found['step']} is not saved; the newest saved step: {saved_text(found)}")
+    if found.get("unsaved"):
+        lines.append(f"the last attempt to save has failed: {found['unsaved']}")
+    lines += [f"a replica cannot read checkpoint {name}" for name in found.get("unreadable", [])]
+    lines += [line for wait in found.get("waits", []) for line in wait.splitlines()]
+    return [line for line in lines if line]
+
+
+def remarks(found: Found) -> list[str]:
+    """Return a line for the latest rollback, and for each order of an operator that is in force."""
+    lines = []
+    if back := found.get("rollback"):
+        lines.append(
+            f"rolled back from step {back['from_step']} to step {back['to_step']} ({back['source']})"
+        )
+    if found.get("stops_after") is not None:
+        lines.append(f"told to stop after step {found['stops_after']}")
+    if found.get("samples_to_skip"):
+        lines.append(f"told to skip samples, of which {found['samples_to_skip']} lie ahead")
+    return lines
+
+
+def replica_rows(found: Found) -> Rows:
+    """Return one row for each replica, or in a large job for those that need attention."""
+    replicas = found["replicas"]
+    title = "Replicas"
+    if len(replicas) > MOST_ROWS:
+        troubled = [replica for replica in replicas if replica["state"] != "up" or replica["cause"]]
+        title = f"{len(troubled)} of {len(replicas)} replicas are not training undisturbed (--json has all)"
+        replicas = troubled[:MOST_ROWS]
+    columns = ["replica", "incarnation", "state", "step", "hosts", "doing", "cause"]
+    return Rows(title, columns, [_replica_row(replica, found["status"]) for replica in replicas])
+
+
+def failure_table(found: Found) -> Rows:
+    """Return one row for each of the latest failures."""
+    rows = [
+        [
+            moment(failure["time"]),
+            "" if failure["culprit"] < 0 else str(failure["culprit"]),
+            failure["cause"],
+            hosts_text(failure["seen_by"], len(failure["seen_by"])),
+        ]
+        for failure in found["failures"]
+    ]
+    return Rows("Latest failures", ["when", "replica", "cause", "seen by"], rows)
+
+
+def _replica_row(replica: Found, job_status: str) -> list[str]:
+    state = "given up" if replica.get("given_up") else replica["state"]
+    if state == "down" and job_status in ("ended", "stopped"):
+        state = job_status
+    doing = replica["phase"]
+    if state == "catching up" and replica["ranges"]:
+        doing = (
+            f"{replica['staged']} of {replica['ranges']} ranges from {', '.join(map(str, replica['donors']))}"
+        )
+    elif state == "catching up":
+        doing = f"{replica['behind']} steps behind"
+    # A replica that trains writes no record, so the step of one that has died since is not known.
+    step = "" if replica["state"] in ("down", "absent") else str(replica["step"])
+    hosts = hosts_text(replica.get("hosts", []), replica.get("host_count", 0))
+    cause = "" if state in OVER else replica["cause"]
+    return [str(replica["replica"]), str(replica["incarnation"]), state, step, hosts, doing, cause]

@@ -1,0 +1,111 @@
+"""Reads and changes an embedded store through its folder, when its server is gone or cannot be reached.
+
+The server keeps the status reports in memory. It also copies them to the file ``pulse`` every few seconds, so
+the file shows what the job last reported, and its age shows whether the server is still alive.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ftruntime.observe import Report
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.store import Cas, View
+
+from .claim import is_claimed
+from .durable import LOG, DurableRegister, register_in
+
+FORMAT: Final = 1
+PULSE: Final = "pulse"
+PULSE_S: Final = 2.0
+SILENT_S: Final = 4 * PULSE_S  # a server that has written nothing for this long counts as gone
+SKEW_S: Final = 60.0  # the most by which the clocks of this host and of the file server are taken to differ
+
+
+class Pulse(msgspec.Struct, frozen=True):
+    """The content of the file ``pulse``: the server's host, and the newest report of each source."""
+
+    host: str = ""
+    reports: tuple[Report, ...] = ()
+    format: int = FORMAT
+
+
+class Remains(NamedTuple):
+    """What a store's folder shows.
+
+    written:  the Unix time at which the server last wrote to the folder
+    served:   whether the server seems to be alive
+    """
+
+    view: View
+    reports: tuple[Report, ...]
+    written: float
+    served: bool
+
+
+def write_pulse(folder: Path, reports: Iterable[Report]) -> None:
+    """Replace the file ``pulse``. A failure is ignored, because the job does not need the file."""
+    fresh = folder / f"{PULSE}.new"
+    with contextlib.suppress(OSError):
+        fresh.write_bytes(msgspec.msgpack.encode(Pulse(socket.gethostname(), tuple(reports))))
+        fresh.replace(folder / PULSE)
+
+
+def remains(folder: Path) -> Remains:
+    """Read the store in ``folder`` without changing it. Raises OSError and DamagedLog."""
+    log = (folder / LOG).stat()
+    view = _view(folder, log.st_size, log.st_mtime_ns)
+    return Remains(view, _pulse(folder).reports, _written(folder), is_served(folder))
+
+
+def is_served(folder: Path) -> bool:
+    """Whether the server seems to be alive. Some cluster file systems show its lock only on its own host, so
+    on other hosts a recent write counts too. Raises OSError."""
+    remote = _pulse(folder).host != socket.gethostname()
+    return is_claimed(folder) or (remote and time.time() - _written(folder) < SILENT_S)
+
+
+def change_head(folder: Path, change: Callable[[Head | None], Head]) -> Head:
+    """Replace the head of a store whose server is gone with ``change(head)``, and return the new head.
+
+    Raises OSError if the server is alive, DamagedLog, and whatever ``change`` raises.
+    """
+    written = _written(folder)
+    if _pulse(folder).host != socket.gethostname() and time.time() - written < SKEW_S:
+        time.sleep(SILENT_S)
+        if _written(folder) != written:
+            raise OSError(f"{folder} is being served by another host: give the order there")
+    with contextlib.closing(DurableRegister(folder)) as store:
+        head = store.register.head
+        changed = change(head)
+        assert head is not None, "``change`` refuses an empty store"
+        store.execute(Cas(*head.order, changed), 0.0)
+        store.commit()
+    return changed
+
+
+def _pulse(folder: Path) -> Pulse:
+    """Return the content of ``pulse``, or an empty one if this release cannot read it."""
+    try:
+        pulse = msgspec.msgpack.decode((folder / PULSE).read_bytes(), type=Pulse)
+    except (OSError, msgspec.MsgspecError):
+        return Pulse()
+    return pulse if pulse.format <= FORMAT else Pulse()
+
+
+def _written(folder: Path) -> float:
+    return max(file.stat().st_mtime for file in (folder / LOG, folder / PULSE) if file.exists())
+
+
+@lru_cache(maxsize=1)
+def _view(folder: Path, size: int, modified_ns: int) -> View:
+    """Replay the log. ``size`` and ``modified_ns`` are the key of the cache, which serves ``--watch``."""
+    return register_in(folder).view()
