@@ -1,9 +1,8 @@
-"""Failures that really happened, as interruptions of a job: read from a file, spread over the job's hosts,
-and scaled to its size.
+"""Replays a failure log on a job: its failures are spread over the job's hosts and scaled to the job's size.
 
-Hosts keep what they did: one that failed again and again in the record does so in the job, and neighbours
-stay neighbours. A job larger than the cluster of the record suffers several copies of it at once, each on
-hosts of its own; for a smaller one the same failures come more slowly.
+A host that failed again and again in the log does so in the job, and neighbours stay neighbours. A job that
+is larger than the logged cluster suffers several copies of the log at once, each on hosts of its own. For a
+smaller job the same failures come more slowly.
 """
 
 from __future__ import annotations
@@ -16,19 +15,31 @@ from pathlib import Path
 from random import Random
 
 from .cause_names import cause_of
-from .causes import strike
+from .causes import uniform
 from .errors import ScheduleError
 from .records.read import Event, Found, read_record
-from .shape import RANKS_PER_HOST, JobShape
-from .vocabulary import AnyFault, Crash
+from .shape import RANKS_PER_HOST, Host, JobShape, host_of
+from .vocabulary import AnyFault, Crash, GpuBroken, Hang, LauncherDelay, LinkFlap
 
-__all__ = ["Event", "Found", "gap_seconds", "read_events", "read_record", "replayed"]
+__all__ = [
+    "Event",
+    "Found",
+    "gap_seconds",
+    "period_seconds",
+    "placed",
+    "read_events",
+    "read_record",
+    "replayed",
+]
 
 MOST_COPIES = 1024
+OF_ONE_GPU = ("HBM3 memory", "PCIe device", "faulty GPU compute")
+BOOT_SECONDS = (150, 260)  # as for the cause "reboot" of the published table
+FLAP_SECONDS = (0.5, 30)
 
 
 def read_events(path: Path) -> tuple[Event, ...]:
-    """The failures of a file, in order of time.
+    """Return the failures of a log in order of time.
 
     Raises ScheduleError, whose message begins with the path and the line, for anything wrong with it.
     """
@@ -36,42 +47,68 @@ def read_events(path: Path) -> tuple[Event, ...]:
 
 
 def gap_seconds(events: Sequence[Event]) -> float:
-    """Between two failures on average. Raises ScheduleError for a record from which it cannot be told."""
+    """Return the mean time between failures. Raises ScheduleError if the log is too short to tell."""
     span = events[-1].seconds
     if len(events) < 2 or not span:
         raise ScheduleError("a record needs two failures at different times, or it says nothing of how often")
     return span / (len(events) - 1)
 
 
-def replayed(
-    events: Sequence[Event], shape: JobShape, *, seed: int, begin: float = 0.0, scale: float = 1.0
-) -> Iterator[tuple[AnyFault, ...]]:
-    """The record as interruptions of a job, from ``begin`` seconds on, and again from its start for ever.
+def period_seconds(events: Sequence[Event], scale: float) -> float:
+    """Return how long the whole log lasts for a job of ``scale`` times the logged cluster's size."""
+    return (events[-1].seconds + gap_seconds(events)) * _copies(scale) / scale
 
-    scale: how many times as large as the cluster of the record the job is
-    A cause of the published table does what it does there; any other ends its host's processes.
-    """
+
+def _copies(scale: float) -> int:
+    return min(MOST_COPIES, max(1, round(scale)))
+
+
+def placed(
+    events: Sequence[Event], replicas: int, hosts_per_replica: int, *, seed: int, begin: float, scale: float
+) -> Iterator[tuple[float, Host, Event]]:
+    """Yield each failure with its seconds since ``begin`` and the job's host that it strikes, for ever."""
     rng = Random(f"faultinject/recorded/{seed}")
-    copies = min(MOST_COPIES, max(1, round(scale)))
-    slower = copies / scale
-    period = (events[-1].seconds + gap_seconds(events)) * slower
-    hosts = shape.replicas * shape.hosts_per_replica
+    copies = _copies(scale)
+    period = period_seconds(events, scale)
+    hosts = replicas * hosts_per_replica
     recorded = max(event.host for event in events) + 1
-    block = hosts / copies
-    turns = (
-        _turns(events, slower, period, begin + (period * rng.random() if copy else 0.0), copy)
-        for copy in range(copies)
-    )
+    begins = [begin + (period * rng.random() if copy else 0.0) for copy in range(copies)]
     places = [rng.random() for _ in range(copies)]
+    turns = (_turns(events, copies / scale, period, begins[copy], copy) for copy in range(copies))
     for at, copy, event in heapq.merge(*turns):
-        host = int(block * (copy + (event.host + places[copy]) / recorded)) % hosts
-        yield _struck(event.cause, divmod(host, shape.hosts_per_replica), shape, rng, at)
+        host = int(hosts / copies * (copy + (event.host + places[copy]) / recorded)) % hosts
+        yield at, divmod(host, hosts_per_replica), event
+
+
+def replayed(
+    events: Sequence[Event],
+    shape: JobShape,
+    *,
+    seed: int,
+    begin: float = 0.0,
+    scale: float = 1.0,
+    gpus_per_host: int = RANKS_PER_HOST,
+    repair_seconds: float | None = None,
+) -> Iterator[tuple[AnyFault, ...]]:
+    """Yield the log's failures as interruptions of a job, from ``begin`` seconds on and for ever.
+
+    scale:           the size of the job, as a multiple of the size of the logged cluster
+    repair_seconds:  if given, GPUs stay broken for their recorded repair time, or else for this long
+    """
+    rng = Random(f"faultinject/recorded/effects/{seed}")
+    hosts = -(-shape.ranks_per_replica // gpus_per_host)
+    for at, (replica, host), event in placed(
+        events, shape.replicas, hosts, seed=seed, begin=begin, scale=scale
+    ):
+        gpus = range(shape.ranks_per_replica)[host * gpus_per_host : (host + 1) * gpus_per_host]
+        out_seconds = 0.0 if repair_seconds is None else event.out_seconds(repair_seconds)
+        yield _faults(event, at, replica, gpus, out_seconds, rng)
 
 
 def _turns(
     events: Sequence[Event], slower: float, period: float, begin: float, copy: int
 ) -> Iterator[tuple[float, int, Event]]:
-    """(seconds from ``begin``, copy, event) of one copy of the record, for ever."""
+    """Yield (seconds since ``begin``, copy, event) for one copy of the log, for ever."""
     turn = math.floor(begin / period)
     first = bisect_left(events, (begin - turn * period) / slower, key=lambda event: event.seconds)
     while True:
@@ -79,15 +116,26 @@ def _turns(
             at = round(turn * period + events[number].seconds * slower - begin, 3)
             if at >= 0:
                 yield at, copy, events[number]
-        turn, first = turn + 1, 0
+        turn += 1
+        first = 0
 
 
-def _struck(
-    cause: str, host: tuple[int, int], shape: JobShape, rng: Random, at: float
+def _faults(
+    event: Event, at: float, replica: int, gpus: range, out_seconds: float, rng: Random
 ) -> tuple[AnyFault, ...]:
-    known = cause_of(cause)
-    if known is None:
-        return (Crash(host=host, at=at, cause=cause),)
-    first = host[1] * RANKS_PER_HOST
-    position = rng.randrange(first, min(first + RANKS_PER_HOST, shape.ranks_per_replica))
-    return strike(known, rng, (host[0], position), at)
+    known = cause_of(event.cause)
+    cause = known.name if known else event.cause
+    rank = (replica, rng.choice(gpus))
+    if out_seconds:
+        broken = (rank[1],) if cause in OF_ONE_GPU else tuple(gpus)
+        return (GpuBroken(rank=rank, gpus=broken, duration=out_seconds, at=at, cause=cause),)
+    if event.effect == "flap":
+        return (LinkFlap(rank=rank, duration=uniform(rng, *FLAP_SECONDS), at=at, cause=cause),)
+    if event.effect in ("hang", "hang and repair"):
+        return (Hang(rank=rank, variant="joins_and_stalls", at=at, cause=cause),)
+    if event.effect == "restart" or cause in OF_ONE_GPU:
+        return (Crash(rank=rank, at=at, cause=cause),)
+    crash = Crash(host=host_of(rank), at=at, cause=cause)
+    if event.effect == "reboot":
+        return (LauncherDelay(replica=replica, seconds=uniform(rng, *BOOT_SECONDS), at=at), crash)
+    return (crash,)

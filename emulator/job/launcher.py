@@ -139,7 +139,7 @@ class Launcher:
         backoff = self.supervisor.next_rest_s(replica, now, self._warm_up[replica])
         self._warm_up[replica] = restart.first_step.seconds
         wait = restart.allocation.seconds + restart.communicator_init.seconds
-        wait += self._delay[replica] + backoff
+        wait += self._delay[replica] + (backoff if settings.restart_backoff else 0.0)
         self._delay[replica] = 0.0
         self._hub.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))
 

@@ -6,10 +6,16 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import msgspec
+
+from ..errors import ScheduleError
+from .rows import Row
+
 COMMAND = "kubectl get events -A -o json"
-# Reasons that take a node or its processes away. Those of node-problem-detector name the cause themselves.
+# The reasons that take a node or its processes away, and the causes that they are read as. A reason that
+# does not say what is wrong with the node stays an unknown cause.
 REASONS = {
-    "NodeNotReady": "kernel",
+    "NodeNotReady": "NodeNotReady",
     "NodeNotSchedulable": "host maintenance",
     "Rebooted": "reboot",
     "Shutdown": "host maintenance",
@@ -19,17 +25,37 @@ REASONS = {
     "KernelOops": "kernel",
     "KernelDeadlock": "kernel",
     "TaskHung": "kernel",
-    "DockerHung": "kernel",
-    "ContainerdUnhealthy": "kernel",
-    "KubeletUnhealthy": "kernel",
+    "DockerHung": "DockerHung",
+    "ContainerdUnhealthy": "ContainerdUnhealthy",
+    "KubeletUnhealthy": "KubeletUnhealthy",
     "XidError": "faulty GPU compute",
     "GPUUnhealthy": "faulty GPU compute",
     "NodeShutdown": "host maintenance",
 }
-_AGE = re.compile(r"(\d+)([smhdy])")
+_AGE = re.compile(r"(\d{1,9})([smhdy])")
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "y": 365 * 86_400}
 
-RawEvent = tuple[int, str, str, str]  # (line, time, host, cause)
+
+class _Object(msgspec.Struct):
+    kind: str = ""
+    name: str = ""
+    host: str = ""
+
+
+class _Event(msgspec.Struct, rename="camel"):
+    """The fields of an event that are read, in both versions of the API."""
+
+    reason: str | None = None
+    involved_object: _Object | None = None
+    regarding: _Object | None = None
+    source: _Object | None = None
+    deprecated_source: _Object | None = None
+    message: str | None = None
+    note: str | None = None
+    first_timestamp: str | None = None
+    deprecated_first_timestamp: str | None = None
+    event_time: str | None = None
+    last_timestamp: str | None = None
 
 
 def is_event(value: Any) -> bool:
@@ -39,23 +65,20 @@ def is_event(value: Any) -> bool:
     )
 
 
-def from_json(events: Sequence[dict[str, Any]]) -> Iterator[RawEvent]:
-    """Failures of nodes; of other events the cause is empty."""
-    for number, event in enumerate(events, 1):
-        about = event.get("involvedObject") or event.get("regarding") or {}
-        source = event.get("source") or event.get("deprecatedSource") or {}
-        host = about.get("name", "") if about.get("kind") == "Node" else source.get("host", "")
-        when = next((event[name] for name in _TIMES if event.get(name)), "")
-        yield (
-            number,
-            str(when),
-            str(host),
-            _cause(event.get("reason", ""), host, event.get("message") or event.get("note")),
-        )
-
-
-# The first time that an event was seen is when the node failed; it is repeated while the node is away.
-_TIMES = ("firstTimestamp", "deprecatedFirstTimestamp", "eventTime", "lastTimestamp")
+def from_json(events: Sequence[Any]) -> Iterator[Row]:
+    """Return a row for each event; only failures of nodes have a cause. Raises ScheduleError."""
+    try:
+        checked = msgspec.convert(events, list[_Event])
+    except msgspec.ValidationError as error:
+        raise ScheduleError(f"its events are not those of Kubernetes ({error}); run {COMMAND}") from None
+    for number, event in enumerate(checked, 1):
+        about = event.involved_object or event.regarding or _Object()
+        source = event.source or event.deprecated_source or _Object()
+        host = about.name if about.kind == "Node" else source.host
+        # An event is repeated while the node is away, so its first time is when the node failed.
+        first = event.first_timestamp or event.deprecated_first_timestamp
+        when = first or event.event_time or event.last_timestamp or ""
+        yield Row(number, when, host, _cause(event.reason or "", host, event.message or event.note))
 
 
 def _cause(reason: str, host: str, message: object = "") -> str:
@@ -64,9 +87,8 @@ def _cause(reason: str, host: str, message: object = "") -> str:
     return f"{reason}: {message}" if reason in ("XidError", "GPUUnhealthy") and message else REASONS[reason]
 
 
-def table_rows(text: str) -> list[RawEvent] | None:
-    """The same of the table that kubectl prints, whose ages become times before its end; None for any other
-    text."""
+def table_rows(text: str) -> list[Row] | None:
+    """Read the table that kubectl prints, whose ages become negative times. Return None for other text."""
     lines = text.splitlines()
     head = next(
         (n for n, line in enumerate(lines[:5]) if re.search(r"\bLAST SEEN\b.*\bREASON\b.*\bOBJECT\b", line)),
@@ -75,6 +97,8 @@ def table_rows(text: str) -> list[RawEvent] | None:
     if head is None:
         return None
     starts = {match[0].strip(): match.start() for match in re.finditer(r"\S+(?: \S+)*", lines[head])}
+    if not {"LAST SEEN", "REASON", "OBJECT"} <= starts.keys():
+        return None
     edges = [*sorted(starts.values()), None]
     spans = {name: (at, edges[edges.index(at) + 1]) for name, at in starts.items()}
     found = []
@@ -84,6 +108,6 @@ def table_rows(text: str) -> list[RawEvent] | None:
         seconds = sum(int(count) * _SECONDS[unit] for count, unit in _AGE.findall(age.partition("(")[0]))
         if line.strip():
             found.append(
-                (number, str(-seconds), host, _cause(reason, host if kind.lower() == "node" else ""))
+                Row(number, str(-seconds), host, _cause(reason, host if kind.lower() == "node" else ""))
             )
     return found

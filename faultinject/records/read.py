@@ -1,63 +1,74 @@
-"""A file of recorded failures, in whichever form: what it says, and what was left out of it."""
+"""Reads a failure log of any supported format, and records how each row was understood."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import islice
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from ..cause_names import cause_of
-from ..errors import ScheduleError
-from . import kubernetes, slurm
-from .table import Table, find_table, objects, plain, table_of, text_of
-from .times import read_times
+from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_cause
+from ..errors import ScheduleError, shown
+from . import kernel_log, kubernetes, slurm
+from .columns import find_columns, header_names, rows_of
+from .repairs import Failure, Paired, paired
+from .rows import Hints, Row, RowFilter, listed, printable
+from .table import Table, find_table, likely_header, objects, table_of, text_of
+from .times import read_duration, read_times
 
 MOST_EVENTS = 1_000_000
 # Rows of a host that follow each other sooner are one failure: its GPUs, or the same error again and again.
 SAME_FAILURE_SECONDS = 600.0
-MOST_UNKNOWN = 20  # causes that are told by name
-_TIME = (
-    "time",
-    "timestamp",
-    "datetime",
-    "date time",
-    "failure time",
-    "event time",
-    "start time",
-    "start",
-    "date",
-)
-_HOST = ("host", "hostname", "host name", "node", "node name", "nodename", "server", "machine", "instance")
-_CAUSE = ("cause", "reason", "root cause", "failure", "failure type", "error", "error type", "category",
-          "fault", "component", "type", "event", "description", "message")  # fmt: skip
-_NO_HOST = ("-", "?", "n/a", "na", "#n/a", "nan", "none", "null", "unknown")
-_COLUMNS = ("time", "host", "cause")
+MOST_CAUSES = 200  # The rarest causes beyond this number are only counted.
+NO_HINTS = Hints()
+_DMESG = re.compile(r"\s*\[(?: *\d+\.\d+\] |[A-Z][a-z]{2} )")  # It begins with "[", as JSON does.
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
-    """``seconds`` since the first one; ``host`` by number, from 0, in the order of their names."""
+    """One failure, ``seconds`` after the first. Hosts are numbered from 0 in the order of their names.
+
+    repair_seconds:  for how long the host was out, or None if the log does not say
+    """
 
     seconds: float
     host: int
     cause: str
+    effect: Effect = "repair"
+    repair_seconds: float | None = None
+
+    def out_seconds(self, usual_repair_seconds: float) -> float:
+        """Return for how long the host cannot be used: as recorded, or else as its effect implies."""
+        if self.repair_seconds is not None and self.effect != "flap":
+            return self.repair_seconds
+        return usual_repair_seconds if self.effect in NEED_REPAIR else 0.0
+
+
+class CauseCount(msgspec.Struct, frozen=True):
+    """How one cause of the log was read, and how many rows have it."""
+
+    cause: str
+    rows: int
+    effect: Effect
+    basis: str
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What a file was read as.
+    """How a log was read.
 
-    kind:      of the file: "table", "sacct", "Kubernetes events"
-    rows:      below the names of the columns; those that are no failure, have no time, or repeat one that was
-               told of the same host, are ``others``, ``undated`` and ``repeated``
-    first:     date of the first failure; nothing where times are none of a calendar
-    days:      from the first failure to the last
-    hosts:     that failed; ``hostless``: failures whose host is not named, each counted as a host
-    unknown:   causes that no row of the cause table is for, with their number
+    kind:      the format: "table", "sacct", "Kubernetes events" or "kernel log"
+    columns:   for a table, the columns that were used in each role
+    rows:      all rows below the header. Each is one of ``failures``, ``filtered`` out by the user, one of
+               ``others`` that are no failure, ``undated``, one of ``ends`` of a failure, or ``repeated``
+    first:     the date of the first failure, if the times are dates
+    days:      the time from the first failure to the last
+    hosts:     the number of hosts that failed; each of the ``hostless`` failures counts as another host
+    causes:    the most frequent causes; ``unknown`` has those among them that no rule knows
     """
 
     kind: str
@@ -71,149 +82,213 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     hosts: int = 0
     hostless: int = 0
     unknown: dict[str, int] = {}
+    filtered: int = 0
+    ends: int = 0
+    columns: dict[str, list[str]] = {}
+    causes: list[CauseCount] = []
 
 
-Row = tuple[int, str, str, str]  # (line, time, host, cause): no cause where it is no failure
+class _Log(NamedTuple):
+    kind: str
+    rows: list[Row]
+    columns: dict[str, list[str]]
 
 
-def read_record(path: Path, times: str = "") -> tuple[tuple[Event, ...], Found]:
-    """The failures of a file in order of time, and how it was read.
+def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[tuple[Event, ...], Found]:
+    """Return the failures of a log in order of time, and how it was read.
 
-    times: what a person says of its times, one of ``times.SAYS``; nothing: it shows
-    Raises ScheduleError, whose message begins with the path and the line, for anything wrong with it.
+    times:  the unit or order of its times, one of ``times.SAYS``; empty if it is to be detected
+    Raises ScheduleError, whose message begins with the path and the line, for anything wrong with the log.
     """
     text = text_of(path)
+    row_filter = RowFilter(hints)
     try:
-        kind, rows, name = _rows(text)
-        rows = list(rows)
-        failures = [row for row in rows if row[3]]
-        seconds = read_times([(line, time) for line, time, _, _ in failures], times, name)
+        log = _parse(text, hints, row_filter)
+        rows = [row for row in log.rows if row.cause]
+        dated = _dated(rows, times, log)
+        pairs = _paired(dated, hints)
     except ScheduleError as error:
         joint = ", " if str(error).startswith("line") else ": "
         raise ScheduleError(f"{path}{joint}{error}") from None
-    dated = [(at, row[2], row[3]) for at, row in zip(seconds, failures, strict=True) if at is not None]
-    if not dated:
-        raise ScheduleError(f"{path} has no failure in it; there must be one")
-    kept = _once(sorted(dated))
+    counts = Counter(failure.cause for failure in pairs.failures)
+    readings = {cause: read_cause(cause, hints.causes) for cause in counts}
+    struck = [replace(f, effect=e) for f in pairs.failures if (e := readings[f.cause].effect) != "ignore"]
+    kept = _without_repeats(struck)
+    if not kept:
+        remedy = "check failures.trace_keep and trace_drop" if row_filter.removed else "there must be one"
+        raise ScheduleError(f"{path} has no failure in it; {remedy}")
     if len(kept) > MOST_EVENTS:
-        raise ScheduleError(
-            f"{path} has {len(kept):,} failures, and {MOST_EVENTS:,} can be used; keep the newest"
-        )
+        raise ScheduleError(f"{path} has {len(kept):,} failures, and {MOST_EVENTS:,} can be used; keep fewer")
     events = _numbered(kept)
+    causes = _cause_counts(counts, readings)
     return events, Found(
-        kind=kind,
-        rows=len(rows),
+        kind=log.kind,
+        rows=len(log.rows) + row_filter.removed,
         failures=len(events),
-        others=len(rows) - len(failures),
-        undated=len(failures) - len(dated),
-        repeated=len(dated) - len(kept),
-        first=_date(kept[0][0]),
+        others=len(log.rows) - len(rows) + len(pairs.failures) - len(struck),
+        undated=len(rows) - len(dated),
+        repeated=len(struck) - len(kept),
+        first=_date(kept[0].seconds),
         days=events[-1].seconds / 86_400,
         hosts=len({event.host for event in events}),
-        hostless=sum(not host for _, host, _ in kept),
-        unknown=_unknown(events),
+        hostless=sum(not failure.host for failure in kept),
+        unknown={each.cause: each.rows for each in causes if each.basis == UNKNOWN},
+        filtered=row_filter.removed,
+        ends=pairs.ends,
+        columns=_used_columns(log, pairs),
+        causes=causes,
     )
 
 
-def _rows(text: str) -> tuple[str, Iterable[Row], str]:
-    """(kind of the file, its rows, name of the column with times). Raises ScheduleError."""
-    found = objects(text)
+def _parse(text: str, hints: Hints, row_filter: RowFilter) -> _Log:
+    """Recognise the format, and return the rows that pass the filter. Raises ScheduleError."""
+    found = None if _DMESG.match(text) else objects(text)
     if found is not None:
-        return _from_objects(found)
-    table = find_table(text, (frozenset(_TIME), frozenset(_HOST), frozenset(_CAUSE)))
-    if table is not None:
-        return _from_table(table)
-    table = find_table(text, slurm.TABLE)
-    if table is not None:
-        return "sacct", slurm.from_table(table.names, table.rows), ""
-    events = kubernetes.table_rows(text)
-    if events is not None:
-        return "Kubernetes events", events, "seconds"
-    raise ScheduleError(_what_is_missing(text))
+        return _from_objects(found, hints, row_filter)
+    if table := find_table(text, header_names(hints.columns)):
+        return _from_table(table, hints, row_filter)
+    if table := find_table(text, slurm.TABLE):
+        return _Log("sacct", list(slurm.from_table(table.names, row_filter.table(table).rows)), {})
+    if (events := kubernetes.table_rows(text)) is not None:
+        return _Log("Kubernetes events", row_filter.rows(events), {"time": ["LAST SEEN (seconds)"]})
+    if kernel_log.is_kernel_log(text):
+        return _Log("kernel log", row_filter.rows(kernel_log.rows_of(text)), {})
+    names, line = likely_header(text)
+    if any(word in slurm.STATES for name in names for word in name.split()):
+        raise ScheduleError(f"sacct printed no names of columns; run {slurm.COMMAND}")
+    if _DMESG.match(text) or " kernel: " in text[:10_000]:
+        raise ScheduleError("this kernel log has no Xid line; name one that has")
+    find_columns(names, line, hints.columns)  # This raises the error that lists the columns.
+    raise ScheduleError(f"line {line}: no table was found; separate its cells by commas, semicolons or tabs")
 
 
-def _from_objects(found: list[Any]) -> tuple[str, Iterable[Row], str]:
-    first = found[0] if found else None
-    if isinstance(first, dict) and isinstance(first.get("jobs"), list):
-        return "sacct", slurm.from_json(first["jobs"]), ""
-    if isinstance(first, dict) and isinstance(first.get("items"), list):
-        found = first["items"]
+def _from_objects(found: list[Any], hints: Hints, row_filter: RowFilter) -> _Log:
+    first = found[0] if found and isinstance(found[0], dict) else {}
+    if isinstance(first.get("jobs"), list):
+        return _Log("sacct", row_filter.rows(list(slurm.from_json(_inside(found, "jobs")))), {})
+    lists = [key for key, value in first.items() if isinstance(value, list)]
+    if "items" in lists or (len(found) == 1 and len(lists) == 1):
+        found = _inside(found, "items" if "items" in lists else lists[0])
     if found and all(map(kubernetes.is_event, found)):
-        return "Kubernetes events", kubernetes.from_json(found), ""
+        return _Log("Kubernetes events", row_filter.rows(list(kubernetes.from_json(found))), {})
     if found and all(isinstance(each, dict) for each in found):
-        return _from_table(table_of(found))
+        return _from_table(table_of(found), hints, row_filter)
     raise ScheduleError("no failures in this JSON; save a list of objects with time, host and cause")
 
 
-def _from_table(table: Table) -> tuple[str, Iterable[Row], str]:
-    names = [plain(name) for name in table.names]
-    places = [next((names.index(n) for n in known if n in names), -1) for known in (_TIME, _HOST, _CAUSE)]
-    for place, name in zip(places, _COLUMNS, strict=True):
-        if place < 0:
-            raise ScheduleError(f"line {table.line}: no column {name}; write {', '.join(_COLUMNS)}")
-    time, host, cause = places
-    day = names.index("date") if "date" in names and names[time] == "time" else -1
-
-    def rows() -> Iterable[Row]:
-        for line, cells in table.rows:
-            cells = [*cells, *[""] * (len(names) - len(cells))]
-            when = f"{cells[day].strip()} {cells[time].strip()}" if day >= 0 else cells[time].strip()
-            yield line, when.strip(), _host(cells[host]), cells[cause].strip() or "not named"
-
-    return "table", rows(), table.names[time]
+def _inside(documents: list[Any], key: str) -> list[Any]:
+    """Join the lists under ``key``: a log that is collected regularly has one document on each line."""
+    if not all(isinstance(each, dict) and isinstance(each.get(key), list) for each in documents):
+        raise ScheduleError(f"only some of its JSON objects have a list {shown(key)}; keep those")
+    return [item for each in documents for item in each[key]]
 
 
-def _host(cell: str) -> str:
-    return "" if cell.strip().lower() in _NO_HOST else cell.strip()
+def _from_table(table: Table, hints: Hints, row_filter: RowFilter) -> _Log:
+    places = find_columns(table.names, table.line, hints.columns)
+    columns = {role: [printable(table.names[place]) for place in found] for role, found in places.items()}
+    return _Log("table", rows_of(row_filter.table(table), places), columns)
 
 
-def _what_is_missing(text: str) -> str:
-    """The message for a text in which no table was found."""
-    lines = [line for line in islice(text.splitlines(), 1000) if line.strip()]
-    if any(re.search(rf"\b({'|'.join(map(re.escape, slurm.STATES))})\b", line) for line in lines[:50]):
-        return f"sacct printed no names of columns; run {slurm.COMMAND}"
-    names = [plain(name) for name in re.split(r"[,;\t|]", lines[0])] if lines else []
-    known = zip(_COLUMNS, (_TIME, _HOST, _CAUSE), strict=True)
-    missing = next((name for name, words in known if not set(words) & set(names)), "time")
-    return f"line 1: no column {missing}; write {', '.join(_COLUMNS)}"
+def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[Failure]:
+    """Read the times of the rows, and sort those that have one. Starts and ends share a unit and an order."""
+    ended = [row for row in rows if row.end]
+    cells = [*((row.line, row.time) for row in rows), *((row.line, row.end) for row in ended)]
+    seconds = read_times(cells, times, " ".join(log.columns.get("time", ["time"])))
+    ends = iter(seconds[len(rows) :])
+    repair_column = " ".join(log.columns.get("repair", []))
+    failures = []
+    for row, start in zip(rows, seconds, strict=False):
+        end = next(ends) if row.end else None
+        if start is None:
+            continue
+        if end is not None and end < start - 3600:  # A change to winter time may put it an hour earlier.
+            what = f"the end {shown(row.end)} is before the start {shown(row.time)}"
+            raise ScheduleError(f"line {row.line}: {what}; correct it, or failures.trace_columns")
+        repair = (
+            read_duration((row.line, row.repair), repair_column) if end is None else max(0.0, end - start)
+        )
+        failures.append(Failure(start, printable(row.host), printable(row.cause), row.states, repair))
+    return sorted(failures, key=lambda failure: (failure.seconds, failure.host, failure.cause))
 
 
-def _once(rows: Sequence[tuple[float, str, str]]) -> list[tuple[float, str, str]]:
-    """Without rows that repeat a failure of the same host."""
-    last: dict[str, float] = {}
-    kept = []
-    for row in rows:
-        before = last.get(row[1])
-        last[row[1]] = row[0]
-        if before is None or not row[1] or row[0] - before >= SAME_FAILURE_SECONDS:
+def _paired(rows: list[Failure], hints: Hints) -> Paired:
+    """Rows that carry their own end or repair time are whole failures, and are not paired."""
+    if not rows or (not hints.ends and hints.columns.state == ()):
+        return Paired(rows)
+    if not hints.ends and any(row.repair_seconds is not None for row in rows):
+        return Paired(rows)
+    found = paired(rows, listed(hints.ends))
+    if hints.ends and not found.ends:
+        remedy = "name the column that has it in failures.trace_columns.state"
+        raise ScheduleError(f"no row has the state {shown(hints.ends)} of failures.trace_ends; {remedy}")
+    return found
+
+
+def _without_repeats(failures: Sequence[Failure]) -> list[Failure]:
+    """Merge the rows that repeat a failure of the same host; the worst effect among them counts.
+
+    A host that is out for repair may repeat its error for hours. A row with a repair time of its own is
+    another failure, unless it is an exact copy.
+    """
+    severity = list(EFFECTS).index
+    newest: dict[
+        str, tuple[int, float]
+    ] = {}  # For each host: the index in ``kept``, and its last row's time.
+    kept: list[Failure] = []
+    for row in failures:
+        index, last_seconds = newest.get(row.host, (-1, 0.0))
+        before = kept[index] if index >= 0 and row.host else None
+        if before is None:
+            repeats = False
+        elif row.repair_seconds is not None:
+            repeats = row == before
+        else:
+            since = last_seconds if before.effect in NEED_REPAIR else before.seconds
+            repeats = row.seconds - since < SAME_FAILURE_SECONDS
+        if not repeats:
+            index = len(kept)
             kept.append(row)
+        elif severity(row.effect) > severity(kept[index].effect):
+            kept[index] = replace(kept[index], cause=row.cause, effect=row.effect)
+        newest[row.host] = (index, row.seconds)
     return kept
 
 
-def _numbered(rows: Sequence[tuple[float, str, str]]) -> tuple[Event, ...]:
-    """A failure whose host is not named gets a host of its own, anywhere among the others."""
-    named, rng = sorted({host for _, host, _ in rows if host}, key=_natural), Random(0)
+def _numbered(failures: Sequence[Failure]) -> tuple[Event, ...]:
+    """Number the hosts. A failure without a named host gets one of its own, anywhere among the others."""
+    named = sorted({failure.host for failure in failures if failure.host}, key=_natural)
+    rng = Random(0)
     spread = {host: number / len(named) for number, host in enumerate(named)}
-    places = [spread[host] if host else rng.random() for _, host, _ in rows]
-    numbers, begin = {place: number for number, place in enumerate(sorted(set(places)))}, rows[0][0]
+    places = [spread[failure.host] if failure.host else rng.random() for failure in failures]
+    numbers = {place: number for number, place in enumerate(sorted(set(places)))}
+    begin = failures[0].seconds
     return tuple(
-        Event(round(seconds - begin, 3), numbers[place], cause)
-        for (seconds, _, cause), place in zip(rows, places, strict=True)
+        Event(round(each.seconds - begin, 3), numbers[place], each.cause, each.effect, each.repair_seconds)
+        for each, place in zip(failures, places, strict=True)
     )
 
 
 def _natural(name: str) -> list[tuple[int, str]]:
-    """So that node9 stands before node10."""
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
+    """Return a sort key with which node9 stands before node10."""
+    return [
+        *((int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)),
+        (-2, name),
+    ]
 
 
 def _date(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d}" if 1e8 < seconds < 1e11 else ""
 
 
-def _unknown(events: Sequence[Event]) -> dict[str, int]:
-    counts: dict[str, int] = {}
-    for event in events:
-        if cause_of(event.cause) is None:
-            counts[event.cause] = counts.get(event.cause, 0) + 1
-    return dict(sorted(counts.items(), key=lambda pair: -pair[1])[:MOST_UNKNOWN])
+def _cause_counts(counts: Counter[str], readings: dict[str, Reading]) -> list[CauseCount]:
+    return [CauseCount(cause, rows, *readings[cause]) for cause, rows in counts.most_common(MOST_CAUSES)]
+
+
+def _used_columns(log: _Log, pairs: Paired) -> dict[str, list[str]]:
+    """Of the columns that might have marked the ends, keep only the one that did."""
+    if log.kind != "table":
+        return {}
+    state = (
+        [*log.columns["state"], *log.columns["cause"]][pairs.state : pairs.state + 1] if pairs.ends else []
+    )
+    return {role: names for role, names in (log.columns | {"state": state}).items() if names}

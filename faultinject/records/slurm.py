@@ -6,16 +6,20 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import msgspec
+
 from ..errors import ScheduleError
+from .rows import Row
 
 COMMAND = "sacct -a -D -X -P -S 2026-01-01 -o JobID,State,End,FailedNode,NodeList"
-# Ends of a Slurm job that interrupt training, as causes of the published table.
+# The final states that interrupt training, and the causes that they are read as. Slurm does not say why a
+# node or a job failed, so those states stay unknown causes.
 STATES = {
-    "NODE_FAIL": "kernel",
-    "BOOT_FAIL": "reboot",
-    "FAILED": "software",
-    "OUT_OF_MEMORY": "software",
-    "OUT_OF_ME+": "software",  # as a column of ten characters shows it
+    "NODE_FAIL": "NODE_FAIL",
+    "BOOT_FAIL": "BOOT_FAIL",
+    "FAILED": "FAILED",
+    "OUT_OF_MEMORY": "OUT_OF_MEMORY",
+    "OUT_OF_ME+": "OUT_OF_MEMORY",  # as a column of ten characters shows it
 }
 TABLE = (
     frozenset(("state",)),
@@ -24,11 +28,26 @@ TABLE = (
 _ONE_HOST = re.compile(r"([^\[,+]+)(?:\[(\d+)\])?")  # "+" ends a list that was cut off
 _NO_NODE = frozenset(("", "none", "none assigned", "unknown"))
 
-RawEvent = tuple[int, str, str, str]  # (line, time, host, cause)
+
+class _Times(msgspec.Struct):
+    end: int | str | dict[str, Any] | None = None
 
 
-def from_table(names: Sequence[str], rows: Iterator[tuple[int, Sequence[str]]]) -> Iterator[RawEvent]:
-    """Failures in what sacct printed; of other rows the cause is empty. Raises ScheduleError."""
+class _State(msgspec.Struct):
+    current: str | list[str] = ""
+
+
+class _Job(msgspec.Struct):
+    """The fields of ``sacct --json`` that are read. Their types differ between versions of Slurm."""
+
+    state: _State | str | list[str]
+    time: _Times
+    failed_node: str | None = None
+    nodes: str | None = None
+
+
+def from_table(names: Sequence[str], rows: Iterator[tuple[int, Sequence[str]]]) -> Iterator[Row]:
+    """Read the table that sacct printed. Raises ScheduleError."""
     places = {re.sub(r"\W|_", "", name).lower(): number for number, name in enumerate(names)}
     for name in ("State", "End"):
         if name.lower() not in places:
@@ -48,20 +67,21 @@ def from_table(names: Sequence[str], rows: Iterator[tuple[int, Sequence[str]]]) 
         if not step:
             jobs.add(job)
         cause = "" if is_step else STATES.get(cell("state").partition(" ")[0], "")
-        yield line, cell("end"), _failed_host(cell("failednode"), cell("nodelist")), cause
+        yield Row(line, cell("end"), _failed_host(cell("failednode"), cell("nodelist")), cause)
 
 
-def from_json(jobs: Sequence[dict[str, Any]]) -> Iterator[RawEvent]:
-    """The same of ``sacct --json``."""
-    for number, job in enumerate(jobs, 1):
-        state = job.get("state") or {}
-        current = state.get("current", "") if isinstance(state, dict) else state
+def from_json(jobs: list[Any]) -> Iterator[Row]:
+    """Read the jobs that ``sacct --json`` printed. Raises ScheduleError."""
+    try:
+        checked = msgspec.convert(jobs, list[_Job])
+    except msgspec.ValidationError as error:
+        raise ScheduleError(f"its jobs are not those of sacct ({error}); run {COMMAND}") from None
+    for number, job in enumerate(checked, 1):
+        current = job.state.current if isinstance(job.state, _State) else job.state
         names = current if isinstance(current, list) else [current]
         cause = next((STATES[name] for name in names if name in STATES), "")
-        end = (job.get("time") or {}).get("end", "")
-        end = end.get("number", "") if isinstance(end, dict) else end
-        host = _failed_host(str(job.get("failed_node") or ""), str(job.get("nodes") or ""))
-        yield number, str(end or ""), host, cause
+        end = job.time.end.get("number") if isinstance(job.time.end, dict) else job.time.end
+        yield Row(number, str(end or ""), _failed_host(job.failed_node or "", job.nodes or ""), cause)
 
 
 def _failed_host(failed_node: str, node_list: str) -> str:

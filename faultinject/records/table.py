@@ -2,30 +2,40 @@
 
 from __future__ import annotations
 
+import bz2
 import codecs
 import csv
+import gzip
 import io
+import lzma
 import re
-from collections.abc import Iterator, Sequence
+import zlib
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ..errors import ScheduleError
+from ..errors import ScheduleError, shown
 from .times import UNIT_SIGNS, UNITS
 
 MOST_BYTES = 128 * 2**20
 HEADER_LINES = 100  # in which the names of the columns must stand
 SEPARATORS = (",", ";", "\t", "|")
+MOST_LISTED = 30  # columns that a message names
+MOST_COLUMNS = 1000  # of JSON objects, whose keys may all differ
+_UNPACK: dict[bytes, Callable[[Any], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"\xfd7zXZ": lzma.open,
+    b"BZh": bz2.open,
+}
 
 Cells = Sequence[str]
 
 
 class Table(NamedTuple):
-    """``names``: of the columns, as in the file; ``rows``: (line of the file, cells) of all that are not
-    empty."""
+    """A table's column ``names``, the ``line`` that has them, and the line and cells of each other row."""
 
     names: list[str]
     line: int
@@ -41,19 +51,24 @@ def text_of(path: Path) -> str:
 
 
 def _bytes_of(path: Path) -> bytes:
+    """Read the file, unpacking gzip, xz and bzip2. A device or an archive may be endless, hence the limit."""
     try:
-        size = path.stat().st_size
-        if size > MOST_BYTES:
-            most = f"{MOST_BYTES / 2**20:,.0f} can be read; keep the newest rows"
-            raise ScheduleError(f"{path} has {size / 2**20:,.0f} MiB, and {most}")
-        return path.read_bytes()
-    except OSError as error:
-        raise ScheduleError(f"{path} cannot be read ({error.strerror}); check the path") from None
+        with path.open("rb") as file:
+            unpack = next((each for mark, each in _UNPACK.items() if file.peek(8).startswith(mark)), None)
+            raw: bytes = (unpack(file) if unpack else file).read(MOST_BYTES + 1)
+    except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise ScheduleError(f"{path} cannot be read ({reason}); check the path and the file") from None
+    if len(raw) > MOST_BYTES:
+        raise ScheduleError(f"{path} has more than {MOST_BYTES >> 20} MiB; keep the newest rows")
+    return raw
 
 
 def _decoded(raw: bytes, path: Path) -> str:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ScheduleError(f"{path} is a workbook, not text; save the sheet as CSV")
+    if raw[257:262] == b"ustar":
+        raise ScheduleError(f"{path} is a tar archive; unpack it, and name the log in it")
     if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return raw.decode("utf-16", "replace")
     if b"\0" in raw[:1000]:
@@ -74,6 +89,30 @@ def plain(name: str) -> str:
 
 
 _UNIT_WORDS = frozenset((*UNITS, *UNIT_SIGNS, "utc", "gmt", "local"))
+
+
+def places_of(names: Sequence[str], wanted: str) -> list[int]:
+    """Return the position of the column ``wanted``, or those of its parts if it is a nested JSON object."""
+    if wanted in names:
+        return [names.index(wanted)]
+    plain_names = [plain(name) for name in names]
+    if plain(wanted) in plain_names:
+        return [plain_names.index(plain(wanted))]
+    parents = (name.rpartition(".")[0] for name in names)
+    return [place for place, parent in enumerate(parents) if parent and plain(parent) == plain(wanted)]
+
+
+def column_list(names: Sequence[str]) -> str:
+    """List a table's columns for a message."""
+    more = ", ..." if len(names) > MOST_LISTED else ""
+    return f"the columns are {', '.join(map(shown, names[:MOST_LISTED])) or 'missing'}{more}"
+
+
+def likely_header(text: str) -> tuple[list[str], int]:
+    """Guess the column names and their line, for a message: the first line with the most cells."""
+    lines = enumerate(text[: 2**20].split("\n")[:HEADER_LINES], 1)
+    split = [(_split(line, separator), number) for number, line in lines for separator in SEPARATORS]
+    return max(split, key=lambda found: sum(map(bool, found[0])))
 
 
 def find_table(text: str, known: Sequence[frozenset[str]]) -> Table | None:
@@ -144,20 +183,34 @@ def objects(text: str) -> list[Any] | None:
     if not text.lstrip().startswith(("{", "[")):
         return None
     try:
+        return _decoded_json(text)
+    except RecursionError:
+        raise ScheduleError("its JSON is nested too deeply; save a flat list of objects") from None
+
+
+def _decoded_json(text: str) -> list[Any]:
+    try:
         found = msgspec.json.decode(text)
         return found if isinstance(found, list) else [found]
     except msgspec.DecodeError as error:
         try:
-            return [msgspec.json.decode(line) for line in text.splitlines() if line.strip()]
+            return [msgspec.json.decode(line) for line in text.split("\n") if line.strip()]
         except msgspec.DecodeError:
             raise ScheduleError(f"is no JSON: {error}; save it again") from None
 
 
-def table_of(rows: Sequence[dict[str, Any]]) -> Table:
-    """Objects with equal keys as a table. Lines are their numbers."""
+def table_of(objects: Sequence[dict[str, Any]]) -> Table:
+    """Turn JSON objects into a table, whose lines are their numbers. A nested key is named "outer.inner"."""
+    rows = [dict(_flattened(each, "", 3)) for each in objects]
     names = list(dict.fromkeys(name for row in rows for name in row))
-    return Table(names, 0, ((n, [_said(row.get(name)) for name in names]) for n, row in enumerate(rows, 1)))
+    if len(names) > MOST_COLUMNS:
+        raise ScheduleError(f"its objects have {len(names):,} different keys; save a list of like objects")
+    return Table(names, 0, ((n, [row.get(name, "") for name in names]) for n, row in enumerate(rows, 1)))
 
 
-def _said(value: Any) -> str:
-    return "" if value is None else value if isinstance(value, str) else str(value)
+def _flattened(value: dict[str, Any], prefix: str, depth: int) -> Iterator[tuple[str, str]]:
+    for key, inner in value.items():
+        if isinstance(inner, dict) and depth:
+            yield from _flattened(inner, f"{prefix}{key}.", depth - 1)
+        elif inner is not None:
+            yield prefix + key, shown(inner) if isinstance(inner, dict | list) else str(inner)

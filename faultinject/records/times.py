@@ -34,6 +34,10 @@ UNIT_SIGNS = {
 _SINCE_1970 = ((1e17, "nanoseconds"), (1e14, "microseconds"), (1e11, "milliseconds"), (1e8, "seconds"))
 _SERIAL = (36_526.0, 62_000.0)  # days since 1900 of the years 2000 to 2069
 _SERIAL_DAYS = 3660.0  # a record of days spans less
+_SERIAL_1970 = 25_569.0  # the number that spreadsheets give to January 1, 1970
+# Bare numbers count as seconds only if the time between rows is then plausible.
+_PLAUSIBLE_GAP_SECONDS = (60.0, 7 * DAY)
+_MOST_SECONDS = 1e12
 _NONE = frozenset(("", "-", "--", "unknown", "none", "null", "n/a", "na", "nat", "<unset>", "<unknown>"))
 _ABOUT = "write seconds, or as 2026-01-31T12:00:00"
 
@@ -93,9 +97,33 @@ def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> lis
     if numbers and (dates or any(isinstance(value, datetime) for value in found)):
         line, text = next(c for c, value in zip(cells, found, strict=True) if isinstance(value, float))
         raise ScheduleError(f"line {line}: time {shown(text)} is a number, and others are dates; {_ABOUT}")
-    factor = _factor(numbers, said or unit_in(name), cells) if numbers else 1.0
+    factor = _factor(numbers, said or unit_in(name), cells, name) if numbers else 1.0
     order = _order(dates, said, cells, found) if dates else _day_first
-    return [_as_seconds(value, factor, order) for value in found]
+    if factor == DAY and _SERIAL[0] <= min(numbers) and max(numbers) <= _SERIAL[1]:
+        found = [value - _SERIAL_1970 if isinstance(value, float) else value for value in found]
+    seconds = [_as_seconds(value, factor, order) for value in found]
+    for (line, text), value in zip(cells, seconds, strict=True):
+        if value is not None and abs(value) > _MOST_SECONDS:
+            raise ScheduleError(f"line {line}: time {shown(text)} is too large; check failures.trace_times")
+    return seconds
+
+
+def read_duration(cell: Cell, name: str) -> float | None:
+    """Return the seconds of a cell whose unit is in the cell or in the column's ``name``, or None if empty.
+
+    Raises ScheduleError.
+    """
+    line, text = cell
+    if text.lower() in _NONE:
+        return None
+    match = re.fullmatch(r"(\d{1,12}(?:[.,]\d+)?)\s*([a-zµ]*)", text.lower())
+    unit = unit_in(match[2] or name) if match else ""
+    if match is None or not unit:
+        raise ScheduleError(
+            f"line {line}: {shown(text)} in column {shown(name)} is no duration with a unit; "
+            "write it as 3 h, put the unit into the header, or set failures.trace_columns: {repair: []}"
+        )
+    return float(match[1].replace(",", ".")) * UNITS[unit]
 
 
 _Value: TypeAlias = "float | datetime | _Moment | None"
@@ -111,6 +139,8 @@ def _as_seconds(value: _Value, factor: float, order: Callable[[_Moment], float])
 
 def _one(text: str, line: int) -> float | datetime | _Moment:
     """What a cell says. Raises ScheduleError."""
+    if len(text) > 100:
+        raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}")
     try:
         when = datetime.fromisoformat(text)
         if len(text) > 8 and not text.isdigit():
@@ -207,7 +237,7 @@ def _day(text: str) -> date | tuple[int, int, int]:
         return date(*map(int, match.groups()))
     if match := _YEAR_LAST.fullmatch(text):
         first, mark, second, year = int(match[1]), match[2], int(match[3]), int(match[4])
-        year += 2000 if year < 100 else 0
+        year += 0 if year >= 100 else 2000 if year < 70 else 1900
         # No country writes the month first with points.
         return date(year, second, first) if mark == "." else (year, first, second)
     for pattern in _NAMED:
@@ -270,7 +300,7 @@ def _in_order(seconds: Sequence[float]) -> bool:
     return list(seconds) in (sorted(seconds), sorted(seconds, reverse=True))
 
 
-def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell]) -> float:
+def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell], name: str) -> float:
     """Seconds that one of ``numbers`` is: as a person or the column says, or by their size."""
     if said in UNITS:
         return UNITS[said]
@@ -288,5 +318,11 @@ def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell]) -> float
         raise ScheduleError(
             f"line {line}: time {shown(text)} could be seconds, or a day as spreadsheets count them; "
             "set failures.trace_times to seconds or days"
+        )
+    gap = (high - low) / max(1, len(set(numbers)) - 1)
+    if gap and not _PLAUSIBLE_GAP_SECONDS[0] <= gap <= _PLAUSIBLE_GAP_SECONDS[1]:
+        raise ScheduleError(
+            f"column {shown(name)} has numbers from {low:g} to {high:g} and no unit; "
+            "set failures.trace_times to days, hours, minutes, seconds or milliseconds"
         )
     return 1.0

@@ -16,6 +16,7 @@ from emulator.gpu.models import COMPUTE_BYTES, GIB, MIB, MODELS, parse_gpus
 from emulator.rehearsal import summary
 from emulator.rehearsal.faults import GPU_KINDS, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
+from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.program import check_command
 from emulator.rehearsal.report import take_reports
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal
@@ -146,6 +147,8 @@ def _carry_out(rehearsal: Rehearsal) -> int:
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         for line in (*summary.figures(rehearsal, reports), *problems):
             click.echo(f"rehearsal: {one_line(line)}", err=True)
+        if rehearsal.replicas and any(rehearsal.folder.iterdir()):
+            write_planning(rehearsal, reports, passed=status == OK and not problems)
     if rehearsal.replicas and status == OK:
         if (sizes := summary.largest_sizes(reports)) is None:
             raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")

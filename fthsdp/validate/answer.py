@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Sequence
 from statistics import fmean, median
 
 import msgspec
 
 from emulator.results.summary import release
+from ftruntime.protocol.config import Timeouts
 
+from .assumptions import Assumption, assumptions
+from .availability import (
+    MAINTENANCE,
+    NO_SPARE,
+    ROLLBACKS,
+    long_term_losses,
+    outages_in_plan,
+    steps_per_rollback,
+)
 from .capacity import Check
-from .compare import Part, System, parts, systems
+from .compare import Part, System, parts, systems, with_absence
 from .emulated import away_seconds, mtbf_seconds
 from .gpu_loss import GpuLossEstimate
 from .job import Job
 from .plan import Plan, plan
-from .record import reading
+from .record import duration_text, reading
 from .seed import AWAY, SHRUNK, SeedResult
 from .spread import Spread, each_costs, mean_share, share_left
+from .survey import Survey, survey
 
 SCHEMA = 1
 TRAINING_TIME = "effective training time"  # name of the check that compares it with what is asked for
@@ -47,6 +59,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     gpu_loss:     restarting against shrinking (``gpu_loss.py``); null where it was not estimated
     invariants:   name -> [times checked, times violated]
     seeds:        (seed, effective training time, failures that struck, trace hash) of each run
+    assumptions:  the figures that the answer rests on, each with its source
+    survey:       what the whole log contains (``survey.py``); ``bursts`` says it in lines
     job:          the configuration, without the failures of a record
     """
 
@@ -70,6 +84,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     invariants: dict[str, tuple[int, int]] = {}
     seeds: list[tuple[int, float, int, str]] = []
     virtual_hours: float = 0.0
+    min_replicas: int = 0
+    assumptions: list[Assumption] = []
+    survey: Survey = Survey()
+    bursts: list[str] = []
     job: Job
 
 
@@ -82,16 +100,31 @@ def refused(job: Job, checks: list[Check]) -> Answer:
         capacity=checks,
         gap_seconds=mtbf_seconds(job),
         read=reading(job),
+        min_replicas=job.min_replicas,
+        assumptions=assumptions(job),
+        survey=survey(job),
         job=msgspec.structs.replace(job, recorded=()),
     )
 
 
-def answer(job: Job, checks: list[Check], runs: Sequence[SeedResult], drill: SeedResult) -> Answer:
-    """The answer from the runs of all seeds, and from the ``drill``, which counts for safety alone."""
-    effective = _effective(job, runs)
-    lost = _lost(job, runs, effective)
-    compared = systems(job, effective.mean, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
-    accepted = list(_acceptance(job, effective, lost, runs, drill))
+def answer(
+    job: Job,
+    checks: list[Check],
+    runs: Sequence[SeedResult],
+    drill: SeedResult,
+    bursts: Sequence[SeedResult] = (),
+) -> Answer:
+    """Return the answer from the runs of all seeds. The ``drill`` counts for safety alone, and the runs of
+    the worst ``bursts`` also for stalls and lost steps."""
+    emulated = _effective(job, runs)
+    effective, lost = _with_long_term_losses(job, emulated, _lost(job, runs, emulated))
+    compared = _compared(job, emulated, lost)
+    accepted = [
+        _effective_check(job, effective, lost, runs),
+        _stall_check(job, [*runs, *bursts]),
+        _lost_steps_check(job, runs, bursts),
+        _safety_check(runs, drill, bursts),
+    ]
     reasons = _reasons([*checks, *accepted])
     return Answer(
         version=release(),
@@ -109,9 +142,13 @@ def answer(job: Job, checks: list[Check], runs: Sequence[SeedResult], drill: See
         plan=plan(job, effective, lost, compared),
         parts=parts(runs),
         levers=_levers(lost),
-        invariants=_invariants([*runs, drill]),
+        invariants=_invariants([*runs, drill, *bursts]),
+        bursts=_burst_lines(job, bursts),
         seeds=[(run.seed, run.effective, len(run.history.strikes), run.trace_hash) for run in runs],
         virtual_hours=sum(run.seconds for run in runs) / 3600,
+        min_replicas=job.min_replicas,
+        assumptions=assumptions(job),
+        survey=survey(job),
         job=msgspec.structs.replace(job, recorded=()),
     )
 
@@ -154,31 +191,76 @@ def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, 
     return lost | shrunk
 
 
+def _with_long_term_losses(
+    job: Job, emulated: Spread, lost: dict[str, float]
+) -> tuple[Spread, dict[str, float]]:
+    """Take the losses that are not emulated from the training time, one after the other."""
+    left = 1.0
+    for name, share in long_term_losses(job).items():
+        lost = lost | {name: emulated.mean * left * share}
+        left *= 1 - share
+    return Spread(emulated.mean * left, emulated.low * left, emulated.high * left), lost
+
+
+def _compared(job: Job, emulated: Spread, lost: dict[str, float]) -> list[System]:
+    """Compare the systems. Maintenance and a lack of spare hosts cost each of them the same share."""
+    losses = long_term_losses(job)
+    absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
+    trains = emulated.mean - lost.get(ROLLBACKS, 0.0)
+    found = systems(job, trains, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
+    return [with_absence(system, absent) for system in found]
+
+
+def _burst_lines(job: Job, bursts: Sequence[SeedResult]) -> list[str]:
+    """Say what the survey of all failures found, and what the runs of its worst bursts showed."""
+    found = survey(job)
+    if not found.seconds:
+        return []
+    period = f"In {duration_text(found.seconds)} of this job's failures"
+    if not found.worst:
+        return [f"{period}, no two replicas are down at once."]
+    lines = [
+        f"{period}, all replicas are down at once {found.outages:,} times. The worst bursts were emulated:"
+    ]
+    for burst, run in zip(found.worst, bursts, strict=False):
+        down = f"{burst.replicas} of {job.layout.replicas} replicas are down"
+        stall = duration_text(max((each.seconds for each in run.history.stalls), default=0.0))
+        lines.append(f"on day {burst.end / 86_400:,.1f}, {down}, and training stands still for {stall}")
+    return lines
+
+
 def _reasons(checks: Sequence[Check]) -> list[str]:
     return [
         f"{each.name}: {each.why}{f'; {each.mend}' if each.mend else ''}" for each in checks if not each.ok
     ]
 
 
-def _acceptance(
-    job: Job, effective: Spread, lost_time: dict[str, float], runs: Sequence[SeedResult], drill: SeedResult
-) -> Iterator[Check]:
-    yield _effective_check(job, effective, lost_time, runs)
-    yield _stall_check(job, runs)
-    lost = sum(run.rolled_back for run in runs)
-    yield Check(
+def _lost_steps_check(job: Job, runs: Sequence[SeedResult], bursts: Sequence[SeedResult]) -> Check:
+    """Check the steps that the runs lost, or those that the outages of the whole plan would lose."""
+    lost = max(sum(run.rolled_back for run in runs), *(run.rolled_back for run in bursts), 0)
+    why = f"{lost:,} committed steps were lost to rollbacks"
+    if expected := outages_in_plan(job):
+        outages = max(1, round(expected))
+        lost = max(lost, math.ceil(outages * steps_per_rollback(job)))
+        why = f"about {lost:,} committed steps are lost to {outages:,} rollbacks in {job.plan.days:g} days"
+    ok = lost <= job.accept.lost_steps
+    return Check(
         name="lost steps",
-        ok=lost <= job.accept.lost_steps,
+        ok=ok,
         used=lost,
         limit=job.accept.lost_steps,
         unit="steps",
-        why=f"{lost:,} committed steps were lost to rollbacks",
-        mend="set runtime.checkpoint_every, or use more replicas" if lost > job.accept.lost_steps else "",
+        why=why,
+        mend="" if ok else "use more replicas, save checkpoints more often, or raise accept.lost_steps",
     )
+
+
+def _safety_check(runs: Sequence[SeedResult], drill: SeedResult, bursts: Sequence[SeedResult]) -> Check:
     wrong = [f"seed {run.seed}: {line}" for run in runs for line in run.failures]
     wrong += [f"drill: {line}" for line in drill.failures]
-    checked = sum(times for times, _ in _invariants([*runs, drill]).values())
-    yield Check(
+    wrong += [f"burst {number}: {line}" for number, run in enumerate(bursts, 1) for line in run.failures]
+    checked = sum(times for times, _ in _invariants([*runs, drill, *bursts]).values())
+    return Check(
         name="safety",
         ok=not wrong,
         used=len(wrong),
@@ -233,14 +315,20 @@ def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
         limit=limit,
         unit="s",
         why=f"at worst all replicas stood still for {longest:,.0f} s",
-        mend="" if longest <= limit else "a shorter runtime.timeouts.chunk finds what hangs sooner",
+        mend="" if longest <= limit else _stall_remedy(job, longest),
     )
+
+
+def _stall_remedy(job: Job, seconds: float) -> str:
+    if seconds < job.runtime.timeouts.get("close", Timeouts().close):
+        return "a shorter runtime.timeouts.chunk finds what hangs sooner"
+    return "use more replicas or a lower layout.min_replicas, or raise accept.longest_stall"
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
     """The gain from halving each cause. Losses are proportional as long as failures do not overlap."""
     found = [
-        Lever("half as many failures", sum(lost.values()) / 2),
+        Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),
         Lever("twice as many replicas, of half the size", lost[AWAY] / 2),
         Lever("half of timeouts.chunk, for what hangs", lost["detect"] / 2),
@@ -248,6 +336,10 @@ def _levers(lost: dict[str, float]) -> list[Lever]:
     ]
     if SHRUNK in lost:
         found.append(Lever("enough spare hosts that no replica shrinks", lost[SHRUNK]))
+    if NO_SPARE in lost:
+        found.append(Lever("enough spare hosts that no replica waits", lost[NO_SPARE]))
+    if MAINTENANCE in lost:
+        found.append(Lever("half as much maintenance", lost[MAINTENANCE] / 2))
     return sorted(found, key=lambda lever: -lever.gain)
 
 

@@ -1,4 +1,4 @@
-"""Whether a job fits its machines: memory, network, catch-up, the consensus store, time-outs, spare hosts.
+"""Whether a job fits its machines: memory, network, catch-up, the store, storage, time-outs, spare hosts.
 
 Each check is arithmetic on the job file. One that fails names the nearest setting that passes, found by
 trying. Candidates are checked without ``suggest``, or each would start a search of its own.
@@ -11,23 +11,21 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from faultinject.cause_names import cause_of
-from faultinject.causes import CAUSES
-from faultinject.spares import BREAK_HOSTS
 from ftruntime.protocol.config import ORDER, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
-from .emulated import mtbf_seconds, settings_of
-from .job import GIB, GPUS_PER_HOST, Job, changed
+from .availability import spares_needed
+from .emulated import settings_of
+from .job import GIB, Job, changed
 from .sizes import (
     BACKWARD,
-    catcher_bytes,
-    contributor_bytes,
+    checkpoint_bytes,
     fetch_seconds,
     ftar_seconds,
+    gpu_bytes,
     held_steps,
     host_bytes,
-    sizes,
+    storage_seconds,
 )
 
 BUSY = 0.5  # usable share of the store's write rate; the rest is for bursts after a failure
@@ -51,22 +49,20 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 def capacity(job: Job) -> list[Check]:
     """All checks, in the order of the report."""
-    found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, timeouts)]
+    found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, storage, timeouts)]
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
 def gpu_memory(job: Job, suggest: bool = True) -> Check:
-    """Peak GPU memory, in training and during catch-up."""
-    s, limit = sizes(job), job.accept.memory_share * job.cluster.hbm_gib
-    trains = (contributor_bytes(s) + s.gradients) / GIB  # with FTAR's spare sum buffer for a failed round
-    returns = catcher_bytes(s, held_steps(job)) / GIB
-    used = max(trains, returns)
-    what = "shards, activations and gradients" if trains >= returns else "what a returning replica holds"
-    verb = "take" if trains >= returns else "takes"
-    why = f"{what} {verb} {used:,.1f} GiB of a GPU's {job.cluster.hbm_gib:g}"
-    mend = "" if used <= limit or not suggest else _larger_replicas(job, gpu_memory) or (
-        f"use more GPUs, or such with {used / job.accept.memory_share:,.0f} GiB: fewer replicas do not help"
-    )  # fmt: skip
+    """Check the peak memory of a GPU."""
+    used = gpu_bytes(job) / GIB
+    limit = job.accept.memory_share * job.cluster.hbm_gib
+    activations = f"{job.model.activations_gib:,.1f} GiB, {job.source_of('model.activations_gib').kind}"
+    why = f"shards, gradients and activations ({activations}) take {used:,.1f} GiB of {job.cluster.hbm_gib:g}"
+    mend = ""
+    if used > limit and suggest:
+        larger = f"use more GPUs, or such with {used / job.accept.memory_share:,.0f} GiB"
+        mend = _larger_replicas(job, gpu_memory) or f"{larger}: fewer replicas do not help"
     return Check(name="GPU memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
@@ -74,7 +70,7 @@ def host_memory(job: Job, suggest: bool = True) -> Check:
     """Memory of a host: states that wait to be fetched."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
-    why = f"states kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
+    why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
     mend = (
         ""
         if used <= limit or not suggest
@@ -107,7 +103,7 @@ def catch_up(job: Job, suggest: bool = True) -> Check:
 def _catch_up_remedy(job: Job) -> str:
     used = held_steps(job)
     wider = changed(job, "runtime.window", used)
-    if used <= LONGEST_WINDOW and gpu_memory(wider, suggest=False).ok:
+    if used <= LONGEST_WINDOW and host_memory(wider, suggest=False).ok:
         return f"set runtime.window to {used}"
     fits = (job.runtime.window - 1) * job.model.step_seconds
     faster = math.ceil(job.cluster.host_gbps * fetch_seconds(job) / fits) if fits else 0
@@ -131,6 +127,28 @@ def store(job: Job, suggest: bool = True) -> Check:
     )
 
 
+def storage(job: Job) -> Check:
+    """Check that the storage has written a checkpoint before the next is due."""
+    every = job.runtime.checkpoint_every
+    used = storage_seconds(job) if every else 0.0
+    limit = every * job.model.step_seconds
+    why = (
+        f"{checkpoint_bytes(job) / 1e9:,.0f} GB take {used:,.1f} s to write, and are due every {limit:,.0f} s"
+    )
+    mend = (
+        f"set runtime.checkpoint_every to {math.ceil(used / job.model.step_seconds)} (or use faster storage)"
+    )
+    return Check(
+        name="checkpoint storage",
+        ok=used <= limit,
+        used=used,
+        limit=limit,
+        unit="s",
+        why=why if every else "no checkpoints are saved",
+        mend="" if used <= limit else mend,
+    )
+
+
 def spare_hosts(job: Job) -> Check:
     """Spare hosts against the hosts in repair at a time. Emulated runs that start with no broken host are too
     short to show a shortage."""
@@ -149,24 +167,8 @@ def spare_hosts(job: Job) -> Check:
 def _absorbed_hosts(job: Job) -> int:
     """Broken hosts that replicas can do without. Each may lose half of its GPUs; since failures are not
     spread evenly, a quarter is counted."""
-    each = max(GPUS_PER_HOST, job.shrink.domain_gpus)
+    each = max(job.cluster.gpus_per_host, job.shrink.domain_gpus)
     return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
-
-
-def spares_needed(job: Job, rate: float = 1.0) -> int:
-    """Hosts in repair at a time (mean plus two standard deviations), at ``rate`` times the failure rate."""
-    away = rate * _breaks_a_host(job) * 3600 * job.failures.repair_hours / mtbf_seconds(job)
-    return math.ceil(away + 2 * math.sqrt(away))
-
-
-def _breaks_a_host(job: Job) -> float:
-    """The share of failures that need a host repair. Unknown causes get the published share."""
-    usual = sum(c.percent for c in CAUSES if c.name in BREAK_HOSTS) / sum(c.percent for c in CAUSES)
-    if job.recorded:
-        known = [cause.name for event in job.recorded if (cause := cause_of(event.cause))]
-        unknown = len(job.recorded) - len(known)
-        return (sum(name in BREAK_HOSTS for name in known) + usual * unknown) / len(job.recorded)
-    return usual
 
 
 def _larger_replicas(job: Job, check: Callable[[Job, bool], Check]) -> str:

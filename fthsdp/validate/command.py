@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 
 import click
@@ -16,11 +15,11 @@ from .gpu_loss import estimate
 from .job import Job
 from .job_file import read_job
 from .lanes import Lanes
-from .options import folder, run_options, say, tell, with_runs, write_answer
+from .options import command_line, folder, run_options, say, tell, with_runs, write_answer
 from .record import reading
 from .report import check_libraries, page
 from .runs import LOCAL
-from .seed import AWAY, SHRUNK, SeedResult
+from .seed import SeedResult, stalled_share
 from .terminal import ProgressBar, show
 from .validate import emulated, tasks_of
 
@@ -32,6 +31,8 @@ SUMMARY, REPORT = "summary.json", "report.html"
 @run_options("validation")
 def validate(
     job_file: Path,
+    folders: tuple[Path, ...],
+    settings: tuple[str, ...],
     seeds: int | None,
     hours: float | None,
     jobs: int,
@@ -41,6 +42,8 @@ def validate(
     quiet: bool,
 ) -> int:
     """Will this job survive on its machines, and how much of the time does it train?
+
+    JOB_FILE is a job file, or the folder of a rehearsal (fthsdp run) or of a real run (fthsdp launch).
 
     First arithmetic: memory, network, catch-up, consensus store, time-outs. If the job does not fit, you get
     the nearest setting that does. Then the real protocol runs under the job's own failures for hours of
@@ -54,16 +57,18 @@ def validate(
     \b
     Examples:
       fthsdp validate examples/jobs/paper-98k.yaml
+      fthsdp validate my-job.yaml --from runs/rehearsal
+      fthsdp validate runs/mine --set cluster.gpus=4096 --set failures.trace=sacct.txt
       fthsdp validate my-job.yaml --seeds 20 --hours 24 --out my-job
       RAY_ADDRESS=auto fthsdp validate my-job.yaml --engine ray --jobs 64
     """
     with folder(out):
-        job = with_runs(read_job(job_file), seeds, hours, jobs)
+        job = with_runs(read_job(job_file, folders, settings), seeds, hours, jobs)
         if lines := reading(job):
             click.echo("\n".join(lines), err=True) if as_json else say("\n".join(lines), out / REPORT)
         check_libraries()
         found, runs = _answer(job, out, jobs, engine, quiet)
-        _write(found, runs, out, f"fthsdp validate {shlex.quote(str(job_file))}")
+        _write(found, runs, out, command_line("validate", job_file, folders, settings))
     tell(found, as_json, show, out / REPORT)
     return OK if found.go else WRONG
 
@@ -75,8 +80,7 @@ def _answer(job: Job, out: Path, jobs: int, engine: str, quiet: bool) -> tuple[A
     tasks = tasks_of(job, out if engine == LOCAL else None)
     with ProgressBar(sum(steps_of(task.job) for task in tasks), quiet) as bar:
         found, runs = emulated(job, checks, tasks, out, jobs, engine, bar.update)
-    stalled = sum(found.lost.values()) - found.lost[AWAY] - found.lost.get(SHRUNK, 0.0)
-    return msgspec.structs.replace(found, gpu_loss=estimate(job, stalled)), runs
+    return msgspec.structs.replace(found, gpu_loss=estimate(job, stalled_share(found.lost))), runs
 
 
 def _write(found: Answer, runs: list[SeedResult], out: Path, command: str) -> None:

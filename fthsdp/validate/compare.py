@@ -1,4 +1,4 @@
-"""Compares the job with synchronous training, published FT-HSDP and torchft at the same failure rate.
+"""Compares the job with synchronous training and with published FT-HSDP, at the same failure rate.
 
 Those are charged the published cost of each failure, and this runtime the time lost in its emulation. Each
 saving names the test that demonstrates it.
@@ -23,10 +23,9 @@ from faultinject.recovery import (
 from .emulated import away_seconds
 from .job import Job
 from .seed import SeedResult
-from .sizes import sizes
+from .sizes import storage_seconds
 
 SYNCHRONOUS, IN_MEMORY = "synchronous", "synchronous, checkpoints in memory"
-TORCHFT, TORCHFT_S = "torchft", 5.0  # seconds until missing heartbeats are noticed
 PUBLISHED, LIMIT = "FT-HSDP as published", "if nobody had to wait"
 OURS = "this runtime"
 
@@ -87,39 +86,42 @@ def checkpoint_seconds(job: Job) -> float:
     """A synchronous job's pause for a checkpoint: the job file's value, or else the longer of the default and
     the time that the storage needs."""
     said = job.checkpoints.pause_seconds
-    state = sizes(job).state * job.ranks_per_replica
-    return said if said is not None else max(CHECKPOINT_S, state / (job.checkpoints.storage_gbytes * 1e9))
+    return said if said is not None else max(CHECKPOINT_S, storage_seconds(job))
 
 
 def systems(job: Job, effective: float, missing: float, gap: float) -> list[System]:
-    """The comparison. torchft and the limit lose replicas for as long as this runtime did, since a
-    failure that takes no replica away here need not do so there.
+    """Compare the systems, before the losses that all of them share (``with_absence``).
 
-    effective, missing: of this runtime, emulated: share of the time that trains, and that replicas were away
-    gap:                seconds between two failures
+    effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away
+    gap:                 the seconds between two failures
     """
-    replicas = job.layout.replicas
     away = away_seconds(job)
-    synchronous, published = synchronous_of(job, gap), published_share(gap, away, replicas)
-    stall, limit = min(STALL_S, away), 1 - missing
+    synchronous = synchronous_of(job, gap)
+    memory = synchronous_share(gap, away, 0.0, job.model.step_seconds)
+    published = published_share(gap, away, job.layout.replicas)
+    stall = min(STALL_S, away)
     stalled = min(1 - published, stall / gap)
-    step = job.model.step_seconds
-    memory = synchronous_share(gap, away, 0.0, step)
-    again = min(1.0, (TORCHFT_S + step) / gap)
-    torchft = max(0.0, limit - again)
-    notes = "notes on arXiv 2602.00277"
-    return [
-        System(SYNCHRONOUS, synchronous, 1 - synchronous, 0.0,
-               f"Daly's formula; restart {away:,.0f} s, a checkpoint {checkpoint_seconds(job):,.0f} s"),
-        System(IN_MEMORY, memory, 1 - memory, 0.0,
-               "the same with a checkpoint at every step that costs nothing, the aim of arXiv 2509.16293"),
-        System(PUBLISHED, published, stalled, 1 - published - stalled,
-               f"all wait {stall:,.0f} s, one replica is away {away:,.0f} s: {notes}"),
-        System(TORCHFT, torchft, 1 - torchft - (1 - limit) if torchft else 1.0, 1 - limit if torchft else 0.0,
-               f"{TORCHFT_S:g} s without heartbeats (benchmarks/comparison), and the step again"),
-        System(LIMIT, limit, 0.0, 1 - limit, "replicas are away as long as emulated here, and nobody waits"),
-        System(OURS, effective, 1 - effective - missing, missing, "emulated"),
-    ]  # fmt: skip
+    sources = {
+        SYNCHRONOUS: f"Daly's formula; restart {away:,.0f} s, a checkpoint {checkpoint_seconds(job):,.0f} s",
+        IN_MEMORY: "a bound: the same with a free checkpoint at every step, the aim of arXiv 2509.16293",
+        PUBLISHED: f"all wait {stall:,.0f} s, one replica is away {away:,.0f} s: notes on arXiv 2602.00277",
+        LIMIT: "a bound: replicas are away as long as emulated here, and nobody waits",
+        OURS: "emulated",
+    }
+    shares = {
+        SYNCHRONOUS: (synchronous, 1 - synchronous, 0.0),
+        IN_MEMORY: (memory, 1 - memory, 0.0),
+        PUBLISHED: (published, stalled, 1 - published - stalled),
+        LIMIT: (1 - missing, 0.0, missing),
+        OURS: (effective, 1 - effective - missing, missing),
+    }
+    return [System(name, *shares[name], source) for name, source in sources.items()]
+
+
+def with_absence(system: System, share: float) -> System:
+    """Take ``share`` of a system's training time away, for hosts in maintenance or in repair."""
+    lost = system.effective * share
+    return msgspec.structs.replace(system, effective=system.effective - lost, away=system.away + lost)
 
 
 def parts(runs: Sequence[SeedResult]) -> list[Part]:

@@ -9,6 +9,7 @@ such a run against a folded one with every rank (``tests/emulator/validate/test_
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,20 +17,24 @@ from msgspec.structs import replace
 
 import faultinject
 from emulator.config.settings import RunSettings
+from emulator.job.hub import APPLY_S
 from faultinject import AnyFault, JobShape
 from faultinject.model import Patterns
-from faultinject.recorded import gap_seconds, replayed
+from faultinject.recorded import gap_seconds, period_seconds, replayed
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
-from faultinject.spares import broken_gpus, with_repairs, with_spares
-from faultinject.vocabulary import GpuBroken
+from faultinject.spares import broken_gpus, with_repairs
+from faultinject.vocabulary import Crash, GpuBroken, Pause
 from ftruntime.protocol.config import JobConfig
 
-from .job import GIB, GPUS_PER_HOST, Job
+from .job import GIB, Job
 from .record import scale_of
-from .sizes import sizes
+from .sizes import sizes, traffic_bytes
 
 RANKS = 2
+SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/launch.md).
+LEAD_STEPS = 3  # A run trains this many steps before the logged failure that it begins with.
+GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
 ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room is judged by ``capacity.py``
 
 
@@ -53,15 +58,18 @@ def settings_of(job: Job, seed: int) -> RunSettings:
         step_seconds=job.model.step_seconds,
         buildings=job.cluster.buildings,
         restart_seconds=away_seconds(job),
+        restart_backoff=False,  # The real launcher's is a second, and a measured restart includes it.
         restart_ranks=job.ranks_per_replica,
         state_gib=state,
-        host_gbps=job.cluster.host_gbps / min(GPUS_PER_HOST, job.ranks_per_replica),
+        host_gbps=job.cluster.host_gbps / min(job.cluster.gpus_per_host, job.ranks_per_replica),
         hbm_gib=state + ROOM_GIB,
         fold=True,
         overrides=_overrides(job),
         **_last_bucket(job),
     )
-    return (_shrinking(job, settings) if job.shrinks else settings).check()
+    settings = (_shrinking(job, settings) if job.shrinks else settings).check()
+    # The job's step includes the optimizer, whose time the emulator adds to ``step_seconds``.
+    return replace(settings, step_seconds=max(settings.step_seconds - APPLY_S, settings.step_seconds / 2))
 
 
 def _shrinking(job: Job, settings: RunSettings) -> RunSettings:
@@ -98,7 +106,7 @@ def _overrides(job: Job) -> dict[str, object]:
 def _last_bucket(job: Job) -> dict[str, Any]:
     """Of all buckets only the last is exchanged when the backward pass is over; the others are hidden
     behind it (``capacity.py`` judges whether). A chunk for each partition is enough to take as long."""
-    mib = max(1, math.ceil(sizes(job).gradients / job.model.buckets / 2**20))
+    mib = max(1, math.ceil(traffic_bytes(job) / job.model.buckets / 2**20))
     return {"buckets": 1, "bucket_mib": mib, "chunk_mib": math.ceil(mib / job.layout.replicas)}
 
 
@@ -129,29 +137,101 @@ def away_seconds(job: Job) -> float:
 
 
 def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """The faults of the whole job, mapped to the ranks that are emulated."""
-    found = _recorded(job, seed) if job.recorded else drawn_faults(job, seed)
+    """Return the faults of the whole job, mapped to the ranks that are emulated.
+
+    A replica that restarts always finds a spare host: a shortage takes days to build up, and is computed in
+    ``availability.py``.
+    """
     if job.shrinks:
         found = faults_with_repairs(job, seed)
-    elif job.layout.spare_hosts is not None:
-        found = with_spares(found, job.layout.spare_hosts, 3600 * job.failures.repair_hours)
+    else:
+        found = _interruptions(job, seed, _begin_seconds(job, seed), None)
+    if job.recorded:
+        found = _silent_first(found, 2 * settings_of(job, seed).job_config().timeouts.chunk)
     ranks = min(RANKS, job.ranks_per_replica)
     return (tuple(moved(fault, ranks) for fault in faults) for faults in found)
 
 
-def faults_with_repairs(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Failures of a job that has already run for as long as a repair takes: the GPUs that are still in
-    repair break at time 0. A few hours that began with all GPUs whole would never run out of spares."""
-    repair_s, shape = 3600 * job.failures.repair_hours, job.shape
-    for faults in with_repairs(_recorded(job, seed) if job.recorded else drawn_faults(job, seed), repair_s):
+def _silent_first(
+    interruptions: Iterator[tuple[AnyFault, ...]], patience_s: float
+) -> Iterator[tuple[AnyFault, ...]]:
+    """Let each lost host fall silent before its replica is ended, since a dead host closes no connections.
+
+    The silence lasts until both the launcher and, after ``patience_s``, the other replicas have noticed it.
+    """
+    silent_s = max(SILENT_NODE_S, patience_s)
+    delayed: deque[tuple[AnyFault, ...]] = deque()
+    for faults in interruptions:
         at = faults[0].at or 0.0
-        named = [replace(f, gpus=broken_gpus(f, shape)[1]) if isinstance(f, GpuBroken) else f for f in faults]
-        if at > repair_s:
-            yield tuple(replace(f, at=round((f.at or at) - repair_s, 3)) for f in named)
-        elif at > 0:
-            yield from (
-                (replace(f, at=0.0, duration=at, cause=""),) for f in named if isinstance(f, GpuBroken)
-            )
+        while delayed and (delayed[0][0].at or 0.0) <= at:
+            yield delayed.popleft()
+        last = faults[-1]
+        if isinstance(last, Crash) and last.host is not None:
+            yield (Pause(host=last.host, duration=silent_s + 1, at=at),)
+            delayed.append(tuple(replace(fault, at=round(at + silent_s, 3)) for fault in faults))
+        else:
+            yield faults
+
+
+def faults_with_repairs(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+    """Yield the failures of a job that has already run for as long as a repair takes. The GPUs that are still
+    in repair break at time 0, since a few hours that began with all GPUs whole would never run out of spares.
+    """
+    usual_s = 3600 * job.failures.repair_hours
+    before_s = max((event.out_seconds(usual_s) for event in job.recorded), default=usual_s)
+    begin_s = _begin_seconds(job, seed) - before_s if job.recorded or job.burst_at is not None else 0.0
+    for faults in _interruptions(job, seed, begin_s, usual_s):
+        at = faults[0].at or 0.0
+        named = [replace(f, gpus=_broken_gpus(job, f)) if isinstance(f, GpuBroken) else f for f in faults]
+        if at > before_s:
+            yield tuple(replace(f, at=round((f.at or at) - before_s, 3)) for f in named)
+            continue
+        for fault in named:
+            if isinstance(fault, GpuBroken) and (left_s := at + (fault.duration - before_s)) > 0:
+                yield (replace(fault, at=0.0, duration=left_s, cause=""),)
+
+
+def _broken_gpus(job: Job, fault: GpuBroken) -> tuple[int, ...]:
+    """Return the GPUs that break. Drawn faults name hosts of 8 GPUs, which become hosts of the job's size."""
+    gpus = broken_gpus(fault, job.shape)[1]
+    if fault.host is None:
+        return gpus
+    size = job.cluster.gpus_per_host
+    first = gpus[0] // size * size
+    return tuple(range(job.ranks_per_replica)[first : first + size])
+
+
+def _interruptions(
+    job: Job, seed: int, begin_s: float, repair_s: float | None
+) -> Iterator[tuple[AnyFault, ...]]:
+    """Return the job's failures from second ``begin_s`` on. With ``repair_s``, GPUs stay broken."""
+    if job.recorded:
+        return replayed(
+            job.recorded,
+            job.shape,
+            seed=seed,
+            begin=begin_s,
+            scale=scale_of(job),
+            gpus_per_host=job.cluster.gpus_per_host,
+            repair_seconds=repair_s,
+        )
+    drawn = drawn_faults(job, seed)
+    if begin_s:
+        later = (faults for faults in drawn if (faults[0].at or 0.0) >= begin_s)
+        drawn = (tuple(replace(f, at=round((f.at or 0.0) - begin_s, 3)) for f in faults) for faults in later)
+    return drawn if repair_s is None else with_repairs(drawn, repair_s)
+
+
+def _begin_seconds(job: Job, seed: int) -> float:
+    """Return where a run begins among the job's failures. Each seed begins before another logged one."""
+    if job.burst_at is not None:
+        return job.burst_at
+    if not job.recorded:
+        return 0.0
+    events = job.recorded
+    event = events[int(seed * GOLDEN_RATIO % 1 * len(events))]
+    stretch = period_seconds(events, scale_of(job)) / period_seconds(events, 1.0)
+    return event.seconds * stretch - LEAD_STEPS * job.model.step_seconds
 
 
 def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
@@ -159,12 +239,6 @@ def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     return faultinject.interruptions(
         shape_of(job), seed=seed, mtbf_seconds=mtbf_seconds(job), patterns=patterns
     )
-
-
-def _recorded(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Each seed continues in the failure trace where the previous one ended."""
-    begin = seed * 3600 * job.run.hours
-    return replayed(job.recorded, job.shape, seed=seed, begin=begin, scale=scale_of(job))
 
 
 def moved(fault: AnyFault, ranks: int) -> AnyFault:

@@ -7,9 +7,11 @@ theme changes. One colour means one thing in every chart: trains, away, all wait
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from html import escape
 from typing import Any
 
 from .answer import Answer
+from .availability import MAINTENANCE, NO_SPARE, ROLLBACKS
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
 from .lanes import Lanes
@@ -47,6 +49,9 @@ PHASES = {
 REASONS = {
     AWAY: "a replica was away",
     SHRUNK: "a replica lacked GPUs",
+    NO_SPARE: "waiting for a spare host",
+    MAINTENANCE: "maintenance",
+    ROLLBACKS: "going back to a checkpoint",
     "detect": "detecting a failure",
     "reconfigure": "forming a ring",
     "retry": "retrying a step",
@@ -106,7 +111,7 @@ def waterfall(found: Answer) -> Figure:
 
 
 def _colour(name: str) -> str:
-    return "@away" if name in (AWAY, SHRUNK) else "@lost"
+    return "@away" if name in (AWAY, SHRUNK, NO_SPARE, MAINTENANCE) else "@lost"
 
 
 def _a_day(share: float) -> str:
@@ -128,8 +133,9 @@ def timeline(history: History) -> Figure:
         for state, (name, colour) in STATES.items()
     ]  # fmt: skip
     strikes = [strike for strike in history.strikes if strike.replica >= 0]
-    for symbol, (name, causes) in zip(SYMBOLS, MARKS.items(), strict=True):
-        marked = [strike for strike in strikes if strike.cause in causes]
+    groups = {cause: name for name, causes in MARKS.items() for cause in causes}
+    for symbol, name in zip(SYMBOLS, MARKS, strict=True):
+        marked = [strike for strike in strikes if groups.get(strike.cause, groups["other"]) == name]
         if marked:
             data.append(_marks(name, symbol, marked))
     rows: Figure = {"range": [history.replicas - 0.5, -0.5], "title": {"text": "replica"}}
@@ -148,7 +154,7 @@ def _marks(name: str, symbol: str, strikes: list[Strike]) -> Figure:
         "name": name,
         "x": [strike.at / 3600 for strike in strikes],
         "y": [strike.replica for strike in strikes],
-        "text": [strike.cause for strike in strikes],
+        "text": [escape(strike.cause) for strike in strikes],
         "marker": {"symbol": symbol, "color": "@ink", "size": 8, "line": {"color": "@card", "width": 1.5}},
         "hovertemplate": "replica %{y}: %{text}<extra></extra>",
     }

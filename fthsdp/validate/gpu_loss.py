@@ -33,7 +33,7 @@ from faultinject.vocabulary import (
 )
 from ftruntime.protocol.batch import microbatch_counts
 
-from .capacity import spares_needed
+from .availability import spares_needed
 from .emulated import away_seconds, faults_with_repairs, mtbf_seconds, settings_of
 from .job import Job, changed
 
@@ -127,7 +127,7 @@ class Model:
 
     def __init__(self, job: Job, settings: RunSettings) -> None:
         self._shape, self._config, self._pool = job.shape, settings.job_config(), GpuPool(settings)
-        join_s = JOIN_STEPS * settings.step_seconds
+        join_s = JOIN_STEPS * job.model.step_seconds
         self._restart_s = away_seconds(job) + join_s
         self._reshard_s = (settings.reshard_seconds or away_seconds(job)) + join_s
         self._layouts = [WHOLE] * settings.replicas

@@ -6,15 +6,18 @@ Every key has its unit in its name. Defaults are the published ones where there 
 
 from __future__ import annotations
 
+from datetime import date
 from typing import Literal
 
 import msgspec
 
 from faultinject import JobShape
+from faultinject.cause_names import Effect
 from faultinject.recorded import Event, Found
+from faultinject.records.rows import Columns, Hints, OneOrMore
 
 GIB = 1 << 30
-GPUS_PER_HOST = 8
+MONTH_HOURS = 24 * 365 / 12
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -22,24 +25,26 @@ class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Cluster(Section, frozen=True, kw_only=True):
-    """The machines. Hosts have 8 GPUs.
+    """This section describes the machines.
 
-    gpus:                      of the whole cluster that the job may use
-    buildings:                 that replicas lie in, each whole in one of them
-    hosts_per_rack:            hosts that share a switch
-    racks_per_zone:            racks whose switches are joined by a layer of their own
-    oversubscription:          of the layer that joins zones, and again of the one that joins buildings
-    hbm_gib:                   memory of a GPU
-    host_memory_gib:           memory of a host
-    nic_gbps:                  network of a GPU, for gradients
-    host_gbps:                 network of a host, for states that are fetched
-    store_writes_per_second:   that the consensus store takes, one after the other
+    gpus:                      The job may use this many GPUs. Spare hosts come on top.
+    gpus_per_host:             A host has this many GPUs, which share its memory and its network link.
+    hosts_per_rack:            This many hosts share a switch. A rack of 72 GPUs has 18 hosts of 4.
+    racks_per_zone:            A layer of switches joins this many racks.
+    buildings:                 The replicas are spread over this many buildings, each replica within one.
+    oversubscription:          Bandwidth falls by this factor between zones, and again between buildings.
+    hbm_gib:                   A GPU has this much memory.
+    host_memory_gib:           A host has this much memory.
+    nic_gbps:                  Each GPU exchanges gradients at this rate.
+    host_gbps:                 Each host fetches the state of a returning replica at this rate.
+    store_writes_per_second:   The consensus store accepts this many writes in a row each second.
     """
 
     gpus: int
-    buildings: int = 12
+    gpus_per_host: int = 8
     hosts_per_rack: int = 2
     racks_per_zone: int = 192
+    buildings: int = 12
     oversubscription: float = 2.8
     hbm_gib: float = 80.0
     host_memory_gib: float = 2048.0
@@ -49,31 +54,33 @@ class Cluster(Section, frozen=True, kw_only=True):
 
 
 class Model(Section, frozen=True, kw_only=True):
-    """What is trained.
+    """This section describes what is trained. A rehearsal's folder can supply most of it.
 
-    parameters:       of the whole model
-    precision:        of parameters and of the gradients that replicas exchange
-    optimizer:        what it keeps for each parameter: adamw 12 bytes (master copy, two moments), sgd 8
-    activations_gib:  of a GPU, beside its shards, while it computes: activations, gathered layers
-    step_seconds:     an undisturbed step, measured or wanted
-    buckets:          gradient buckets of a GPU, which are exchanged while the backward pass goes on
+    parameters:       The model has this many trained parameters.
+    precision:        The model computes in this type. Shards and summed gradients are float32 either way.
+    optimizer:        Weights and optimizer take 12 bytes a parameter with `adamw`, and 8 with `sgd`.
+    state_bytes:      Weights and optimizer take this many bytes a parameter, whatever `optimizer` says.
+    activations_gib:  Activations and gathered layers take this much of a GPU's memory.
+    step_seconds:     An undisturbed step takes this long.
+    buckets:          A GPU exchanges its gradients in this many buckets, during the backward pass.
     """
 
     parameters: float
     precision: Literal["bf16", "fp32"] = "bf16"
     optimizer: Literal["adamw", "sgd"] = "adamw"
+    state_bytes: float | None = None
     activations_gib: float = 24.0
     step_seconds: float = 20.0
     buckets: int = 32
 
 
 class Layout(Section, frozen=True, kw_only=True):
-    """How the GPUs are divided.
+    """This section says how the GPUs are divided.
 
-    replicas:           FSDP groups, the unit of failure
-    ranks_per_replica:  GPUs of each; left out: all GPUs, divided by replicas
-    min_replicas:       fewer do not train; left out: half of the replicas
-    spare_hosts:        that stand by for hosts which break; left out: there is always one
+    replicas:           The job has this many replicas. A failure takes one of them away.
+    ranks_per_replica:  A replica has this many GPUs. By default all GPUs are used.
+    min_replicas:       Training stops below this many replicas. The default is half of them.
+    spare_hosts:        This many hosts stand by. By default there are enough, and the cost includes them.
     """
 
     replicas: int
@@ -83,18 +90,19 @@ class Layout(Section, frozen=True, kw_only=True):
 
 
 class Runtime(Section, frozen=True, kw_only=True):
-    """Settings of the runtime (docs/operate.md).
+    """This section has the settings of the [runtime](operate.md).
 
-    catch_up:            how a replica comes back: it learns the gradients of the others, or gives none itself
-    gradient_retention:  where gradients wait for a second try of a step
-    batch:               while a replica is away, steps are smaller (elastic) or take longer (constant)
-    microbatches:        forward passes of a replica in a step; a constant batch is shared out in these
-    on_gpu_loss:         without a spare host
-    checkpoint_every:    steps between checkpoints of the runtime; 0: none
-    chunk_mib:           pieces in which gradients travel
-    slots:               pieces under way between two neighbours
-    window:              steps that a replica on its way back may hold
-    timeouts:            seconds, by name: `{chunk: 15}`
+    catch_up:            A returning replica is sent the others' sums (`tap`), or joins with zero gradients.
+    gradient_retention:  Gradients wait in this memory for a retry of their step.
+    batch:               While a replica is away, steps are smaller (`elastic`) or take longer (`constant`).
+    microbatches:        A step has this many forward passes. More than one takes another gradient buffer.
+    on_gpu_loss:         A replica without a spare host waits for one (`restart`), or shrinks.
+    checkpoint_every:    The runtime saves a checkpoint after this many steps, or never for 0.
+    wire_dtype:          Gradients travel as float32 (`same`), or rounded to half that size.
+    chunk_mib:           Gradients travel in chunks of this size.
+    slots:               This many chunks may be under way between two neighbours.
+    window:              A returning replica may hold the sums of this many steps.
+    timeouts:            Timeouts are given in seconds by name, as in `{chunk: 15}`.
     """
 
     catch_up: Literal["tap", "zeros"] = "tap"
@@ -103,26 +111,46 @@ class Runtime(Section, frozen=True, kw_only=True):
     microbatches: int = 8
     on_gpu_loss: Literal["restart", "shrink"] = "restart"
     checkpoint_every: int = 100
+    wire_dtype: Literal["same", "bfloat16"] = "same"
     chunk_mib: int = 8
     slots: int = 8
     window: int = 64
     timeouts: dict[str, float] = {}
 
 
-class Failures(Section, frozen=True, kw_only=True):
-    """What goes wrong: drawn from the published table of causes, or as it was recorded.
+TraceTimes = Literal[
+    "",
+    "seconds",
+    "milliseconds",
+    "microseconds",
+    "nanoseconds",
+    "minutes",
+    "hours",
+    "days",
+    "day first",
+    "month first",
+]
 
-    mtbf_minutes:     between failures of the whole job; left out: the published figure for its size
-    restart_seconds:  from a replica's death until it can train again; left out: published for the job's size
-    repair_hours:     until a broken host stands by again
-    trace:            file of failures that happened, beside the job file
-    trace_gpus:       GPUs of the cluster that the trace is of; left out: as many as the job has
-    trace_times:      unit or order of the trace's times, where they could mean two things
-    weibull_shape:    of the times between failures: below 1 they come in bursts
-    bursts:           share of interruptions at which power fails, for a whole rack or building
-    offenders:        hosts that fail again and again
-    offender_share:   share of interruptions that hits one of them
-    per_component:    every GPU, host and link fails by itself
+
+class Failures(Section, frozen=True, kw_only=True):
+    """Failures are drawn from the published table of causes, or replayed from a [log](failure-logs.md).
+
+    mtbf_minutes:     The whole job fails this often. The default is the published rate for its size.
+    restart_seconds:  A failed replica is ready again after this time. The default depends on the job's size.
+    repair_hours:     A broken host is back after this time, unless the log says when.
+    trace:            This file is the failure log. The path is relative to the job file.
+    trace_gpus:       The logged cluster has this many GPUs. By default it is as large as the job.
+    trace_times:      The log's times have this unit or order.
+    trace_columns:    These columns have the `time`, `host`, `cause`, `end`, `repair` time and `state`.
+    trace_keep:       Only rows with these values count, as in `{event: [DBE, OTB]}`.
+    trace_drop:       Rows with these values do not count.
+    trace_ends:       A row with one of these states ends a failure.
+    trace_causes:     These causes have these effects, as in `{"link flap*": flap}`.
+    weibull_shape:    Times between failures have this Weibull shape. Below 1, failures cluster.
+    bursts:           This share of the failures cuts the power of a rack or a building.
+    offenders:        This many hosts fail again and again.
+    offender_share:   This share of the failures strikes one of those hosts.
+    per_component:    If true, each GPU, host and link fails independently.
     """
 
     mtbf_minutes: float | None = None
@@ -130,50 +158,66 @@ class Failures(Section, frozen=True, kw_only=True):
     repair_hours: float = 24.0
     trace: str = ""
     trace_gpus: int | None = None
-    trace_times: Literal[
-        "", "seconds", "milliseconds", "microseconds", "nanoseconds", "minutes", "hours", "days", "day first",
-        "month first",
-    ] = ""  # fmt: skip
+    trace_times: TraceTimes = ""
+    trace_columns: Columns = Columns()
+    trace_keep: dict[str, OneOrMore] = {}
+    trace_drop: dict[str, OneOrMore] = {}
+    trace_ends: OneOrMore = ()
+    trace_causes: dict[str, Effect] = {}
     weibull_shape: float | None = None
     bursts: float = 0.0
     offenders: int = 0
     offender_share: float = 0.5
     per_component: bool = False
 
+    @property
+    def hints(self) -> Hints:
+        return Hints(
+            columns=self.trace_columns,
+            keep=self.trace_keep,
+            drop=self.trace_drop,
+            ends=self.trace_ends,
+            causes=self.trace_causes,
+        )
+
 
 class Checkpoints(Section, frozen=True, kw_only=True):
-    """How a synchronous job would save its state, for the comparison with one.
+    """This section describes the storage, and the synchronous job that the report compares with.
 
-    pause_seconds:    for which training stands still at each; left out: 30, or what the storage needs
-    minutes_between:  of training; left out: the best for the failures, by Daly's formula
-    storage_gbytes:   that the storage takes in a second
+    storage_gbytes:   The storage writes and reads this many GB a second.
+    pause_seconds:    A synchronous job pauses this long to save. The default is 30, or what storage needs.
+    minutes_between:  A synchronous job saves this often. The default is best by Daly's formula.
     """
 
+    storage_gbytes: float = 2000.0
     pause_seconds: float | None = None
     minutes_between: float | None = None
-    storage_gbytes: float = 2000.0
 
 
 class Planned(Section, frozen=True, kw_only=True):
-    """What the report works out for planners.
+    """The report works out days, dates and cost from this section.
 
-    days:               of undisturbed training that the job needs
-    gpu_hour_price:     in any currency; left out: the report tells no cost
-    maintenance_hours:  in a month, for which each host is taken out
+    days:               The job needs this many days of undisturbed training.
+    start:              The job starts on this date, written as 2027-03-01.
+    gpu_hour_price:     An hour of one GPU costs this much, in any currency. Without it no cost is shown.
+    storage_price:      A TB of checkpoints costs this much a month.
+    maintenance_hours:  Each host is out for maintenance for this many hours a month.
     """
 
     days: float = 30.0
+    start: date | None = None
     gpu_hour_price: float | None = None
+    storage_price: float = 0.0
     maintenance_hours: float = 0.0
 
 
 class Shrink(Section, frozen=True, kw_only=True):
-    """How replicas shrink.
+    """This section says how replicas [shrink](shrink.md).
 
-    by:               what is left out
-    domain_gpus:      of a tensor-parallel group
-    reshard_seconds:  to shrink or grow; left out: a restart
-    extra_power:      share that a dead GPU's neighbours may draw on top, by `gpu`
+    by:               A replica leaves out the broken GPU's whole domain, or only that GPU.
+    domain_gpus:      A tensor-parallel domain has this many GPUs.
+    reshard_seconds:  Shrinking or growing takes this long. The default is the time of a restart.
+    extra_power:      With `by: gpu`, the rest of the domain may draw this share of extra power.
     """
 
     by: Literal["domain", "gpu"] = "domain"
@@ -183,12 +227,12 @@ class Shrink(Section, frozen=True, kw_only=True):
 
 
 class Accept(Section, frozen=True, kw_only=True):
-    """What the answer must be for a go.
+    """A job gets GO only if it meets all of these thresholds.
 
-    effective_training_time:  share of the time, at least, with 95 % confidence
-    longest_stall_seconds:    that all replicas may lose at once
-    memory_share:             of a GPU's and of a host's memory that may be used
-    lost_steps:               committed steps that may be lost to a rollback
+    effective_training_time:  At least this share of the time must train, with 95 % confidence.
+    longest_stall_seconds:    All replicas may stand still for at most this long at a time.
+    memory_share:             At most this share of a GPU's or a host's memory may be used.
+    lost_steps:               Rollbacks may lose at most this many committed steps.
     """
 
     effective_training_time: float = 0.9
@@ -198,18 +242,33 @@ class Accept(Section, frozen=True, kw_only=True):
 
 
 class Run(Section, frozen=True, kw_only=True):
-    """How much is emulated.
+    """This section says how much is emulated.
 
-    hours:  virtual time of each run
-    seeds:  number of runs
+    hours:  Each run lasts this many virtual hours.
+    seeds:  This many runs are made.
     """
 
     hours: float = 4.0
     seeds: int = 6
 
 
+class Source(msgspec.Struct, frozen=True):
+    """Where a figure of a job comes from. ``note`` names the folder, or says what else is known."""
+
+    kind: Literal["measured", "predicted", "typed", "default"]
+    note: str = ""
+
+
+DERIVED = ("recorded", "read", "sources", "burst_at")  # These fields of ``Job`` are no keys of a job file.
+
+
 class Job(Section, frozen=True, kw_only=True):
-    """A job file. ``recorded``: the events of ``failures.trace``; ``read``: statistics from parsing it."""
+    """A job file, and what was derived from it.
+
+    recorded, read:  the failures of ``failures.trace``, and how that log was read
+    sources:         the source of each figure that is no default, by a path such as "model.step_seconds"
+    burst_at:        in the run of a burst, the second of the job's failures at which that run begins
+    """
 
     name: str = ""
     cluster: Cluster
@@ -224,6 +283,11 @@ class Job(Section, frozen=True, kw_only=True):
     run: Run = Run()
     recorded: tuple[Event, ...] = ()
     read: Found | None = None
+    sources: dict[str, Source] = {}
+    burst_at: float | None = None
+
+    def source_of(self, path: str) -> Source:
+        return self.sources.get(path, Source("default"))
 
     @property
     def ranks_per_replica(self) -> int:
@@ -249,8 +313,8 @@ class Job(Section, frozen=True, kw_only=True):
 
 
 def changed(job: Job, path: str, value: object) -> Job:
-    """``job`` with another value at ``path``, as "layout.replicas". The size of replicas follows from their
-    number."""
+    """Return ``job`` with another value at a ``path`` such as "layout.replicas". The size of the replicas and
+    ``min_replicas`` then follow from their number."""
     section, _, key = path.partition(".")
     values = {key: value}
     if path == "layout.replicas":

@@ -1,33 +1,51 @@
-"""Strict parsing of job files (YAML, and so JSON).
+"""Builds a job from a job file, from values on the command line, and from the folders of earlier runs.
 
-Every user error raises a one-line ConfigError that names the line in the file.
+Every mistake of the user raises a ConfigError of one line, which names the line in the file.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from faultinject import JobShape, ScheduleError
+from faultinject.cause_names import EFFECTS
 from faultinject.errors import choose, shown
 from faultinject.model import Patterns
 from faultinject.recorded import gap_seconds, read_record
+from faultinject.records.rows import printable
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 
-from .job import Job, Section
+from .folders import Figures, figures_of, open_folder
+from .job import DERIVED, MONTH_HOURS, Job, Section, Source
 from .quantities import SHARES, amount, full_name, kind_of
+from .record import log_sources
+from .yaml_text import KeyPath, Lines, file_text, parsed
 
-MOST_BYTES = 1 << 20
-MOST_GPUS, MOST_REPLICAS, MOST_RUN_HOURS, MOST_SEEDS = 1 << 24, 256, 24.0 * 365, 10_000
-
-Path_ = tuple[str, ...]
-Lines = dict[Path_, int]  # key path -> line of its last key
+MOST_GPUS = 1 << 24
+MOST_REPLICAS = 256
+MOST_RUN_HOURS = 24.0 * 365
+MOST_SEEDS = 10_000
+MOST_RUN_STEPS = 10_000_000
+# Numbers lie in this range, unless ``_RANGES`` has another for their key. It keeps all arithmetic finite.
+_RANGE = (1e-6, 1e9)
+_RANGES = {
+    "parameters": (1.0, 1e16),
+    "lost_steps": (0, 1e15),
+    "oversubscription": (1.0, 1e3),
+    "mtbf_minutes": (0.01, 1e9),
+    "repair_hours": (1e-6, MOST_RUN_HOURS),
+    "maintenance_hours": (0.0, MONTH_HOURS),
+    "days": (1e-6, 36_500),
+    "microbatches": (1, 1 << 16),
+    "window": (1, 1 << 16),
+}
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
 # Numbers that may be 0. All others must be positive.
 _FROM_ZERO = (
@@ -40,37 +58,107 @@ _FROM_ZERO = (
     "activations_gib",
     "maintenance_hours",
     "extra_power",
+    "storage_price",
 )
 
 
-def read_job(path: Path) -> Job:
-    """The job of a file. Raises ConfigError."""
+def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] = ()) -> Job:
+    """Return the job of a job file, or of the folder of a rehearsal or a run. Raises ConfigError.
+
+    folders:   more folders; they supply the figures that are not typed
+    settings:  texts such as "model.step=20s", which win over the file
+    """
+    is_folder = path.is_dir()
     try:
-        job = parse_job(_text(path))
+        values, lines = ({}, {}) if is_folder else _typed(file_text(path))
     except ConfigError as error:
         raise ConfigError(f"{path}{error}") from None
-    if not job.failures.trace:
-        return job
+    base = Path() if is_folder else path.parent
+    for setting in settings:
+        if _apply(setting, values, lines) == ("failures", "trace"):
+            base = Path()
+    opened = [open_folder(folder) for folder in ([path] if is_folder else []) + list(folders)]
+    figures = figures_of(opened, _flat(values))
     try:
-        events, found = read_record(path.parent / job.failures.trace, job.failures.trace_times)
-        gap_seconds(events)
-    except ScheduleError as error:
-        raise ConfigError(str(error)) from None
-    return msgspec.structs.replace(job, recorded=events, read=found)
+        job = _converted(values, lines, figures)
+    except ConfigError as error:
+        raise ConfigError(f"{path}{error}") from None
+    return _with_log(job, base) if job.failures.trace else job
 
 
 def parse_job(text: str) -> Job:
-    """The same from text; the error begins with the line, as ", line 3: ...", or with ": "."""
-    values, lines = _parsed(text)
+    """Return the job of a text. An error begins with the line, as ", line 3: ...", or with ": "."""
+    return _converted(*_typed(text), {})
+
+
+def _typed(text: str) -> tuple[dict[str, Any], Lines]:
+    """Return the values of a text under their full keys, in the units of those, and the line of each key."""
+    values, lines = parsed(text)
     if not isinstance(values, dict):
         raise ConfigError(f": {shown(values)} is no job; write sections, as cluster: and model:")
     _known(values, Job, (), lines)
+    return values, lines
+
+
+def _apply(setting: str, values: dict[str, Any], lines: Lines) -> KeyPath:
+    """Put one ``--set`` into ``values``, and return the path of its key."""
+    match = re.fullmatch(r"(\w+)\.(\w+)=(.+)", setting)
+    if match is None:
+        raise ConfigError(
+            f"--set {setting} does not fit; write a section, a key and a value, as model.step=20s"
+        )
+    section = match[1]
+    try:
+        ((key, value),) = _typed(f"{section}:\n  {match[2]}: {match[3]}")[0][section].items()
+    except ConfigError as error:
+        raise ConfigError(f"--set {setting}{re.sub('^, line [0-9]+', '', str(error))}") from None
+    if isinstance(values.setdefault(section, {}), dict):
+        values[section][key] = value
+    lines[section, key] = 0
+    return section, key
+
+
+def _flat(values: dict[str, Any]) -> dict[str, Any]:
+    sections = ((name, keys) for name, keys in values.items() if isinstance(keys, dict))
+    return {
+        f"{name}.{key}": value for name, keys in sections for key, value in keys.items() if value is not None
+    }
+
+
+def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Job:
+    """Complete the typed ``values`` with the ``figures`` of folders, and check the job."""
+    sources = dict.fromkeys(_flat(values), Source("typed"))
+    if "model.optimizer" in sources and "model.state_bytes" not in figures:
+        sources.setdefault("model.state_bytes", Source("typed"))
+    for path, (value, source) in figures.items():
+        name, _, key = path.partition(".")
+        section = values.setdefault(name, {})
+        if not isinstance(section, dict):
+            continue
+        if path not in sources:
+            section[key] = value
+            sources[path] = source
+        elif isinstance(value, dict) and isinstance(section[key], dict):
+            section[key] = value | section[key]
+        elif isinstance(value, float) and source.kind != "typed" and value != section[key]:
+            sources[path] = Source("typed", f"in place of {value:.4g}, {source.kind} ({source.note})")
     try:
         job = msgspec.convert(values, Job, strict=False)
     except msgspec.ValidationError as error:
         raise _at(lines, *_misfit(values, str(error))) from None
     check_job(job, lines)
-    return job
+    return msgspec.structs.replace(job, name=printable(job.name), sources=sources)
+
+
+def _with_log(job: Job, base: Path) -> Job:
+    failures = job.failures
+    try:
+        events, found = read_record(base / failures.trace, failures.trace_times, failures.hints)
+        gap_seconds(events)
+    except ScheduleError as error:
+        raise ConfigError(str(error)) from None
+    job = msgspec.structs.replace(job, recorded=events, read=found)
+    return msgspec.structs.replace(job, sources=job.sources | log_sources(job))
 
 
 def check_job(job: Job, lines: Lines | None = None) -> None:
@@ -79,75 +167,16 @@ def check_job(job: Job, lines: Lines | None = None) -> None:
         raise _at(lines or {}, tuple(place.split(".")), complaint)
 
 
-def _at(lines: Lines, place: Path_, complaint: str) -> ConfigError:
+def _at(lines: Lines, place: KeyPath, complaint: str) -> ConfigError:
     """The error, prefixed with the line of the key or of its nearest parent in the file."""
     for end in range(len(place), 0, -1):
         if place[:end] in lines:
-            return ConfigError(f", line {lines[place[:end]]}: {complaint}")
+            line = lines[place[:end]]  # It is 0 for a value from the command line.
+            return ConfigError(f", line {line}: {complaint}" if line else f" with --set: {complaint}")
     return ConfigError(f": {complaint}")
 
 
-def _text(path: Path) -> str:
-    if path.is_dir():
-        raise ConfigError(" is a directory; name a job file, as examples/jobs/paper-98k.yaml")
-    try:
-        with path.open("rb") as file:
-            raw = file.read(MOST_BYTES + 1)
-        if len(raw) > MOST_BYTES:
-            raise ConfigError(f" is longer than {MOST_BYTES} bytes; that is no job file")
-        return raw.decode().replace("\N{NO-BREAK SPACE}", " ")  # as text copied from a web page has
-    except FileNotFoundError:
-        raise ConfigError(": no such file; check the path") from None
-    except OSError as error:
-        raise ConfigError(f" cannot be read ({error.strerror}); check the path and its permissions") from None
-    except UnicodeDecodeError:
-        raise ConfigError(" is not text; name a YAML file") from None
-
-
-def _parsed(text: str) -> tuple[Any, Lines]:
-    """The parsed values, and the line of each key."""
-    try:
-        import yaml
-    except ImportError:
-        raise ConfigError(': reading job files needs PyYAML; pip install "fthsdp[validate]"') from None
-    try:
-        node, values = yaml.compose(text, Loader=yaml.SafeLoader), yaml.safe_load(text)
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark
-        where = f", line {mark.line + 1}" if mark else ""
-        raise ConfigError(
-            f"{where}: is not YAML: {error.problem or error.context}; correct the syntax"
-        ) from None
-    except (yaml.YAMLError, RecursionError, ValueError) as error:
-        raise ConfigError(f": is not YAML: {' '.join(str(error).split())}; correct the syntax") from None
-    lines: Lines = {}
-    if node is not None:
-        _mark(node, (), lines)
-    return values, lines
-
-
-def _mark(node: Any, place: Path_, lines: Lines) -> None:
-    """Record the line of each key. Raises ConfigError for a duplicate, where YAML would take the last."""
-    if node.id != "mapping":
-        return
-    for key, value in node.value:
-        inner = (*place, str(key.value))
-        line = key.start_mark.line + 1
-        if inner in lines:
-            name = ".".join(inner)
-            raise ConfigError(
-                f", line {line}: {name} stands on line {lines[inner]} already; keep one of them"
-            )
-        lines[inner] = line
-        if value.id == "scalar" and ":" in value.value and value.tag.endswith((":int", ":float")):
-            name = ".".join(inner)  # YAML itself would read 18:00 as 1080
-            raise ConfigError(
-                f", line {line}: {name} {value.value} does not fit: write it with a unit, as 18 min"
-            )
-        _mark(value, inner, lines)
-
-
-def _known(values: dict[str, Any], kind: type[msgspec.Struct], place: Path_, lines: Lines) -> None:
+def _known(values: dict[str, Any], kind: type[msgspec.Struct], place: KeyPath, lines: Lines) -> None:
     """Convert amounts to the unit of their key, in place. Raises ConfigError for the first unknown key, and
     suggests the closest valid one."""
     hints = get_type_hints(kind)
@@ -165,8 +194,9 @@ def _known(values: dict[str, Any], kind: type[msgspec.Struct], place: Path_, lin
             values[key] = value
         if isinstance(value, str) and _numeric(hints.get(key)):
             values[key] = _amount(key, value, inner, lines)
-        if key not in hints or key in ("recorded", "read"):
-            raise _at(lines, inner, f"{'.'.join(inner)} is no setting; {choose(str(key), hints)}")
+        if key not in hints or key in DERIVED:
+            remedy = choose(str(key), [name for name in hints if name not in DERIVED])
+            raise _at(lines, inner, f"{'.'.join(inner)} is no setting; {remedy}")
         if (
             isinstance(hints[key], type)
             and issubclass(hints[key], msgspec.Struct)
@@ -181,7 +211,7 @@ def _numeric(hint: Any) -> bool:
     return bool({int, float} & {hint, *get_args(hint)})
 
 
-def _amount(key: str, text: str, place: Path_, lines: Lines) -> Any:
+def _amount(key: str, text: str, place: KeyPath, lines: Lines) -> Any:
     """Parse an amount for ``key``. Other text is returned unchanged, and fails the type check later."""
     try:
         found = amount(key, text)
@@ -190,7 +220,7 @@ def _amount(key: str, text: str, place: Path_, lines: Lines) -> Any:
     return text if found is None else found
 
 
-def _known_timeouts(values: dict[str, Any], place: Path_, lines: Lines) -> None:
+def _known_timeouts(values: dict[str, Any], place: KeyPath, lines: Lines) -> None:
     for key in values:
         if isinstance(values[key], str):
             values[key] = _amount("timeout_seconds", values[key], (*place, str(key)), lines)
@@ -200,7 +230,7 @@ def _known_timeouts(values: dict[str, Any], place: Path_, lines: Lines) -> None:
             raise _at(lines, inner, f"{'.'.join(inner)} is no time-out; {remedy}")
 
 
-def _misfit(values: Any, message: str) -> tuple[Path_, str]:
+def _misfit(values: Any, message: str) -> tuple[KeyPath, str]:
     """The key path of a msgspec error, and a readable message for it."""
     found = _PLACE.search(message)
     place = tuple(re.findall(r"\w+", found[1])) if found else ()
@@ -211,26 +241,32 @@ def _misfit(values: Any, message: str) -> tuple[Path_, str]:
     value = values
     for key in place:
         value = value.get(key) if isinstance(value, dict) else None
+    if place[-1:] == ("trace_causes",):
+        return (
+            place,
+            f"failures.trace_causes {shown(value)} does not fit: the effects are {', '.join(EFFECTS)}",
+        )
     choices = _choices(place)
     remedy = f"write {' or '.join(choices)}" if choices else _expected(what, place)
     return place, f"{'.'.join(place)} {shown(value)} does not fit: {remedy}"
 
 
-def _expected(what: str, place: Path_) -> str:
+def _expected(what: str, place: KeyPath) -> str:
     """Translate msgspec's type error into advice for a job file."""
     example = kind_of(place[-1]).example if place else ""
     for kind, remedy in (
         ("`int", "write a whole number"),
         ("`float", f"write a number, as {example}"),
+        ("`date", "write a date, as 2027-03-01"),
         ("`bool", "write true or false"),
         ("`object", "write settings below it, each on a line of its own"),
     ):
         if what.startswith(f"Expected {kind}"):
             return remedy
-    return what.replace("`", "").lower()
+    return "write a date, as 2027-03-01" if "RFC3339" in what else what.replace("`", "").lower()
 
 
-def _choices(place: Path_) -> tuple[str, ...]:
+def _choices(place: KeyPath) -> tuple[str, ...]:
     """The allowed values at ``place``, if it is a Literal."""
     kind: Any = Job
     for key in place:
@@ -257,6 +293,9 @@ def _complaints(job: Job) -> Iterator[tuple[str, str]]:
         yield from _shrink_complaints(job)
     if job.run.hours > MOST_RUN_HOURS:
         yield "run.hours", f"run.hours {job.run.hours:g} is more than a year; write fewer"
+    if 3600 * job.run.hours / job.model.step_seconds > MOST_RUN_STEPS:
+        what = f"run.hours {job.run.hours:g} are more than {MOST_RUN_STEPS:,} steps of model.step_seconds"
+        yield "run.hours", f"{what}; write fewer"
     if job.run.seeds > MOST_SEEDS:
         yield "run.seeds", f"run.seeds {job.run.seeds} is too many; write at most {MOST_SEEDS}"
     failures = job.failures
@@ -272,10 +311,15 @@ def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str
         value, place = getattr(section, key), f"{name}.{key}"
         if isinstance(value, bool) or not isinstance(value, int | float):
             continue
-        low = value >= 0 if key in _FROM_ZERO else value > 0
-        if not (low and value < math.inf):
-            least = "0 or more" if key in _FROM_ZERO else "more than 0"
-            yield place, f"{place} {value:g} does not fit; write a number, {least}"
+        least, most = _RANGES.get(key, (0, _RANGE[1]) if key in _FROM_ZERO else _RANGE)
+        said = f"{value:g}" if isinstance(value, float) else shown(value)
+        if not (value >= 0 if key in _FROM_ZERO else value > 0) or value == math.inf:
+            yield (
+                place,
+                f"{place} {said} does not fit; write a number, {'more than 0' if least else '0 or more'}",
+            )
+        if not least <= value <= most:
+            yield place, f"{place} {said} does not fit; write a number from {least:g} to {most:g}"
         if key in SHARES and value > 1:
             yield place, f"{place} {value:g} does not fit; it is a share, at most 1"
 

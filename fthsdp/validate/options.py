@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
@@ -14,11 +15,13 @@ import click
 import msgspec
 
 from emulator.results.run_folder import is_run, write_atomic
+from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError
 from ..fuzz.ray_engine import NoRay
 from .job import Job
+from .job_file import check_job
 from .runs import ENGINES, LOCAL, Broken
 
 if TYPE_CHECKING:
@@ -38,6 +41,8 @@ OWN: dict[str, Callable[[Path], bool]] = {
     "sweep.json": lambda path: _contains(path, b'"schema":', b'"axes":', b'"points":'),
 }
 HELP = {
+    "from": "The folder of a rehearsal or of a real run, for the figures that are not typed. Repeatable.",
+    "set": "A key of the job file and its value, as model.step=20s. It wins over the file. Repeatable.",
     "seeds": "How many runs.  [default: the job file's run.seeds]",
     "hours": "Virtual hours of each.  [default: the job file's run.hours]",
     "jobs": "Processes.  [default: one a processor]",
@@ -52,6 +57,8 @@ def run_options(out: str) -> Callable[[F], F]:
     """The options about runs. ``out``: folder where none is named."""
     path, engines = click.Path(path_type=Path), click.Choice(ENGINES)
     every = (
+        click.option("--from", "folders", type=path, multiple=True, metavar="FOLDER", help=HELP["from"]),
+        click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help=HELP["set"]),
         click.option("--seeds", type=int, help=HELP["seeds"]),
         click.option("--hours", type=float, help=HELP["hours"]),
         click.option("--jobs", type=int, default=os.cpu_count() or 1, help=HELP["jobs"]),
@@ -78,7 +85,18 @@ def with_runs(job: Job, seeds: int | None, hours: float | None, jobs: int) -> Jo
     if hours is not None and not 0 < hours < 24 * 366:
         raise UserError(f"--hours {hours:g} does not fit; write a number above 0, as 12")
     run = msgspec.structs.replace(job.run, seeds=seeds or job.run.seeds, hours=hours or job.run.hours)
-    return msgspec.structs.replace(job, run=run)
+    job = msgspec.structs.replace(job, run=run)
+    try:
+        check_job(job)
+    except ConfigError as error:
+        raise UserError(f"with --seeds and --hours{error}") from None
+    return job
+
+
+def command_line(name: str, job_file: Path, folders: Sequence[Path], settings: Sequence[str]) -> str:
+    """Return the command that builds the same job again."""
+    options = [*(("--from", str(path)) for path in folders), *(("--set", text) for text in settings)]
+    return shlex.join(["fthsdp", name, str(job_file), *(word for pair in options for word in pair)])
 
 
 def write_answer(out: Path, answer: Any, summary: str, page: str, report: str) -> None:
@@ -127,8 +145,10 @@ def folder(out: Path) -> Iterator[None]:
     try:
         _check_reusable(out)
         yield
-    except (ConfigError, Broken, NoRay) as error:
+    except (ConfigError, ScheduleError, Broken, NoRay) as error:
         raise UserError(str(error)) from None
+    except (ArithmeticError, MemoryError, RecursionError) as error:  # Status 1 would be taken for NO-GO.
+        raise UserError(f"the job's figures are out of range ({error!r}); check their units") from None
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
 

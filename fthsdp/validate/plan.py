@@ -11,19 +11,21 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from .capacity import gpu_memory, network, spares_needed
+from ftruntime.protocol.config import JobConfig
+
+from .availability import maintenance_share, spares_held, spares_needed
+from .capacity import gpu_memory, network
 from .compare import System
-from .emulated import away_seconds
-from .job import GPUS_PER_HOST, Job, changed
-from .seed import AWAY, SHRUNK
+from .job import MONTH_HOURS, Job, changed
+from .seed import AWAY, stalled_share
+from .sizes import checkpoint_bytes
 from .spread import Spread
 
-MONTH_HOURS = 24 * 365 / 12
 SIZES = 3  # numbers of replicas that are shown to each side of the job's own
 
 
 class Bill(msgspec.Struct, frozen=True):
-    """What a plan takes with one system. ``cost``: of all GPU-hours; null where no price is given."""
+    """What a plan takes with one system. The ``cost`` of GPUs and storage is null without a price."""
 
     system: str
     days: float
@@ -56,6 +58,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     days:         of undisturbed training that the job needs; ``bills`` have the actual durations
     spare_hosts:  needed so that a replica rarely waits for a repair
+    paid_gpus:    the GPUs in the cost: the job's, and those of its spare hosts
+    storage_tb:   the checkpoints that are kept at a time
     maintenance:  its cost, in a sentence; ``building``: the effect of losing one
     """
 
@@ -66,6 +70,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     sizes: list[Size]
     maintenance: str
     building: str
+    paid_gpus: int = 0
+    storage_tb: float = 0.0
 
 
 def plan(job: Job, effective: Spread, lost: Mapping[str, float], systems: list[System]) -> Plan:
@@ -78,20 +84,36 @@ def plan(job: Job, effective: Spread, lost: Mapping[str, float], systems: list[S
         sizes=list(_sizes(job, lost)),
         maintenance=_maintenance(job),
         building=_building(job),
+        paid_gpus=_paid_gpus(job),
+        storage_tb=_storage_tb(job),
     )
 
 
+def _paid_gpus(job: Job) -> int:
+    """GPUs of the cluster that no replica uses serve as spares before more are added."""
+    used = job.layout.replicas * job.ranks_per_replica
+    return max(job.cluster.gpus, used + spares_held(job) * job.cluster.gpus_per_host)
+
+
+def _storage_tb(job: Job) -> float:
+    kept = JobConfig().checkpoints_kept if job.runtime.checkpoint_every else 0
+    return kept * checkpoint_bytes(job) / 1e12
+
+
 def _bill(job: Job, system: System) -> Bill:
-    gpus, share = job.cluster.gpus, max(system.effective, 1e-6)
-    days = job.plan.days / share
+    days = job.plan.days / max(system.effective, 1e-6)
+    gpu_hours = 24 * days * _paid_gpus(job)
+    storage_cost = 24 * days / MONTH_HOURS * _storage_tb(job) * job.plan.storage_price
     price = job.plan.gpu_hour_price
-    cost = None if price is None else days * 24 * gpus * price
-    return Bill(system.name, days, (days - job.plan.days) * 24 * gpus, cost)
+    cost = None if price is None else gpu_hours * price + storage_cost
+    trained = 24 * job.plan.days * job.layout.replicas * job.ranks_per_replica
+    return Bill(system.name, days, gpu_hours - trained, cost)
 
 
 def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[Worse]:
     """Each loss is in proportion to how often failures come, and to how long its part takes."""
-    away, stalls = lost[AWAY], sum(lost.values()) - lost[AWAY] - lost.get(SHRUNK, 0.0)
+    away = lost[AWAY]
+    stalls = stalled_share(lost)
     unsure = effective.mean - effective.low
     for what, more, rate in (
         ("as in the job file", 0.0, 1),
@@ -116,7 +138,7 @@ def _sizes(job: Job, lost: Mapping[str, float]) -> Iterator[Size]:
     """Other numbers of replicas, which divide the GPUs into whole hosts. More of them lose less at a failure,
     and each GPU holds more of the model."""
     gpus, own = job.layout.replicas * job.ranks_per_replica, job.layout.replicas
-    hosts = max(1, gpus // GPUS_PER_HOST)
+    hosts = max(1, gpus // job.cluster.gpus_per_host)
     fit = [number for number in range(2, 257) if hosts % number == 0 or number == own]
     place = fit.index(own) if own in fit else 0
     stalls = sum(lost.values()) - lost[AWAY]
@@ -129,14 +151,11 @@ def _sizes(job: Job, lost: Mapping[str, float]) -> Iterator[Size]:
 
 
 def _maintenance(job: Job) -> str:
-    hours, replicas = job.plan.maintenance_hours, job.layout.replicas
+    hours = job.plan.maintenance_hours
     if not hours:
         return "none is planned (plan.maintenance_hours)"
-    away = (hours + away_seconds(job) / 3600) / MONTH_HOURS
-    return (
-        f"{hours:g} hours a month for every host, replica by replica: {away:.1%} of the time, while others "
-        f"train on; a synchronous job stops for all hosts at once, or {replicas} times"
-    )
+    share = f"{maintenance_share(job):.1%} of the time"
+    return f"{hours:g} hours a month for every host take {share}; verdict, days and cost include it"
 
 
 def _building(job: Job) -> str:

@@ -1,20 +1,25 @@
-"""Scales a failure trace to the job's size, and summarises what was read."""
+"""Scales a failure log to the job's size, and summarises how it was read."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import faultinject
-from faultinject.recorded import gap_seconds
+from faultinject.cause_names import EFFECTS
+from faultinject.recorded import Found, gap_seconds
+from faultinject.records.rows import printable
 
-from .job import Job
+from .job import Job, Source
 
-# A trace with this many times fewer failures than published for the job's size is from a smaller cluster.
+# A log with this many times fewer failures than published for the job's size is from a smaller cluster.
 TOO_QUIET = 10.0
+SHOWN_CAUSES = 5  # for each effect; the report and summary.json list more
 
 
 def scale_of(job: Job) -> float:
-    """The ratio of the job's size to that of the traced cluster.
+    """Return the ratio of the job's size to that of the logged cluster.
 
-    Without ``failures.trace_gpus`` it is 1, unless the trace has far too few failures for that. The trace is
+    Without ``failures.trace_gpus`` it is 1, unless the log has far too few failures for that. The log is
     then scaled to the published rate.
     """
     used = job.layout.replicas * job.ranks_per_replica
@@ -24,49 +29,91 @@ def scale_of(job: Job) -> float:
     return quiet if quiet > TOO_QUIET else 1.0
 
 
+def log_sources(job: Job) -> dict[str, Source]:
+    """Return the sources of the figures that the job's log supplies."""
+    name = printable(job.failures.trace)
+    if scale_of(job) == 1.0:
+        guess = "" if job.failures.trace_gpus else ", taken to be of a cluster of the job's size"
+        rate = Source("measured", name + guess)
+    elif job.failures.trace_gpus:
+        rate = Source("predicted", f"{name}, scaled from {job.failures.trace_gpus:,} GPUs")
+    else:
+        rate = Source("default", f"the published rate, because {name} has too few failures")
+    timed = sum(event.repair_seconds is not None for event in job.recorded)
+    repair = Source("measured", f"{name}, for {timed:,} of {len(job.recorded):,} failures")
+    return {"failures.mtbf_minutes": rate} | ({"failures.repair_hours": repair} if timed else {})
+
+
 def reading(job: Job) -> list[str]:
-    """A readable summary of the trace; empty if there is none."""
+    """Summarise the job's log in lines; there are none without a log."""
     found = job.read
     if found is None:
         return []
-    scale, failures = scale_of(job), job.failures
     a_day = 86_400 / gap_seconds(job.recorded)
-    left_out = [
-        f"{count:,} {what}"
-        for count, what in (
-            (found.others, "are no failures"),
-            (found.undated, "have no time"),
-            (found.repeated, "repeat a failure of the same host"),
-        )
-        if count
-    ]
     since = f" from {found.first}" if found.first else ""
-    lines = [
-        f"read {failures.trace} ({found.kind}): {found.rows:,} rows"
-        + (f", of which {', '.join(left_out)}" if left_out else ""),
-        f"  {found.failures:,} failures of {found.hosts:,} hosts in {_days(found.days)}{since}: "
-        f"{rate_text(a_day)} a day",
-    ]
+    lines = [f"read {printable(job.failures.trace)} ({found.kind}): {_rows_text(found)}"]
+    if found.columns:
+        used = (f"{role} = {' + '.join(names)}" for role, names in found.columns.items())
+        lines.append(f"  columns: {'; '.join(used)}")
+    period = duration_text(86_400 * found.days)
+    lines.append(
+        f"  {found.failures:,} failures of {found.hosts:,} hosts in {period}{since}: {rate_text(a_day)} a day"
+    )
     if found.hostless:
         lines.append(f"  {found.hostless:,} name no single host: each strikes one at random")
-    if found.unknown:
-        count = sum(found.unknown.values())
-        names = ", ".join(f"{name} ({times:,})" for name, times in list(found.unknown.items())[:5])
-        lines.append(f"  {count:,} of unknown cause, each taken to end its host's processes: {names}")
-    return [*lines, f"  {_scaled(job, scale, a_day)}"]
+    return [*lines, *(f"  {line}" for line in (*_causes(found), _repairs(job), _scaled(job, a_day)))]
+
+
+def _rows_text(found: Found) -> str:
+    counts = (
+        (found.ends, "end a failure"),
+        (found.others, "are no failures"),
+        (found.undated, "have no time"),
+        (found.repeated, "repeat a failure of the same host"),
+    )
+    left_out = ", ".join(f"{count:,} {what}" for count, what in counts if count)
+    passed = f", {found.rows - found.filtered:,} after the filter" if found.filtered else ""
+    return f"{found.rows:,} rows{passed}" + (f", of which {left_out}" if left_out else "")
+
+
+def _causes(found: Found) -> Iterator[str]:
+    for effect, meaning in reversed(EFFECTS.items()):
+        causes = [each for each in found.causes if each.effect == effect]
+        named = [f'"{each.cause}" ({each.rows:,}, {each.basis})' for each in causes[:SHOWN_CAUSES]]
+        more = f", and {len(causes) - SHOWN_CAUSES} more causes" if len(causes) > SHOWN_CAUSES else ""
+        if causes:
+            yield f"{meaning}: {', '.join(named)}{more}"
+
+
+def _repairs(job: Job) -> str:
+    times = [event.repair_seconds for event in job.recorded if event.repair_seconds is not None]
+    usual = f"{job.failures.repair_hours:g} h (failures.repair_hours)"
+    if not times:
+        return f"the log does not say how long repairs take: each is taken to last {usual}"
+    others = f"; other repairs are taken to last {usual}" if len(times) < len(job.recorded) else ""
+    mean = duration_text(sum(times) / len(times))
+    return f"{len(times):,} failures have a repair time, {mean} on average{others}"
 
 
 def rate_text(failures: float) -> str:
-    """Three significant digits, and no exponent for large numbers."""
-    return f"{failures:,.0f}" if failures >= 100 else f"{failures:.3g}"
+    """Format a rate with three significant digits, and without an exponent if it is large."""
+    return f"{failures:,.0f}" if failures >= 100 else f"{failures:#.3g}"
 
 
-def _days(days: float) -> str:
-    return f"{days:,.0f} days" if days >= 3 else f"{24 * days:,.3g} hours"
+def duration_text(seconds: float) -> str:
+    """Format a duration in the unit that suits it."""
+    for unit, size, least in (("days", 86_400, 3), ("h", 3600, 3), ("min", 60, 3)):
+        if seconds >= least * size:
+            return (
+                f"{seconds / size:,.0f} {unit}" if seconds >= 100 * size else f"{seconds / size:.3g} {unit}"
+            )
+    return f"{seconds:.3g} s"
 
 
-def _scaled(job: Job, scale: float, a_day: float) -> str:
-    recorded, gpus = job.failures.trace_gpus, job.cluster.gpus
+def _scaled(job: Job, a_day: float) -> str:
+    recorded = job.failures.trace_gpus
+    gpus = job.layout.replicas * job.ranks_per_replica
+    scale = scale_of(job)
     spread = "spread over the job's hosts"
     scaled = rate_text(scale * a_day)
     if recorded is not None:

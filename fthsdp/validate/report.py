@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import date
 from importlib.resources import files
 from typing import Any, NamedTuple
 
 import msgspec
 
+from faultinject.cause_names import EFFECTS
 from ftruntime.observe.serve import style
 from ftruntime.protocol.errors import ConfigError
 
@@ -16,7 +18,7 @@ from .history import DOWN, History
 from .job import Job
 from .lanes import Lanes
 from .record import rate_text
-from .terminal import basis, headline
+from .terminal import basis, decision, headline
 
 
 class Tile(NamedTuple):
@@ -49,6 +51,8 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> 
         title=job.name or f"{job.cluster.gpus:,} GPUs",
         sentence=headline(found),
         basis=basis(found),
+        decision=decision(found, date.today()),
+        effects=EFFECTS,
         tiles=_tiles(found),
         hours=history.seconds / 3600 if history else 0.0,
         gap=_gap(found.gap_seconds),
@@ -137,7 +141,7 @@ def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, f
 
 def _tiles(found: Answer) -> list[Tile]:
     memory = next(check for check in found.capacity if check.name == "GPU memory")
-    gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:g}", "GiB of a GPU's memory")
+    gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:.0f}", "GiB of a GPU's memory")
     if found.effective is None:
         return [gib]
     mean, low, high = found.effective.mean, found.effective.low, found.effective.high

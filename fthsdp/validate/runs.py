@@ -47,10 +47,12 @@ class Task(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The cache key. It ignores the job's name, its acceptance thresholds and its number of seeds."""
+        """The cache key. It ignores the job's name, plan, thresholds and number of seeds."""
         plain = msgspec.structs.replace(
             self.job,
             name="",
+            sources={},
+            plan=type(self.job.plan)(),
             accept=type(self.job.accept)(),
             run=msgspec.structs.replace(self.job.run, seeds=1),
         )

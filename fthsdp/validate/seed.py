@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
 from conformance.checker import LogReader
-from emulator.results.lost_time import Stalls
+from emulator.results.lost_time import PHASES, Stalls
 from emulator.results.run_folder import EVENTS, TRACE, RunDir
 from emulator.runs.progress import Progress, Running
 from emulator.runs.run import RunError, run
@@ -22,6 +23,11 @@ from .lanes import Lanes, lanes
 GO_ON = "go-on"
 AWAY = "replicas away"  # loss from steps that fewer than all replicas trained
 SHRUNK = "replicas shrunk"  # loss from replicas that lacked GPUs
+
+
+def stalled_share(lost: Mapping[str, float]) -> float:
+    """Return the part of the ``lost`` shares during which all replicas waited."""
+    return sum(lost.get(phase, 0.0) for phase in PHASES)
 
 
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,6 +1,6 @@
-"""How large a job's parts are on one GPU, and how long the network needs for them: arithmetic on a job file.
+"""Computes how large a job's parts are on one GPU, and how long the network needs for them.
 
-What a GPU holds is what the mock GPU takes (``emulator/devices/fingerprint.py``); a test compares the two.
+What the runtime adds to the model's own memory comes from ``ftruntime/rank_memory.py``.
 """
 
 from __future__ import annotations
@@ -10,76 +10,87 @@ from typing import NamedTuple
 
 from emulator.cluster.network import Topology
 from emulator.devices.hardware import ComputeConfig, NetworkConfig
+from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, gradient_copies, retry_copies, slot_bytes, wire_bytes
 
-from .job import GIB, GPUS_PER_HOST, Job
+from .job import GIB, Job
 
-VALUE_BYTES = {"bf16": 2, "fp32": 4}
-OPTIMIZER_BYTES = {"adamw": 12, "sgd": 8}  # master copy of 4 bytes, and moments of 4 each
-BACKWARD = 2 / 3  # of a step, as the emulator's mock GPU has it
-FROZEN = 2  # states that a donor keeps on its host at once: those of two catchers that began apart
+# The bytes of a gradient value, by the precision that the model computes in.
+VALUE_BYTES = {"bf16": GRADIENT_VALUE_BYTES, "fp32": GRADIENT_VALUE_BYTES}
+OPTIMIZER_BYTES = {"adamw": 12, "sgd": 8}  # A float32 weight takes 4 bytes, and so does each moment.
+BACKWARD = 2 / 3  # The backward pass takes this share of a step, as in the emulator.
+FROZEN = 2  # A donor keeps this many states on its host: those of two catchers that began apart.
 
 
 class Sizes(NamedTuple):
-    """Bytes on one GPU. ``gradients``: of its shard; ``slots``: FTAR's buffers, both ways."""
+    """The bytes on one GPU. A returning replica fetches the ``state``: weights and optimizer."""
 
-    parameters: int
-    optimizer: int
+    state: int
     gradients: int
     activations: int
     slots: int
 
-    @property
-    def state(self) -> int:
-        """The bytes that a returning replica fetches for each GPU."""
-        return self.parameters + self.optimizer
+
+def state_bytes_per_parameter(job: Job) -> float:
+    return job.model.state_bytes or OPTIMIZER_BYTES[job.model.optimizer]
 
 
 def sizes(job: Job) -> Sizes:
-    """The shards of one GPU: its replica holds the whole model once."""
-    share, value = job.model.parameters / job.ranks_per_replica, VALUE_BYTES[job.model.precision]
+    """Return the sizes at one GPU. Its replica holds the whole model once."""
+    parameters = job.model.parameters / job.ranks_per_replica
     return Sizes(
-        parameters=math.ceil(share * value),
-        optimizer=math.ceil(share * OPTIMIZER_BYTES[job.model.optimizer]),
-        gradients=math.ceil(share * value),
+        state=math.ceil(parameters * state_bytes_per_parameter(job)),
+        gradients=math.ceil(parameters * VALUE_BYTES[job.model.precision]),
         activations=int(job.model.activations_gib * GIB),
-        slots=2 * job.runtime.slots * (job.runtime.chunk_mib << 20),
+        slots=slot_bytes(job.runtime.slots, job.runtime.chunk_mib << 20),
     )
 
 
-def contributor_bytes(s: Sizes) -> int:
-    """The most that a GPU in training holds: its own gradients, the sums of this round, and those of the
-    last one, which a learner may still ask for."""
-    return s.state + s.slots + s.activations + 3 * s.gradients
-
-
-def catcher_bytes(s: Sizes, held: int) -> int:
-    """Peak memory of a GPU during catch-up: it holds the sums of ``held`` rounds while it warms up."""
-    return s.state + s.slots + s.activations + held * s.gradients
+def gpu_bytes(job: Job) -> int:
+    """Return the peak memory of a GPU."""
+    s = sizes(job)
+    copies = gradient_copies(accumulates=job.runtime.microbatches > 1) + retry_copies(job.runtime.batch)
+    return s.state + s.slots + s.activations + copies * s.gradients
 
 
 def host_bytes(job: Job) -> int:
-    """The most that the 8 GPUs of a host keep in its memory: frozen states, and gradients where they wait
-    there."""
+    """Return the peak memory of a host. A donor keeps frozen states there; a returning replica keeps the
+    state that it fetches, and the sums of the steps that the others train meanwhile."""
     s = sizes(job)
-    retained = s.gradients if job.runtime.gradient_retention == "host" else 0
-    return min(GPUS_PER_HOST, job.cluster.gpus) * (FROZEN * s.state + retained)
+    donor = FROZEN * s.state + (s.gradients if job.runtime.gradient_retention == "host" else 0)
+    catcher = s.state + min(held_steps(job), job.runtime.window) * s.gradients
+    return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher)
+
+
+def checkpoint_bytes(job: Job) -> int:
+    """Return the size of a checkpoint, which is the state of one replica."""
+    return sizes(job).state * job.ranks_per_replica
+
+
+def storage_seconds(job: Job) -> float:
+    """Return how long the storage needs to write or to read a checkpoint."""
+    return checkpoint_bytes(job) / (job.checkpoints.storage_gbytes * 1e9)
+
+
+def traffic_bytes(job: Job) -> int:
+    """Return the size of one GPU's gradients on the network between replicas."""
+    return wire_bytes(sizes(job).gradients, job.runtime.wire_dtype)
 
 
 def fetch_seconds(job: Job) -> float:
-    """From the request of a state until all GPUs of a host have theirs: a copy to the donor's host, then
-    the link that the GPUs of a host share, then a copy to the device."""
-    state, compute = sizes(job).state, ComputeConfig()
-    shared = min(GPUS_PER_HOST, job.ranks_per_replica)
-    return 2 * state / compute.copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)
+    """Return how long the GPUs of a host need to fetch their states: a copy to the donor's host, then the
+    link that they share, then a copy to the device."""
+    state = sizes(job).state
+    shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
+    return 2 * state / ComputeConfig().copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)
 
 
 def held_steps(job: Job) -> int:
-    """Steps that the others train while one fetches, and that it must hold."""
+    """Return how many steps the others train while a replica fetches. It must hold their sums."""
     return math.ceil(fetch_seconds(job) / job.model.step_seconds) + 1
 
 
 def ftar_seconds(job: Job) -> float:
-    """Network time of a step's gradients in the ring over all replicas, at its slowest link."""
+    """Return the time of a step's gradients in the ring over all replicas, at its slowest link."""
     replicas = job.layout.replicas
     if replicas == 1:
         return 0.0
@@ -89,14 +100,15 @@ def ftar_seconds(job: Job) -> float:
     byte = 8e-9 / network.nic_gbps * network.oversubscription ** max(0, tier - 1)
     hops = 2 * (replicas - 1)
     latency = network.latency_s * network.latency_factors[tier]
-    return hops * (sizes(job).gradients / replicas * byte + latency)
+    return hops * (traffic_bytes(job) / replicas * byte + latency)
 
 
 def network_of(job: Job) -> NetworkConfig:
-    """The job's network as the emulator describes one."""
+    """Describe the job's network as the emulator does."""
     cluster = job.cluster
     return NetworkConfig(
         buildings=min(cluster.buildings, job.layout.replicas),
+        ranks_per_host=cluster.gpus_per_host,
         hosts_per_rack=cluster.hosts_per_rack,
         racks_per_zone=cluster.racks_per_zone,
         nic_gbps=cluster.nic_gbps,

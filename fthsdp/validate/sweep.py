@@ -14,13 +14,13 @@ from emulator.results.summary import release
 from faultinject.errors import choose
 from ftruntime.protocol.errors import ConfigError
 
-from .answer import TRAINING_TIME, Answer, answer, refused
+from .answer import TRAINING_TIME, Answer, refused
 from .capacity import Check, capacity
-from .job import Job, changed
+from .job import Job, Source, changed
 from .job_file import check_job
 from .runs import Task
 from .seed import SeedResult
-from .validate import tasks_of
+from .validate import answer_of, tasks_of
 
 MOST_POINTS = 10_000
 SECTIONS = ("cluster", "model", "layout", "runtime", "failures", "checkpoints", "accept")
@@ -95,8 +95,11 @@ def combinations(job: Job, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], 
     found = []
     for values in product(*(values for _, values in axes)):
         other = job
-        for (place, _), value in zip(axes, values, strict=True):
-            other = changed(other, place, value)
+        varied = dict(zip((place for place, _ in axes), values, strict=True))
+        # The number of replicas resets min_replicas and their size, so it must come first.
+        for place in sorted(varied, key=lambda place: place != "layout.replicas"):
+            other = changed(other, place, varied[place])
+        other = msgspec.structs.replace(other, sources=job.sources | dict.fromkeys(varied, Source("typed")))
         check_job(other)
         found.append((values, other))
         if len(found) > MOST_POINTS:
@@ -121,9 +124,8 @@ class Plan:
         """Build the sweep's result from the results of all ``tasks``, in their order."""
         left, points = list(results), []
         for values, job, checks, number in self._points:
-            drill, runs = left[:1], left[1:number]
+            found = answer_of(job, checks, left[:number]) if number else refused(job, checks)
             del left[:number]
-            found = answer(job, checks, runs, drill[0]) if number else refused(job, checks)
             points.append(Point(values, found))
         plain = msgspec.structs.replace(self._job, recorded=())
         return Swept(

@@ -10,7 +10,7 @@ import click
 from ..cli import OK, WRONG, UserError
 from .emulated import steps_of
 from .job_file import read_job
-from .options import folder, run_options, tell, with_runs, write_answer
+from .options import command_line, folder, run_options, tell, with_runs, write_answer
 from .report import check_libraries
 from .runs import ResultCache, carry_out
 from .sweep import Plan, axis
@@ -29,6 +29,8 @@ VARY_HELP = "A setting and its values, as replicas=4,8,12. May be given again: a
 def sweep(
     job_file: Path,
     vary: tuple[str, ...],
+    folders: tuple[Path, ...],
+    settings: tuple[str, ...],
     seeds: int | None,
     hours: float | None,
     jobs: int,
@@ -56,14 +58,15 @@ def sweep(
     if not vary:
         raise UserError("nothing to vary; write a setting and its values, as --vary replicas=4,8,12")
     with folder(out):
-        job = with_runs(read_job(job_file), seeds, hours, jobs)
+        job = with_runs(read_job(job_file, folders, settings), seeds, hours, jobs)
         check_libraries()
         plan = Plan(job, [axis(job, text) for text in vary])
         with ProgressBar(sum(steps_of(task.job) for task in plan.tasks), quiet) as bar:
             results = carry_out(plan.tasks, ResultCache(out / SEEDS), jobs, engine, bar.update)
         swept = plan.swept(results)
-        words = ["fthsdp", "sweep", str(job_file), *(word for text in vary for word in ("--vary", text))]
+        command = command_line("sweep", job_file, folders, settings)
+        varied = shlex.join(word for text in vary for word in ("--vary", text))
         runs = f"--seeds {job.run.seeds} --hours {job.run.hours:g}"
-        write_answer(out, swept, SUMMARY, page(swept, f"{shlex.join(words)} {runs}"), REPORT)
+        write_answer(out, swept, SUMMARY, page(swept, f"{command} {varied} {runs}"), REPORT)
     tell(swept, as_json, show, out / REPORT)
     return WRONG if swept.best is None else OK

@@ -20,13 +20,14 @@ def show(swept: Swept, console: Console) -> None:
     from rich.table import Table
 
     table = Table(box=box.SIMPLE)
-    for name in [*(_short(name) for name in swept.axes), "trains", "GPU memory", ""]:
+    for name in [*(_short(name) for name in swept.axes), "min_replicas used", "trains", "GPU memory", ""]:
         table.add_column(name, justify="right" if name else "left")
     for point in swept.points:
         found = point.answer.effective
         trains = f"{found.mean:.1%} +/- {found.half:.1%}" if found else "does not fit"
         mark = "go" if point.answer.go else "no-go"
-        table.add_row(*map(said, point.values), trains, f"{_memory(point):,.1f} GiB", mark)
+        least = str(point.answer.job.min_replicas)
+        table.add_row(*map(said, point.values), least, trains, f"{_memory(point):,.1f} GiB", mark)
     console.print(table)
     best = best_of(swept)
     console.print(f"best: {best}" if best else "no settings are sound; the report has the reasons")

@@ -5,10 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable
+from datetime import date, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TextIO
 
 from emulator.results.summary import clock
+from faultinject.records.rows import printable
 from ftruntime.compiled import core_in_use
 
 from .answer import Answer
@@ -20,6 +22,9 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 LINE_SECONDS = 5.0  # wall time between the lines where there is no terminal
+NO_GPU = "No GPU has run this runtime yet."
+MAIN_ASSUMPTIONS = 7  # This many stand in the first lines.
+LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
 
 
 class ProgressBar:
@@ -73,9 +78,14 @@ def show(found: Answer, console: Console) -> None:
     """Print the answer: the verdict first, then what it rests on."""
     verdict = "[bold green]GO[/]" if found.go else "[bold red]NO-GO[/]"
     console.print(f"{verdict}  {headline(found)}", soft_wrap=True)
+    for name, text in decision(found, date.today()):
+        console.print(f"  {name}: {text}", soft_wrap=True, markup=False)
     console.print(f"  {basis(found)}", soft_wrap=True, markup=False)
     for reason in found.reasons:
         console.print(f"  {reason}", soft_wrap=True, markup=False)
+    for line in found.bursts:
+        console.print(f"  {line}", soft_wrap=True, markup=False)
+    console.print(_assumptions(found))
     console.print(_checks([*found.capacity, *found.acceptance]))
     if found.systems:
         console.print(_systems(found))
@@ -90,20 +100,65 @@ def headline(found: Answer) -> str:
     """One sentence about the job."""
     job = found.job
     what = f"{job.cluster.gpus:,} GPUs, {job.layout.replicas} replicas of {job.ranks_per_replica:,}"
+    what += f", min_replicas {job.min_replicas}"
     if found.effective is None:
         return f"{what}: nothing was emulated, since the job does not fit its machines"
     share = found.effective
     return f"{what}: {share.mean:.1%} of the time trains (95 % sure: {share.low:.1%} to {share.high:.1%})"
 
 
+def decision(found: Answer, today: date) -> list[tuple[str, str]]:
+    """Return the named lines that a decision needs: threshold, days, cost, assumptions and date."""
+    accept = found.job.accept
+    threshold = (
+        f"at least {accept.effective_training_time:.1%} of the time trains, no stall exceeds "
+        f"{accept.longest_stall_seconds:,g} s, and at most {accept.lost_steps:,} steps are lost"
+    )
+    main = (f"{a.name} {a.value} ({a.source.kind})" for a in found.assumptions[:MAIN_ASSUMPTIONS])
+    return [
+        ("Threshold", threshold),
+        ("Days", _days_text(found)),
+        ("Cost", _cost_text(found)),
+        ("Assumptions", ", ".join(main)),
+        ("Date", f"{today}, by fthsdp {found.version}"),
+    ]
+
+
+def _days_text(found: Answer) -> str:
+    if found.plan is None or found.effective is None:
+        return "not computed, because the job does not fit"
+    days = found.plan.bills[-1].days
+    if days > LONGEST_DAYS:
+        return "the job would never finish"
+    start = found.job.plan.start
+    dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
+    most = found.plan.days / max(found.effective.low, 1e-6)
+    bound = f" (95 % sure: at most {most:,.1f})" if most <= LONGEST_DAYS else ""
+    return f"{days:,.1f}{bound} for {found.plan.days:g} days of undisturbed work{dates}"
+
+
+def _cost_text(found: Answer) -> str:
+    plan = found.plan
+    if plan is None:
+        return "not computed, because the job does not fit"
+    bill = plan.bills[-1]
+    prices = found.job.plan
+    gpus = f"{24 * bill.days * plan.paid_gpus:,.0f} GPU-hours ({plan.paid_gpus:,} GPUs with spares)"
+    storage = f"{plan.storage_tb:,.1f} TB of checkpoints"
+    if bill.cost is None:
+        return f"{gpus} and {storage}; set plan.gpu_hour_price for a sum"
+    storage += f" at {prices.storage_price:g} a month"
+    return f"{bill.cost:,.0f} for {gpus} at {prices.gpu_hour_price:g} each, and {storage}"
+
+
 def basis(found: Answer) -> str:
-    """What the answer rests on, for the first lines."""
+    """Say what the answer rests on."""
     if found.effective is None:
-        return "This is arithmetic on the job file."
+        return f"{NO_GPU} This is arithmetic on the job's figures."
     struck = sum(failures for _, _, failures, _ in found.seeds)
     return (
-        f"It rests on {struck:,} emulated failures. The protocol is the real one; times of compute, restarts "
-        "and network are models, as good as the figures in the job file."
+        f"{NO_GPU} The forecast rests on {struck:,} emulated failures. The protocol is the real one; "
+        "times of compute, restarts and network are models, as good as the assumptions."
     )
 
 
@@ -134,12 +189,25 @@ def _worse(plan: Plan) -> Table:
     return table
 
 
+def _assumptions(found: Answer) -> Table:
+    from rich.text import Text
+
+    table = _table("assumptions")
+    for name in ("figure", "value", "source", ""):
+        table.add_column(name)
+    for each in found.assumptions:
+        table.add_row(each.name, each.value, each.source.kind, Text(printable(each.source.note)))
+    return table
+
+
 def _checks(checks: Iterable[Check]) -> Table:
+    from rich.text import Text
+
     table = _table("checks")
     for name in ("check", "", "why"):
         table.add_column(name)
     for each in checks:
-        table.add_row(each.name, "ok" if each.ok else "NO", each.why)
+        table.add_row(each.name, "ok" if each.ok else "NO", Text(each.why))
     return table
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -12,11 +13,13 @@ from .emulated import away_seconds, mtbf_seconds
 from .job import Job, changed
 from .runs import OnProgress, ResultCache, Task, carry_out
 from .seed import SeedResult
+from .survey import Burst, survey
 
 SEEDS, FIRST = "seeds", "seed-0"  # folders: results of runs; what the first run leaves behind
 DRILL_STEPS = 200
 DRILL_AWAY = 0.25  # share of the replicas that are away on average in a drill
 DRILL_CHECKPOINTS = 10  # steps between checkpoints; a drill sometimes loses all replicas
+BURST_MARGIN_STEPS = 10  # A burst's run trains this long before the burst, and after its restarts.
 
 
 def drill_of(job: Job) -> Job:
@@ -34,13 +37,32 @@ def drill_of(job: Job) -> Job:
     return changed(often, "run.hours", DRILL_STEPS * job.model.step_seconds / 3600)
 
 
+def burst_job(job: Job, burst: Burst) -> Job:
+    """Return the same job, cut to the time around one burst of its failures."""
+    margin_s = BURST_MARGIN_STEPS * job.model.step_seconds
+    begin_s = max(burst.begin, burst.end - 2 * away_seconds(job))
+    seconds = burst.end - begin_s + 2 * (away_seconds(job) + margin_s)
+    around = changed(job, "run.hours", seconds / 3600)
+    return msgspec.structs.replace(around, burst_at=begin_s - margin_s)
+
+
 def tasks_of(job: Job, out: Path | None) -> list[Task]:
-    """The drill, and a run for each seed. ``out``: where the first run is kept for people; None: nowhere."""
+    """Return the drill, a run for each seed, and one for each of the worst bursts.
+
+    out:  the folder in which the first seed's run is kept, if any
+    """
     keep = None if out is None else out / FIRST
     return [
         Task(drill_of(job), 0),
         *(Task(job, seed, None if seed else keep) for seed in range(job.run.seeds)),
+        *(Task(burst_job(job, burst), 0) for burst in survey(job).worst),
     ]
+
+
+def answer_of(job: Job, checks: list[Check], results: Sequence[SeedResult]) -> Answer:
+    """Return the answer from the results of ``tasks_of``, in their order."""
+    end = 1 + job.run.seeds
+    return answer(job, checks, results[1:end], results[0], results[end:])
 
 
 def emulated(
@@ -53,5 +75,5 @@ def emulated(
     on_progress: OnProgress,
 ) -> tuple[Answer, list[SeedResult]]:
     """The answer of a job that fits its machines, and its runs. Raises what ``carry_out`` does."""
-    drill, *runs = carry_out(tasks, ResultCache(out / SEEDS), jobs, engine, on_progress)
-    return answer(job, checks, runs, drill), runs
+    results = carry_out(tasks, ResultCache(out / SEEDS), jobs, engine, on_progress)
+    return answer_of(job, checks, results), results[1 : 1 + job.run.seeds]

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.rank_memory import GRADIENT_VALUE_BYTES
 
 from .arguments import check_agrees
 from .membership.environment import Environment
@@ -38,7 +39,7 @@ def job_config(
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
     check_agrees(settings, "replicas", me.replicas, f"the launcher's {me.replicas} replicas")
     check_agrees(settings, "ranks_per_replica", me.ranks, f"the replica's {me.ranks} ranks")
-    buckets = (*(4 * group.elements for group in trainee.groups), *more_buckets)
+    buckets = (*(GRADIENT_VALUE_BYTES * group.elements for group in trainee.groups), *more_buckets)
     # The size is part of the digest: jobs with a source keep that of the first release.
     largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.on_cpu else CHUNK_BYTES
     chunk = min(largest, max(1024, max(buckets, default=0) // me.replicas // 16 * 16))

@@ -1,4 +1,4 @@
-"""Tests how recorded failures become the faults of a job, and how spare hosts run out."""
+"""Tests how recorded failures become the faults of a job."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import pytest
 
 from faultinject import JobShape, ScheduleError
 from faultinject.recorded import Event, gap_seconds, read_events, replayed
-from faultinject.spares import with_spares
-from faultinject.vocabulary import Crash, LauncherDelay, Pause
+from faultinject.vocabulary import Crash, LauncherDelay
 
 SHAPE = JobShape(replicas=2, ranks_per_replica=16)
 CSV = """\
@@ -36,18 +35,21 @@ def _events(tmp_path, text):
 
 def test_a_failure_table_is_sorted_by_time(tmp_path):
     found = _events(tmp_path, CSV)
-    assert found == (Event(0, 0, "reboot"), Event(600, 1, "HBM3 memory"), Event(1800, 1, "fan"))
+    assert found == (Event(0, 0, "reboot", "reboot"), Event(600, 1, "HBM3 memory"), Event(1800, 1, "fan"))
     assert gap_seconds(found) == 900
 
 
 def test_only_interrupting_jobs_are_taken_from_slurm_records(tmp_path):
-    assert _events(tmp_path, SACCT) == (Event(0, 0, "kernel"), Event(7200, 1, "software"))
+    assert _events(tmp_path, SACCT) == (
+        Event(0, 0, "NODE_FAIL", "repair"),
+        Event(7200, 1, "FAILED", "repair"),
+    )
 
 
 @pytest.mark.parametrize(
     "text, said",
     [
-        ("when,host,cause\n1,a,b", "record, line 1: no column time; write time, host, cause"),
+        ("when,host,cause\n1,a,b", 'record, line 1: no column time; the columns are "when", "host"'),
         ("time,host,cause\n1,a,b\nsoon,a,b", 'record, line 3: time "soon" does not fit; write seconds'),
         ("time,host,cause\nnan,a,b", "record, line 2: time"),
         ("time,host,cause\n", "record has no failure in it"),
@@ -83,26 +85,3 @@ def test_a_replayed_record_can_start_in_the_middle(tmp_path):
 def test_a_single_failure_gives_no_failure_rate():
     with pytest.raises(ScheduleError, match="two failures"):
         gap_seconds((Event(0, 0, "fan"),))
-
-
-def _broke(at, cause="PCIe device"):
-    return (Crash(rank=(1, 3), at=at, cause=cause),)
-
-
-def test_a_replica_without_a_spare_host_waits_for_a_repair():
-    struck = [_broke(10.0), _broke(20.0), _broke(500.0)]
-    assert list(with_spares(struck, 1, 100.0)) == [
-        _broke(10.0),
-        (LauncherDelay(replica=1, seconds=90.0, at=20.0), *_broke(20.0)),
-        _broke(500.0),
-    ]
-
-
-def test_a_failure_that_breaks_no_host_needs_no_spare():
-    struck = [_broke(10.0, "software"), (Pause(rank=(0, 0), duration=5.0, at=20.0),), _broke(30.0)]
-    assert list(with_spares(struck, 1, 100.0)) == struck
-
-
-def test_without_any_spare_each_replica_waits_for_its_own_host():
-    (found,) = with_spares([_broke(10.0)], 0, 100.0)
-    assert found[0] == LauncherDelay(replica=1, seconds=100.0, at=10.0)

@@ -15,6 +15,8 @@ from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
 from faultinject import load
 from fthsdp.cli import main
+from fthsdp.validate.job_file import read_job
+from fthsdp.validate.sizes import sizes
 
 from .cases import run_cases
 
@@ -65,6 +67,9 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     )  # fmt: skip
     settings = RunSettings(**json.loads(Path("job/emulate.json").read_text()))
     assert (settings.ranks, settings.bucket_mib, len(load(settings.faults).faults)) == (512, 33, 2)
+    job = read_job(Path("job"), settings=["model.step=20s"])
+    assert (job.cluster.gpus, sizes(job).gradients >> 20) == (512, 32)
+    assert abs(sizes(job).state / 2**30 - settings.state_gib) < 1e-6 and job.model.activations_gib > 0
 
 
 def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():

@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cases", ["device_cases", "command_cases"])
+@pytest.mark.parametrize("cases", ["device_cases", "command_cases", "memory_cases"])
 def test_programs_run_on_mock_gpus(cases):
     command = [sys.executable, "-m", f"tests.gpu.{cases}"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900)

@@ -117,6 +117,8 @@ def test_a_stored_failure_record_gives_the_same_events(stored, name):
     for events in (SAID["failures"][name], read):
         seconds, hosts, causes = zip(*events, strict=True)
         named = [cause for cause in causes if cause not in ("other", "not named")]
+        if "sacct" in name:  # The first release guessed a cause from Slurm's state, which names none.
+            named = [{"kernel": "NODE_FAIL", "software": "FAILED"}.get(cause, cause) for cause in named]
         found.append((seconds, [hosts.index(host) for host in hosts], named))
     assert found[0] == found[1]
 

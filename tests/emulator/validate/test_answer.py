@@ -48,14 +48,12 @@ def test_each_missed_criterion_gives_a_no_go_with_its_reason(runs, drill, reason
 
 
 def test_published_failure_rates_reproduce_the_published_figures():
-    synchronous, memory, published, torchft, limit, ours = systems(PAPER, 0.95, 0.04, 1080.0)
+    synchronous, memory, published, limit, ours = systems(PAPER, 0.95, 0.04, 1080.0)
     assert synchronous.effective == pytest.approx(0.44, rel=0.1)
     assert published.effective == pytest.approx(0.80, rel=0.1)
     assert (limit.effective, limit.away, ours.effective) == pytest.approx((0.96, ours.away, 0.95))
-    assert (
-        synchronous.effective < memory.effective < published.effective < torchft.effective < limit.effective
-    )
-    for each in (synchronous, memory, published, torchft, limit, ours):
+    assert synchronous.effective < memory.effective < published.effective < limit.effective
+    for each in (synchronous, memory, published, limit, ours):
         assert each.source
         assert each.effective + each.stalled + each.away == pytest.approx(1)
 

@@ -8,12 +8,6 @@ from pathlib import Path
 import pytest
 
 from emulator.cluster.network import Network
-from emulator.config.settings import RunSettings
-from emulator.devices.hardware import MemoryConfig
-from emulator.emulation import Emulation
-from faultinject import Schedule
-from faultinject.vocabulary import Crash
-from fthsdp.fuzz.run import Names
 from fthsdp.validate.capacity import (
     capacity,
     catch_up,
@@ -26,7 +20,7 @@ from fthsdp.validate.capacity import (
 )
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
-from fthsdp.validate.sizes import Sizes, catcher_bytes, contributor_bytes, ftar_seconds, network_of, sizes
+from fthsdp.validate.sizes import ftar_seconds, network_of, sizes
 
 JOBS = Path(__file__).parents[3] / "examples/jobs"
 LLAMA = read_job(JOBS / "llama-405b-16k.yaml")
@@ -77,8 +71,8 @@ def test_a_job_that_does_not_fit_gets_the_nearest_setting_that_does(job, check):
 
 def test_the_nearest_number_of_replicas_is_the_largest_that_fits():
     job = _but(layout__replicas=128, model__activations_gib=40)
-    assert check_replicas(job) == 64
-    assert not gpu_memory(changed(job, "layout.replicas", 128)).ok
+    assert check_replicas(job) == 32
+    assert not gpu_memory(changed(job, "layout.replicas", 64)).ok
 
 
 def check_replicas(job):
@@ -89,16 +83,12 @@ def test_too_little_memory_for_any_layout_is_reported():
     assert "use more GPUs" in gpu_memory(_but(model__activations_gib=90)).mend
 
 
-def test_the_memory_estimate_equals_the_mock_gpus_use():
-    """While one of four replicas fails and comes back."""
-    settings = RunSettings(replicas=4, ranks_per_replica=2, steps=12, restart_seconds=60.0)
-    schedule = Schedule(job=settings.shape(), faults=(Crash(rank=(2, 1), at=70.0),))
-    run = Emulation(settings, schedule, lambda entry: None, corpus=Names())
-    run.run()
-    memory, grads = MemoryConfig(), settings.bucket_mib << 20
-    s = Sizes(memory.params, memory.optimizer, grads, memory.activations, 2 * settings.slots << 23)
-    peak = max(process.device.hbm.peak for process in run.processes.values())
-    assert peak == contributor_bytes(s) and catcher_bytes(s, 3) == contributor_bytes(s)
+def test_mixed_precision_takes_float32_gradients_in_memory_and_on_the_network():
+    job = _but(model__parameters=2048 * 2**28, model__activations_gib=0, runtime__microbatches=1)
+    assert gpu_memory(job).used == 32 / 4 + 0.125
+    assert ftar_seconds(changed(job, "runtime.wire_dtype", "bfloat16")) == pytest.approx(
+        ftar_seconds(job) / 2, rel=0.02
+    )
 
 
 def test_the_slowest_link_of_the_ring_is_that_of_the_emulated_network():

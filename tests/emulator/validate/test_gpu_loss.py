@@ -3,12 +3,13 @@
 import msgspec
 import pytest
 
-from faultinject.vocabulary import Crash, GpuBroken
+from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate import gpu_loss
 from fthsdp.validate.answer import answer
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.emulated import settings_of
 from fthsdp.validate.gpu_loss import Model, Policy, estimate, failures_until
+from fthsdp.validate.history import DOWN
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import check_job
 from fthsdp.validate.report import page
@@ -73,7 +74,15 @@ def test_an_emulated_run_agrees_with_the_model():
     ran = run_seed(job, 0)
     assert ran.failures == [] and ran.checked["shrinking"][0] > 100
     assert 0.02 < ran.lost[SHRUNK] < 0.04  # about 42 domains of 1,365 are out
-    model = Model(job, settings_of(job, 0)).trained_share(failures_until(job, ran.seconds), 0, ran.seconds)
+    # Whether a pause of about a lease ends its replica depends on its moment in the step.
+    downs = [span.begin for span in ran.history.spans if span.state == DOWN]
+    failures = [
+        faults
+        for faults in failures_until(job, ran.seconds)
+        if not isinstance(faults[0], Pause)
+        or any(0 <= at - faults[0].at <= faults[0].duration for at in downs)
+    ]
+    model = Model(job, settings_of(job, 0)).trained_share(failures, 0, ran.seconds)
     not_stalled = ran.effective + ran.lost[SHRUNK] + ran.lost[AWAY]
     assert ran.effective == pytest.approx(model * not_stalled, abs=0.01)
 

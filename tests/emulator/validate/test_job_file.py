@@ -57,11 +57,17 @@ def test_a_minimal_job_file_is_accepted():
     assert (job.ranks_per_replica, job.min_replicas, job.model.parameters) == (16, 2, 7e9)
 
 
+def test_values_of_a_log_stay_text():
+    job = parse_job(SMALL + "failures: {trace_keep: {2: [No, 007, 12:30]}}")
+    assert job.failures.trace_keep == {"2": ("No", "007", "12:30")}
+
+
 def test_a_job_file_may_be_json():
     text = '{"cluster": {"gpus": 8}, "model": {"parameters": 1e9}, "layout": {"replicas": 2}}'
     assert parse_job(text).ranks_per_replica == 4
 
 
+ALIASES = "\n".join(f"a{n}: &a{n} [{f'*a{n - 1}, ' * 9}]" for n in range(1, 12))
 # (what is added to the short file, what is said)
 ADDED = (
     ("  replica_size: 3", ", line 7: layout.replica_size is no setting; did you mean replicas?"),
@@ -75,6 +81,13 @@ ADDED = (
     ("runtime: {catch_up: ask}", ', line 7: runtime.catch_up "ask" does not fit: write tap or zeros'),
     ("runtime: {timeouts: {chunk: -1}}", ", line 7: runtime.timeouts.chunk -1 does not fit"),
     ("failures: {trace: x, mtbf_minutes: 3}", ", line 7: failures.mtbf_minutes contradicts failures.trace"),
+    ("plan: &p {days: *p}", ', line 7: "plan" is too large or too deep, with its aliases expanded'),
+    (f"a0: &a0 [1]\n{ALIASES}", ", line 7: "),
+    ("plan: {days: !!bool maybe}", ": is not YAML"),
+    ("plan: {start: soon}", ', line 7: plan.start "soon" does not fit: write a date'),
+    (f"run: {{seeds: {10**400}}}", ", line 7: run.seeds 1000"),
+    ("plan: {maintenance_hours: 800}", ", line 7: plan.maintenance_hours 800 does not fit"),
+    ("failures: {trace_causes: {fan: free}}", ", line 7: failures.trace_causes"),
     ("recorded: []", ", line 7: recorded is no setting"),
     ("failures: {bursts: 3}", ", line 7: failures.bursts 3 does not fit; it is a share"),
     ("failures: {weibull_shape: 0.005}", ", line 7: failures.weibull_shape: 0.005 does not fit; give"),
@@ -149,15 +162,15 @@ def test_a_failure_trace_is_found_beside_the_job_file(tmp_path):
     (tmp_path / "seen.csv").write_text("time,host,cause\n0,a,fan\n600,b,reboot\n1200,a,fan\n")
     job = read_job(tmp_path / "job.yaml")
     assert len(job.recorded) == 3 and mtbf_seconds(job) == 600
-    first, second = islice(faults_of(job, 0), 2)
-    assert first[-1].cause == "fan" and second[-1].at == 600
+    first, second = islice((faults[-1] for faults in faults_of(job, 0) if faults[-1].cause), 2)
+    assert first.cause == "fan" and second.at - first.at == pytest.approx(600)
     (tmp_path / "seen.csv").write_text("time,host,cause\n0,a,fan\n")
     with pytest.raises(ConfigError, match="a record needs two failures"):
         read_job(tmp_path / "job.yaml")
 
 
 def test_a_path_that_is_not_a_readable_file_is_reported(tmp_path):
-    for path, said in ((tmp_path, "is a directory"), (tmp_path / "x.yaml", "no such file")):
+    for path, said in ((tmp_path, "holds no rehearsal and no run"), (tmp_path / "x.yaml", "no such file")):
         with pytest.raises(ConfigError, match=said):
             read_job(path)
     (tmp_path / "b.yaml").write_bytes(b"\xff\xfe\x00")

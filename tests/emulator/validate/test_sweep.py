@@ -61,7 +61,7 @@ def test_the_best_setting_is_chosen_over_all_failure_rates():
 
 
 def test_a_combination_that_does_not_fit_is_neither_run_nor_best():
-    job = changed(PAPER, "cluster.hbm_gib", 46.5)  # enough for 4 and 8 replicas
+    job = changed(PAPER, "cluster.hbm_gib", 48.0)  # enough for 4 and 8 replicas
     swept = _swept(job)
     fits = {point.values[0]: point.answer.effective is not None for point in swept.points}
     assert fits == {4: True, 8: True, 12: False} and swept.best == {"layout.replicas": 8}
@@ -93,6 +93,7 @@ def test_the_sweep_command_writes_its_page_and_needs_something_to_vary(tmp_path,
     words = ["sweep", tmp_path / "job.yaml", "--out", tmp_path / "out"]
     status, out, _ = _fthsdp(capsys, *words, "--vary", "replicas=2,4")
     assert status == 1 and "does not fit" in out and "no settings are sound" in out
+    assert "min_replicas used" in out
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"sweep.html", "sweep.json"}
     status, _, err = _fthsdp(capsys, *words)
     assert status == 2 and "nothing to vary" in err

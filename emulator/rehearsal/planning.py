@@ -1,0 +1,66 @@
+"""The file in a rehearsal's folder from which ``fthsdp validate`` takes the job's sizes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from ftruntime.formats import refusal_of_json
+from ftruntime.protocol.errors import ConfigError
+
+from ..gpu.models import parse_gpus
+from .report import Report, Sizes, Usage
+from .settings import Rehearsal
+
+FILE = "planning.json"
+FORMAT = 1
+
+
+class Planning(msgspec.Struct, frozen=True, kw_only=True):
+    """What a rehearsal found. Each size is the largest of any rank, in bytes.
+
+    problem:         why the figures must not be used, or empty
+    timeout_factor:  by how much the timeouts in the job's configuration were lengthened
+    step_seconds:    the predicted time of a step, if the rehearsal predicts one
+    """
+
+    format: int = FORMAT
+    problem: str
+    gpus_per_host: int
+    memory_bytes: int
+    peak_bytes: int
+    state_bytes: int
+    gradient_bytes: Annotated[int, msgspec.Meta(ge=1)]
+    timeout_factor: Annotated[float, msgspec.Meta(gt=0)]
+    step_seconds: float | None = None
+
+
+def write_planning(rehearsal: Rehearsal, reports: Sequence[Report], passed: bool) -> None:
+    """Write the file, also for a rehearsal that failed: without it the folder looks like a real run's."""
+    model, gpus_per_host = parse_gpus(rehearsal.gpus)
+    sizes = [report for report in reports if isinstance(report, Sizes)]
+    peaks = [report.peak_bytes for report in reports if isinstance(report, Usage)]
+    planning = Planning(
+        problem="" if passed and sizes and peaks else "did not pass",
+        gpus_per_host=gpus_per_host,
+        memory_bytes=rehearsal.memory_bytes or model.memory_bytes,
+        peak_bytes=max(peaks, default=0),
+        state_bytes=max((each.state_bytes for each in sizes), default=0),
+        gradient_bytes=max((each.gradient_bytes for each in sizes), default=1),
+        timeout_factor=rehearsal.timeout_factor,
+    )
+    (rehearsal.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
+
+
+def read_planning(folder: Path) -> Planning | None:
+    """Return the folder's figures, if it has any. Raises ConfigError, OSError and msgspec's errors."""
+    path = folder / FILE
+    if not path.exists():
+        return None
+    content = path.read_bytes()
+    if why := refusal_of_json(content, FORMAT):
+        raise ConfigError(f"{path}: {why}")
+    return msgspec.json.decode(content, type=Planning)

@@ -1,0 +1,57 @@
+"""Lists the figures that a verdict rests on, each marked as measured, predicted, typed or default."""
+
+from __future__ import annotations
+
+import msgspec
+
+from .availability import spares_held
+from .emulated import away_seconds, mtbf_seconds
+from .job import Job, Source
+from .record import duration_text
+from .sizes import state_bytes_per_parameter
+
+
+class Assumption(msgspec.Struct, frozen=True):
+    """One figure of the job: what it is, its value as text, its ``key`` in a job file, and its source."""
+
+    name: str
+    value: str
+    key: str
+    source: Source
+
+
+def assumptions(job: Job) -> list[Assumption]:
+    """Return the job's figures, those that weigh most first."""
+    cluster = job.cluster
+    model = job.model
+    every = job.runtime.checkpoint_every
+    figures = (
+        ("time between failures", duration_text(mtbf_seconds(job)), "failures.mtbf_minutes"),
+        ("restart", duration_text(away_seconds(job)), "failures.restart_seconds"),
+        ("step", duration_text(model.step_seconds), "model.step_seconds"),
+        ("repair", duration_text(_repair_seconds(job)), "failures.repair_hours"),
+        ("spare hosts", f"{spares_held(job):,}", "layout.spare_hosts"),
+        ("maintenance", f"{job.plan.maintenance_hours:g} h a month", "plan.maintenance_hours"),
+        ("activations", f"{model.activations_gib:,.1f} GiB", "model.activations_gib"),
+        ("training needed", f"{job.plan.days:g} days", "plan.days"),
+        ("GPUs", f"{cluster.gpus:,}", "cluster.gpus"),
+        ("replicas", f"{job.layout.replicas}", "layout.replicas"),
+        ("min_replicas", f"{job.min_replicas}", "layout.min_replicas"),
+        ("parameters", f"{model.parameters / 1e9:,.4g} billion", "model.parameters"),
+        ("weights and optimizer", f"{state_bytes_per_parameter(job):.3g} bytes each", "model.state_bytes"),
+        ("gradient buckets", f"{model.buckets}", "model.buckets"),
+        ("microbatches", f"{job.runtime.microbatches}", "runtime.microbatches"),
+        ("GPU memory", f"{cluster.hbm_gib:.4g} GiB", "cluster.hbm_gib"),
+        ("GPUs of a host", f"{cluster.gpus_per_host}", "cluster.gpus_per_host"),
+        ("network of a GPU", f"{cluster.nic_gbps:g} Gbit/s", "cluster.nic_gbps"),
+        ("checkpoints", f"every {every:,} steps" if every else "none", "runtime.checkpoint_every"),
+        ("storage", f"{job.checkpoints.storage_gbytes:,g} GB/s", "checkpoints.storage_gbytes"),
+    )
+    return [Assumption(name, value, key, job.source_of(key)) for name, value, key in figures]
+
+
+def _repair_seconds(job: Job) -> float:
+    """Return the mean time for which a host that needs a spare is out."""
+    usual = 3600 * job.failures.repair_hours
+    times = [seconds for event in job.recorded if (seconds := event.out_seconds(usual))]
+    return sum(times) / len(times) if times else usual

@@ -1,0 +1,101 @@
+"""Computes the losses that build up over days and so are not emulated: waiting for spare hosts, maintenance,
+and going back to a checkpoint when all replicas fail at once."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+
+from faultinject.causes import CAUSES
+from faultinject.spares import BREAK_HOSTS
+
+from .emulated import away_seconds, mtbf_seconds
+from .job import MONTH_HOURS, Job
+from .sizes import storage_seconds
+from .survey import survey
+
+ROLLBACKS = "rollbacks"
+NO_SPARE = "no spare host"
+MAINTENANCE = "maintenance"
+NEGLIGIBLE = 5e-4  # With enough spare hosts, waiting for one costs less than this share of the time.
+TAIL_DEVIATIONS = 10
+
+
+def long_term_losses(job: Job) -> dict[str, float]:
+    """Return the share of the remaining training time that each of these losses takes, if it takes any."""
+    losses = {
+        ROLLBACKS: _rollback_share(job),
+        NO_SPARE: 0.0 if job.layout.spare_hosts is None else waiting_share(job, job.layout.spare_hosts),
+        MAINTENANCE: maintenance_share(job),
+    }
+    return {name: min(1.0, share) for name, share in losses.items() if share}
+
+
+def maintenance_share(job: Job) -> float:
+    """Return the share of the time that each replica is away for maintenance and the restart after it."""
+    hours = job.plan.maintenance_hours
+    return (hours + away_seconds(job) / 3600) / MONTH_HOURS if hours else 0.0
+
+
+def hosts_in_repair(job: Job) -> float:
+    """Return how many hosts are in repair at a time, on average."""
+    if job.recorded:
+        return survey(job).mean_hosts_out
+    breaking = sum(c.percent for c in CAUSES if c.name in BREAK_HOSTS) / sum(c.percent for c in CAUSES)
+    return breaking * 3600 * job.failures.repair_hours / mtbf_seconds(job)
+
+
+def spares_needed(job: Job, rate: float = 1.0) -> int:
+    """Return the spare hosts that a job needs at ``rate`` times its failure rate: the mean number of hosts in
+    repair plus two standard deviations, or the peak of its log if that is higher."""
+    mean = rate * hosts_in_repair(job)
+    peak = survey(job).most_hosts_out if job.recorded else 0
+    return math.ceil(max(mean + 2 * math.sqrt(mean), rate * peak))
+
+
+def spares_held(job: Job) -> int:
+    """Return the spare hosts that are paid for: the job file's, or so many that hardly any replica waits."""
+    if job.layout.spare_hosts is not None:
+        return job.layout.spare_hosts
+    least = spares_needed(job)
+    return least + bisect_left(
+        range(least, 2 * least + 20), True, key=lambda spares: waiting_share(job, spares) < NEGLIGIBLE
+    )
+
+
+def waiting_share(job: Job, spares: int) -> float:
+    """Return the share of the training time that is lost because all ``spares`` are in use.
+
+    The number of hosts in repair is taken to be Poisson distributed. Each one beyond the spares stops a
+    replica, and below ``min_replicas`` all stop. For replicas that shrink instead, the loss is emulated.
+    """
+    mean = hosts_in_repair(job)
+    if job.shrinks or not mean:
+        return 0.0
+    replicas = job.layout.replicas
+    reach = TAIL_DEVIATIONS * (math.sqrt(mean) + 1)
+    share = 0.0
+    for hosts in range(max(spares + 1, int(mean - reach)), int(mean + reach)):
+        chance = math.exp(hosts * math.log(mean) - mean - math.lgamma(hosts + 1))
+        waiting = replicas * (1 - (1 - 1 / replicas) ** (hosts - spares))
+        share += chance * (1.0 if replicas - waiting < job.min_replicas - 1e-9 else waiting / replicas)
+    return share
+
+
+def outages_in_plan(job: Job) -> float:
+    """Return how often all replicas are expected to be down at once during the planned days."""
+    found = survey(job)
+    return found.outages * 86_400 * job.plan.days / found.seconds if found.outages else 0.0
+
+
+def steps_per_rollback(job: Job) -> float:
+    """Return the mean number of steps since the last checkpoint, or since the start if none is saved."""
+    planned_steps = 86_400 * job.plan.days / job.model.step_seconds
+    return min(job.runtime.checkpoint_every or planned_steps, planned_steps) / 2
+
+
+def _rollback_share(job: Job) -> float:
+    """An outage costs the steps since the last checkpoint and the time to read it. Its restarts are counted
+    with those of all other failures."""
+    seconds = steps_per_rollback(job) * job.model.step_seconds + storage_seconds(job)
+    return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

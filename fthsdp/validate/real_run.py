@@ -1,0 +1,95 @@
+"""Measures the step time, the restarts and the failures of a real job, from the logs in its folder."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+import msgspec
+
+from conformance.checker import CorruptLog, Entry
+from conformance.journals.merge import merge
+from conformance.journals.run_log import framed, meta_of, read_config, read_logs
+from emulator.results.lost_time import Timeline
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.stores import DamagedLog, StoreUnavailable
+
+UNREADABLE = (OSError, CorruptLog, DamagedLog, StoreUnavailable, msgspec.MsgspecError)
+
+
+class MeasuredRun(NamedTuple):
+    """What a run showed in ``seconds`` of training. A time is 0 if the run had no example of it.
+
+    step_seconds:     the mean time of its undisturbed ``steps``
+    restart_seconds:  the mean time of its ``restarts``, from a replica's end until it was ready to train
+    """
+
+    seconds: float
+    steps: int
+    step_seconds: float
+    failures: int
+    restarts: int
+    restart_seconds: float
+
+
+def measure_run(folder: Path) -> MeasuredRun:
+    """Measure the job in ``folder``. Raises ConfigError, BadEntry and the errors in ``UNREADABLE``."""
+    return measure_log(run_entries(folder))
+
+
+def run_entries(folder: Path) -> list[Entry]:
+    """Return the event log of a real job, as far as its folder still has it."""
+    merged = merge(read_logs(folder))
+    if not merged.timed:
+        raise ConfigError(f"the logs in {folder} have no common clock; type step and restart instead")
+    return framed(merged, meta_of(read_config(folder)))
+
+
+def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
+    """Measure a job by its event log. A replica that ended and registered again counts as a failure."""
+    timeline = Timeline()
+    for entry in entries:
+        timeline.observe(entry)
+    gaps = timeline.gaps
+    steps = [
+        gap.seconds
+        for before, gap in pairwise(gaps)
+        if gap.quiet and gap.contributors == before.contributors and gap.stretch == 1
+    ]
+    step_seconds = fmean(steps) if steps else 0.0
+    outages, failures = _outages(entries)
+    # A replica that is ready waits half a step for the next plan. The emulator adds that by itself.
+    restarts = [max(seconds / 2, seconds - step_seconds / 2) for seconds in outages]
+    return MeasuredRun(
+        seconds=sum(gap.seconds for gap in gaps),
+        steps=len(steps),
+        step_seconds=step_seconds,
+        failures=failures,
+        restarts=len(restarts),
+        restart_seconds=fmean(restarts) if restarts else 0.0,
+    )
+
+
+def _outages(entries: Sequence[Entry]) -> tuple[list[float], int]:
+    """Return the seconds from the end of each training replica until it trained again, and the number of
+    ends that a new start followed. The end of the whole job is no failure, even if it is continued later."""
+    training: dict[int, int] = {}  # The incarnation of each replica that last contributed.
+    ended_at: dict[int, float] = {}
+    restarted: set[tuple[int, int]] = set()
+    outages = []
+    for kind, now, *fields in entries:
+        if kind == "over":
+            training.pop(fields[0], None)
+        elif kind in ("crash", "exit") and training.get(fields[0]) == fields[1]:
+            ended_at.setdefault(fields[0], now)
+        elif kind == "register" and fields[0] in training:
+            restarted.add((fields[0], training[fields[0]]))
+        elif kind == "head" and fields[6] is not None:
+            for replica, incarnation in fields[6]["contributors"]:
+                if training.get(replica) != incarnation and replica in ended_at:
+                    outages.append(now - ended_at.pop(replica))
+                training[replica] = incarnation
+    return outages, len(restarted)

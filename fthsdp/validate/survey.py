@@ -1,0 +1,149 @@
+"""Goes through a whole failure log without the protocol, to find what a few emulated hours would miss.
+
+It counts the hosts that are in repair at a time and the moments at which all replicas are down, and it picks
+the worst bursts, which are then emulated. Drawn failures are surveyed too if they include power cuts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import accumulate, islice, takewhile
+from statistics import fmean
+from typing import NamedTuple
+
+import msgspec
+
+from faultinject.recorded import BOOT_SECONDS, Event, period_seconds, placed
+from faultinject.vocabulary import Crash, Hang
+
+from .emulated import away_seconds, drawn_faults
+from .job import Job
+from .record import scale_of
+
+WORST_BURSTS = 3
+# A survey ends after this many failures, or after as many as the log has. Each copy of a log begins at
+# another place, so that a survey which ends early still sees all parts of it.
+MOST_FAILURES = 200_000
+
+
+class Burst(msgspec.Struct, frozen=True):
+    """From second ``begin`` to ``end``, failures took ``replicas`` down at the same time."""
+
+    replicas: int
+    begin: float
+    end: float
+
+
+class Survey(msgspec.Struct, frozen=True, kw_only=True):
+    """What ``seconds`` of the job's failures contain.
+
+    outages:  how often all replicas were down at once, so that the job went back to a checkpoint
+    worst:    the bursts that took most replicas down, the most sudden first
+    """
+
+    seconds: float = 0.0
+    most_hosts_out: int = 0
+    mean_hosts_out: float = 0.0
+    outages: int = 0
+    worst: tuple[Burst, ...] = ()
+
+
+class _Down(NamedTuple):
+    """At second ``at`` a replica goes down for ``seconds``, and its ``host`` is out for ``out_seconds``."""
+
+    at: float
+    replica: int
+    seconds: float
+    host: int = 0
+    out_seconds: float = 0.0
+
+
+def survey(job: Job) -> Survey:
+    """Survey the job's log, or its planned days if it draws power cuts. Other jobs get an empty survey."""
+    if job.recorded:
+        hosts = -(-job.ranks_per_replica // job.cluster.gpus_per_host)
+        times = (away_seconds(job), 3600 * job.failures.repair_hours)
+        return _of_log(job.recorded, (job.layout.replicas, hosts), scale_of(job), *times)
+    if job.failures.bursts:
+        return _surveyed(_drawn(job), job.layout.replicas, 86_400 * job.plan.days, MOST_FAILURES)
+    return Survey()
+
+
+@lru_cache(maxsize=8)
+def _of_log(
+    events: tuple[Event, ...], size: tuple[int, int], scale: float, away_s: float, repair_s: float
+) -> Survey:
+    def downs() -> Iterator[_Down]:
+        for at, (replica, host), event in placed(events, *size, seed=0, begin=0.0, scale=scale):
+            if event.effect != "flap":
+                boot_s = fmean(BOOT_SECONDS) if event.effect == "reboot" else 0.0
+                yield _Down(at, replica, away_s + boot_s, host, event.out_seconds(repair_s))
+
+    period_s = period_seconds(events, scale)
+    if all(event.effect == "flap" for event in events):
+        return Survey(seconds=period_s)
+    return _surveyed(downs(), size[0], period_s, max(MOST_FAILURES, len(events)))
+
+
+def _drawn(job: Job) -> Iterator[_Down]:
+    shape = job.shape
+    away_s = away_seconds(job)
+    for faults in drawn_faults(job, 0):
+        for fault in faults:
+            if isinstance(fault, Crash | Hang):
+                replica = fault.target().replica
+                hit = sorted(fault.target().replicas(shape)) if replica is None else [replica]
+                yield from (_Down(fault.at or 0.0, each, away_s) for each in hit)
+
+
+def _surveyed(downs: Iterable[_Down], replicas: int, seconds: float, most: int) -> Survey:
+    found = list(islice(takewhile(lambda down: down.at < seconds, downs), most))
+    if len(found) == most:
+        seconds = max(found[-1].at, 1.0)
+    bursts = list(_bursts(found))
+    most_out, host_seconds = _hosts_out(found)
+    bursts.sort(key=lambda burst: (-burst.replicas, burst.end - burst.begin))
+    worst: list[Burst] = []
+    for burst in bursts:
+        if burst.replicas < min(2, replicas) or len(worst) == WORST_BURSTS:
+            break
+        if all(burst.end < other.begin or other.end < burst.begin for other in worst):
+            worst.append(burst)
+    return Survey(
+        seconds=seconds,
+        most_hosts_out=most_out,
+        mean_hosts_out=host_seconds / seconds,
+        outages=sum(burst.replicas == replicas for burst in bursts),
+        worst=tuple(worst),
+    )
+
+
+def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
+    """Yield the replicas that are down at each failure which takes one more of them away."""
+    down_since: dict[int, tuple[float, float]] = {}  # For each replica: when it failed, and when it is back.
+    for down in downs:
+        down_since = {replica: span for replica, span in down_since.items() if span[1] > down.at}
+        is_new = down.replica not in down_since
+        since, back = down_since.get(down.replica, (down.at, 0.0))
+        down_since[down.replica] = (since, max(back, down.at + down.seconds))
+        if is_new:
+            yield Burst(len(down_since), min(since for since, _ in down_since.values()), down.at)
+
+
+def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
+    """Return the most hosts that are out at once, and the seconds for which hosts are out in all.
+
+    A host of the job that fails while it is out is the same host, and needs no second spare.
+    """
+    back_at: dict[tuple[int, int], float] = {}
+    changes: list[tuple[float, int]] = []
+    seconds = 0.0
+    for down in downs:
+        begin = max(down.at, back_at.get((down.replica, down.host), 0.0))
+        end = down.at + down.out_seconds
+        if end > begin:
+            back_at[down.replica, down.host] = end
+            changes += [(begin, 1), (end, -1)]
+            seconds += end - begin
+    return max(accumulate(change for _, change in sorted(changes)), default=0), seconds

@@ -1,0 +1,143 @@
+"""What a few emulated hours cannot show: the whole log, spare hosts, maintenance and storage."""
+
+from __future__ import annotations
+
+from datetime import date
+from itertools import islice
+
+import pytest
+
+from faultinject.vocabulary import Crash, GpuBroken, Pause
+from fthsdp.validate.answer import answer
+from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spares_needed, waiting_share
+from fthsdp.validate.capacity import capacity, spare_hosts, storage
+from fthsdp.validate.emulated import faults_of
+from fthsdp.validate.job import changed
+from fthsdp.validate.job_file import read_job
+from fthsdp.validate.seed import run_seed
+from fthsdp.validate.sizes import fetch_seconds, host_bytes, network_of
+from fthsdp.validate.survey import survey
+from fthsdp.validate.terminal import basis, decision, headline
+from fthsdp.validate.validate import tasks_of
+
+from .made_up import GOOD, PAPER, run
+
+DAY = 86_400
+PRICED = changed(PAPER, "plan.gpu_hour_price", 2.0)
+HOURLY = [(3600 * n, n * 7919 % 2048, "kernel panic") for n in range(240)]
+POWER_CUT = [(8 * DAY + 1800, host, "power loss") for host in range(3, 2048, 128)]
+
+
+def _answer(job):
+    return answer(job, capacity(job), GOOD, run())
+
+
+def _logged(tmp_path, rows, *settings, header="time,host,cause"):
+    (tmp_path / "log.csv").write_text("\n".join([header, *(",".join(map(str, row)) for row in rows)]))
+    (tmp_path / "job.yaml").write_text(
+        "cluster: {gpus: 16384}\nmodel: {parameters: 405B}\nlayout: {replicas: 4}\n"
+        "failures: {trace: log.csv, trace_gpus: 16384, trace_times: seconds, restart: 5 min}\n"
+    )
+    return read_job(tmp_path / "job.yaml", settings=settings)
+
+
+def test_a_power_cut_late_in_the_log_is_a_no_go(tmp_path):
+    assert survey(_logged(tmp_path, HOURLY)).worst == ()
+    job = _logged(tmp_path, HOURLY + POWER_CUT)
+    found = survey(job)
+    assert (found.outages, found.worst[0].replicas, found.worst[0].end) == (1, 4, 8 * DAY + 1800)
+    assert "lost steps: about 150 committed steps are lost to 3 rollbacks" in " ".join(_answer(job).reasons)
+
+
+@pytest.mark.slow
+def test_the_run_of_the_worst_burst_goes_back_to_a_checkpoint(tmp_path):
+    burst = run_seed(*tasks_of(_logged(tmp_path, HOURLY + POWER_CUT), None)[-1])
+    assert burst.rolled_back > 0 and not burst.failures
+    assert max(stall.seconds for stall in burst.history.stalls) > 300
+
+
+def test_drawn_power_cuts_are_surveyed_over_the_planned_days():
+    job = changed(changed(PAPER, "failures.bursts", 0.01), "cluster.buildings", 1)
+    assert survey(job).outages > 0 and survey(PAPER).outages == 0
+
+
+def test_seeds_begin_all_over_the_log(tmp_path):
+    job = _logged(tmp_path, [(3600 * n, n, f"cause{n // 60}") for n in range(240)])
+    causes = (
+        fault.cause for seed in range(6) for faults in islice(faults_of(job, seed), 2) for fault in faults
+    )
+    assert set(causes) - {""} == {"cause0", "cause1", "cause2", "cause3"}
+
+
+def test_a_logged_host_falls_silent_before_its_replica_is_ended(tmp_path):
+    (silent,), (*_, ended) = islice(faults_of(_logged(tmp_path, HOURLY), 0), 2)
+    assert (
+        isinstance(silent, Pause)
+        and isinstance(ended, Crash)
+        and ended.at - silent.at == pytest.approx(30, abs=1)
+    )
+
+
+def test_spare_hosts_must_cover_the_peak_of_the_log(tmp_path):
+    job = _logged(
+        tmp_path, HOURLY + [(at, host, "fan") for at, host, _ in POWER_CUT], "layout.spare_hosts=15"
+    )
+    assert spare_hosts(job).mend == "set layout.spare_hosts to 16"
+
+
+def test_logged_repair_times_decide_the_spare_hosts(tmp_path):
+    def needed(hours):
+        rows = [(*row, hours) for row in HOURLY]
+        return spares_needed(_logged(tmp_path, rows, header="time,host,cause,repair_hours"))
+
+    assert (needed(1), needed(100)) == (3, 120)
+
+
+def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
+    least = _answer(changed(PRICED, "layout.spare_hosts", 57))
+    enough = _answer(PRICED)
+    assert least.lost[NO_SPARE] > 0.003 and least.plan.bills[-1].days > enough.plan.bills[-1].days
+    assert waiting_share(PRICED, spares_held(PRICED)) < 5e-4 < waiting_share(PRICED, spares_held(PRICED) - 1)
+    assert enough.plan.bills[-1].cost == pytest.approx(
+        30 / 0.95 * 24 * 2 * (98_304 + 8 * spares_held(PRICED))
+    )
+
+
+def test_maintenance_enters_verdict_days_and_cost():
+    found = _answer(changed(PRICED, "plan.maintenance_hours", 146.0))
+    assert not found.go and found.effective.mean == pytest.approx(0.95 * 0.8, abs=0.001)
+    assert found.lost[MAINTENANCE] + found.effective.mean == pytest.approx(0.95)
+    for bill, without in zip(found.plan.bills, _answer(PRICED).plan.bills, strict=True):
+        assert (bill.days, bill.cost) == pytest.approx((without.days / 0.8, without.cost / 0.8), rel=0.001)
+
+
+def test_checkpoint_storage_enters_verdict_and_cost():
+    assert storage(changed(PAPER, "checkpoints.storage_gbytes", 10.0)).mend.startswith(
+        "set runtime.checkpoint_every to 120"
+    )
+    more = _answer(changed(PRICED, "plan.storage_price", 20.0)).plan.bills[-1].cost
+    assert more - _answer(PRICED).plan.bills[-1].cost == pytest.approx(
+        72 * 20 * 30 / 0.95 * 24 / 730, rel=0.01
+    )
+
+
+def test_hosts_of_4_gpus_in_racks_of_72(tmp_path):
+    job = changed(changed(PAPER, "cluster.gpus_per_host", 4), "cluster.hosts_per_rack", 18)
+    assert network_of(job).ranks_per_host * network_of(job).hosts_per_rack == 72
+    assert host_bytes(job) == host_bytes(PAPER) / 2 and fetch_seconds(job) < 0.6 * fetch_seconds(PAPER)
+    shrinks = ("cluster.gpus_per_host=4", "runtime.on_gpu_loss=shrink", "layout.spare_hosts=0")
+    logged = _logged(tmp_path, [(at, host, "fan") for at, host, _ in HOURLY], *shrinks)
+    broken = [f for faults in islice(faults_of(logged, 0), 30) for f in faults if isinstance(f, GpuBroken)]
+    assert {len(fault.gpus) for fault in broken} == {4}
+
+
+def test_the_first_lines_have_what_a_decision_needs():
+    found = _answer(changed(PRICED, "plan.start", date(2027, 3, 1)))
+    lines = dict(decision(found, date(2027, 1, 2)))
+    assert list(lines) == ["Threshold", "Days", "Cost", "Assumptions", "Date"]
+    assert "94.0%" in lines["Threshold"] and lines["Date"].startswith("2027-01-02")
+    assert lines["Days"].startswith("31.6") and lines["Days"].endswith("from 2027-03-01 to 2027-04-01")
+    assert (
+        "restart 10 min (typed)" in lines["Assumptions"] and "repair 24 h (default)" in lines["Assumptions"]
+    )
+    assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run this runtime")
