@@ -53,7 +53,7 @@ RULER = re.compile(r"-{3,}(?: {2,}-{3,})+")
 
 
 class Edge(NamedTuple):
-    """One arrow. ``source`` "[*]": where the machine begins; ``target`` "[*]": it is over."""
+    """One arrow of a diagram. "[*]" stands for the start as ``source``, and for the end as ``target``."""
 
     source: str
     target: str
@@ -114,7 +114,7 @@ def _called(function: Any) -> str:
 
 
 def _named(module: Any, *names: str) -> tuple[str, ...]:
-    """``names``, each of which the module's docstring must still speak of."""
+    """Return ``names``, after checking that the module's docstring still mentions each."""
     missing = [name for name in names if name not in (module.__doc__ or "")]
     assert not missing, f"{module.__name__} no longer speaks of {missing}: draw its diagram anew"
     return names
@@ -124,7 +124,7 @@ def _named(module: Any, *names: str) -> tuple[str, ...]:
 
 
 def diagram(what: str) -> str:
-    """A mermaid state diagram: of a name in ``DRAWN``, or of ``file.py:TABLE``."""
+    """Return the mermaid state diagram of a name in ``DRAWN``, or of ``file.py:TABLE``."""
     if what in DRAWN:
         return _mermaid(list(DRAWN[what]()))
     path, _, name = what.partition(":")
@@ -144,7 +144,7 @@ def _first_state(table: Mapping[Any, Any]) -> enum.Enum:
 
 
 def _edges(table: Mapping[Any, Any], labels: Mapping[tuple[str, str], str]) -> Iterator[Edge]:
-    """The moves of a table, in any of the shapes in which the protocol has them."""
+    """Yield the moves of a table, in any of the forms that the protocol uses."""
     for key, value in table.items():
         if isinstance(key, tuple):  # (state, cause): next
             yield Edge(key[0].name, value.name, key[1].name)
@@ -170,12 +170,12 @@ def _mermaid(edges: Iterable[Edge]) -> str:
 
 
 def load(path: str) -> Any:
-    """The module of a file, named from the root of the tree."""
+    """Import the module of a file, whose path is given from the root of the repository."""
     return importlib.import_module(path.removesuffix(".py").replace("/", "."))
 
 
 def said(module: Any) -> dict[tuple[str, str], str]:
-    """(state, next state) -> event, from a docstring's table that has these columns."""
+    """Map (state, next state) to the event that the table in the module's docstring gives for that move."""
     found: dict[tuple[str, str], str] = {}
     for block in (inspect.getdoc(module) or "").split("\n\n"):
         for row in _rows(block):
@@ -187,7 +187,8 @@ def said(module: Any) -> dict[tuple[str, str], str]:
 
 
 def _rows(block: str) -> Iterator[dict[str, str]]:
-    """Rows of a ruled table. A line without a first cell, or after one that ends in a comma, goes on."""
+    """Yield the rows of a ruled table. A line continues a row if its first cell is empty or follows a
+    comma."""
     lines = block.splitlines()
     at = next((n for n, line in enumerate(lines) if RULER.search(line)), 0)
     if not at:
@@ -217,7 +218,7 @@ def _first_sentence(kind: Any) -> str:
 
 
 def order_table() -> str:
-    """Which time-outs must be shorter than which, as ``config.check`` holds them."""
+    """List which timeouts must be shorter than which, as ``config.check`` enforces it."""
     lines = ["| must be less than | | because |", "|---|---|---|"]
     for shorter, factor, longer, why in config.ORDER:
         times = "" if factor == 1 else f"{factor:g} x "
@@ -242,7 +243,8 @@ def kinds_table() -> str:
 
 
 def run(command: str) -> str:
-    """What ``command`` prints, run in an empty folder; files that it names are taken from ``docs``."""
+    """Run ``command`` in an empty folder and return its output. Files that it names are taken from
+    ``docs``."""
     with tempfile.TemporaryDirectory() as folder:
         for file in (ROOT / "docs").glob("*"):
             if file.suffix in (".json", ".txt", ".toml"):
@@ -275,12 +277,12 @@ MAKERS: dict[str, Callable[..., str]] = {
 
 
 def pages() -> list[Path]:
-    """Every page that may hold blocks."""
+    """Return every page that may hold generated blocks."""
     return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def renewed(text: str, runs: bool = False) -> str:
-    """``text`` with every block made anew."""
+    """Return ``text`` with every block generated again."""
 
     def make(match: re.Match[str]) -> str:
         kind, what = match["kind"], match["what"].strip()
@@ -294,7 +296,7 @@ def renewed(text: str, runs: bool = False) -> str:
 
 
 def main() -> int:
-    """Write or check every page; the number of pages out of date decides the exit status."""
+    """Write or check every page, and return the exit status."""
     parser = argparse.ArgumentParser(description="The parts of the documentation that are made from code.")
     parser.add_argument("--check", action="store_true", help="change nothing; 1 if a page is out of date")
     parser.add_argument("--runs", action="store_true", help="run the worked examples again, too")

@@ -40,7 +40,7 @@ def measure(folder: Path, processes: dict[str, psutil.Process]) -> dict[str, flo
 
 
 def run(folder: Path, steps: int, restarts: int) -> list[dict[str, float]]:
-    """One measurement before each restart. Ctrl-C keeps those that were made."""
+    """Run the job, and measure it before each restart. Ctrl-C keeps the measurements so far."""
     port, samples = free_port(), []
     job = Launched(folder, f"127.0.0.1:{port}", FTHSDP_LOG_MB="0.05", FTHSDP_LOG=str(folder / "log"))
     script = [*SCRIPT, "--step-seconds", 0, "--checkpoint-every", 100, "--no-audit"]

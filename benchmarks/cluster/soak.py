@@ -94,7 +94,7 @@ class Soak:
 
     @contextlib.contextmanager
     def without_restarts(self, expected: str = "") -> Iterator[None]:
-        """Around an event that all processes survive, and that puts ``expected`` on standard error."""
+        """Wrap an event that all processes must survive, and that must put ``expected`` on standard error."""
         before, length = self.job.incarnations, len(self.job.output)
         yield
         self.job.all_train(4)

@@ -17,7 +17,7 @@ MB = 1_000_000
 
 
 class Usual(NamedTuple):
-    """Seconds of the steps before a fault: the median, and by how much the longest was longer."""
+    """The step time before a fault: the median in seconds, and by how much the longest step exceeded it."""
 
     step_s: float = 0.0
     spread_s: float = 0.0
@@ -28,7 +28,7 @@ Stalls = tuple[list[float], Usual]
 
 @dataclass
 class Figure:
-    """One measured thing of one system. ``seconds``: each trial; what is over a step that was due.
+    """One measurement of one system. ``seconds`` has, for each trial, the time beyond a usual step.
 
     usual:    steps without a fault, in the same job
     text:     what is to be said instead of seconds
@@ -55,7 +55,7 @@ def stall(job: Job, survivors: list[int], begin: float, end: float) -> tuple[flo
 
 
 def kill(make: Make, patience: float, trials: int) -> Stalls:
-    """SIGKILL in the middle of a step, of another replica each time."""
+    """Measure the stall after a SIGKILL in the middle of a step. Each trial kills another replica."""
     found, step = [], Usual()
     with make(Shape(patience=patience, rest_s=REST_S.get(patience, 4.0))) as job:
         for trial in range(trials):
@@ -73,7 +73,8 @@ REST_S = {DEFAULT: 20.0}  # until a replica is started again: torchft needs 5 s 
 
 
 def _go_on(job: Job, replicas: list[int], members: int, steps: int = 8, seconds: float = 150.0) -> None:
-    """Until each of ``replicas`` has committed ``steps`` more steps of ``members``; 0: of however many."""
+    """Wait until each of ``replicas`` has committed ``steps`` more steps with ``members`` members (0 for any
+    number)."""
     since = {r: len(job.commits(r)) for r in replicas}
 
     def there() -> bool:
@@ -86,7 +87,8 @@ def _go_on(job: Job, replicas: list[int], members: int, steps: int = 8, seconds:
 
 
 def stop(make: Make, patience: float, trials: int) -> Stalls:
-    """A rank of another job each time is stopped when it has given its part to the all-reduce."""
+    """Measure the stall when a rank is stopped after it has given its part to the all-reduce. Each trial is a
+    new job."""
     found, step = [], Usual()
     for _ in range(trials):
         with make(Shape(patience=patience, elements=1 << 18, stop_at={2: 40})) as job:
@@ -122,7 +124,8 @@ def fetch(make: Make, patience: float, trials: int, size: int, replicas: int) ->
 
 
 def _joins(job: Job, others: list[int]) -> tuple[float, Usual]:
-    """The last replica is started when ``others`` have trained a while; their stall until it trains, too."""
+    """Start the last replica after ``others`` have trained a while, and return their stall until it trains
+    too."""
     _go_on(job, others, len(others), 25)
     begin = job.newest(0)[0]
     job.start(len(others))
@@ -152,7 +155,8 @@ def split_vote(make: Make) -> str:
 
 
 def counted(times: list[int], batches: int) -> str:
-    """``times[i]``: how often sample i is in the parameters; three streams, each trained from its start."""
+    """Summarise ``times``, which says how often each sample was applied. Each of three streams is trained
+    from its start."""
     own = len(times) // 3
     streams = [times[i * own : (i + 1) * own] for i in range(3)]
     twice = sum(max(0, n - 1) for n in times)
@@ -167,8 +171,8 @@ def counted(times: list[int], batches: int) -> str:
 
 
 def overhead(make: Make, replicas: int, seconds: float) -> tuple[float, float]:
-    """Of steps that compute nothing and reduce one float: the median, and the processor time of all processes
-    for one; seconds."""
+    """Time steps that compute nothing and sum one float. Return the median, and the processor seconds of all
+    processes for one step."""
     with make(Shape(replicas=replicas, compute_s=0.0, min_replicas=replicas)) as job:
         job.whole(50)
         begin, worked = job.newest(0), _worked(job)
@@ -179,5 +183,5 @@ def overhead(make: Make, replicas: int, seconds: float) -> tuple[float, float]:
 
 
 def _worked(job: Job) -> float:
-    """Seconds of processor time, of the ranks and of what they agree by."""
+    """Return the processor seconds of the ranks and of their store or lighthouse."""
     return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in job.pids())

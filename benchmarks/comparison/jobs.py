@@ -45,12 +45,12 @@ PATIENT = Timeouts(
 
 
 class Lost(RuntimeError):
-    """What was waited for did not happen in time."""
+    """Raised when an awaited event does not happen in time."""
 
 
 @dataclass
 class Shape:
-    """What a job is like.
+    """The settings of a job, for either system.
 
     patience: seconds after which who makes no progress is given up; 0: the system's own default
     tell_at, tell_every: after which steps ranks report their parameters
@@ -72,7 +72,7 @@ class Shape:
     late: tuple[int, ...] = ()  # replicas that are started when the case says so
 
     def rank(self, replica: int, life: int, report: Path, die_joining: bool) -> dict[str, Any]:
-        """What its rank is told, whichever system it is of."""
+        """Return the settings that are passed to a rank of either system."""
         first = life == 0
         return {
             "replica": replica, "life": life, "report": str(report), "die_joining": die_joining,
@@ -108,15 +108,15 @@ class Job(abc.ABC):
 
     @abc.abstractmethod
     def start(self, replica: int) -> None:
-        """One that is late."""
+        """Start a replica that joins late."""
 
     @abc.abstractmethod
     def pid(self, replica: int) -> int:
-        """Of its present life."""
+        """Return the process id of the replica's present life."""
 
     @abc.abstractmethod
     def server(self) -> int:
-        """The process by which the ranks agree."""
+        """Return the process of the store or lighthouse."""
 
     def pids(self) -> list[int]:
         return [self.server(), *(self.pid(replica) for replica in range(self.shape.replicas))]
@@ -129,7 +129,8 @@ class Job(abc.ABC):
         return self.folder / f"{replica}-{life}.report"
 
     def entries(self, replica: int) -> list[Entry]:
-        """Of all its lives; what was read before is not read again, as reading costs the ranks their time."""
+        """Return the reports of all lives of a replica. Only new lines are read, since reading takes time
+        from the ranks."""
         for path in sorted(self.folder.glob(f"{replica}-*.report")):
             with path.open("rb") as file:
                 file.seek(self._read.get(path, 0))
@@ -147,7 +148,7 @@ class Job(abc.ABC):
         return (self.commits(replica) or [[0.0, "commit", 0, 0, None]])[-1]
 
     def until(self, done: Callable[[], bool], seconds: float, what: str) -> None:
-        """Raises Lost."""
+        """Wait for a condition. Raises Lost if it does not come true in time."""
         end = time.monotonic() + seconds
         while not done():
             if time.monotonic() > end:
@@ -155,12 +156,12 @@ class Job(abc.ABC):
             self.turn()
 
     def words(self) -> str:
-        """The last words of the ranks, for who must find out why."""
+        """Return the last output of the ranks, for an error message."""
         last = [path.read_text(errors="replace").strip()[-400:] for path in self.folder.glob("*.err")]
         return "\n".join(word for word in last if word)
 
     def whole(self, steps: int = 5, seconds: float = 90.0) -> None:
-        """Wait until the last ``steps`` steps of every replica are of all of them, and later than now.
+        """Wait until every replica has committed ``steps`` new steps in which all replicas took part.
 
         A replica that was away trains a while, too, before anybody takes its steps for usual ones.
         """
@@ -180,7 +181,7 @@ class Job(abc.ABC):
             self.turn()
 
     def kill(self, replica: int) -> float:
-        """SIGKILL; when."""
+        """Send SIGKILL, and return the time at which it was sent."""
         now = time.monotonic()
         os.kill(self.pid(replica), signal.SIGKILL)
         return now
@@ -346,7 +347,8 @@ sys.stdin.read()
 
 
 def lighthouse(python: str, min_replicas: int, heartbeat_ms: int) -> tuple[subprocess.Popen[str], str]:
-    """torchft's lighthouse in a process of its own, and its address; 0: its default heartbeat time-out."""
+    """Start torchft's lighthouse in its own process, with its address. A heartbeat timeout of 0 selects the
+    default."""
     process = subprocess.Popen(
         [python, "-c", LIGHTHOUSE, str(min_replicas), str(heartbeat_ms)], stdin=subprocess.PIPE,
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, env={**os.environ, **ENVIRONMENT},

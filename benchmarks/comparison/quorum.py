@@ -1,4 +1,4 @@
-"""How long until all of N clients know of a decision, for `benchmarks/comparison/vs_torchft.py`.
+"""Measures how long a decision takes to reach all of N clients, for ``vs_torchft.py``.
 
 torchft: N clients ask the lighthouse for a quorum at once, until the last has its answer.
 Ours:    a leader asks the embedded store to commit, until the last of N watching clients knows; and the same
@@ -60,7 +60,7 @@ print(json.dumps(found))
 
 
 def torchft(python: str, count: int, rounds: int) -> list[float]:
-    """Seconds of each quorum but the first, in which connections are made."""
+    """Return the seconds of each of torchft's quorums except the first, in which connections are made."""
     server, address = lighthouse(python, count, 60_000)
     try:
         told = subprocess.run(
@@ -77,7 +77,7 @@ Serve = Callable[[Path], tuple["subprocess.Popen[str]", Where]]
 
 
 def embedded(folder: Path, *options: str) -> tuple[subprocess.Popen[str], Where]:
-    """The embedded store in a process of its own, and where."""
+    """Start the embedded store in its own process, with its address."""
     command = [
         sys.executable,
         "-m",
@@ -123,7 +123,7 @@ class Clients:
             beat.cancel()
 
     def head(self) -> Head:
-        """As large as that of a job with so many contributors."""
+        """Return a head as large as that of a job with this many contributors."""
         self.version += 1
         ranges = tuple((SampleRange(m.replica, self.version * 8, 8),) for m in self.members)
         base = Base(self.version, "l" * 32, (0,) * (8 * len(self.members)))
@@ -136,7 +136,7 @@ class Clients:
         return Head(self.version, 0, self.version, Status.RUNNING, plan, chain, incarnations)
 
     def commit(self) -> float:
-        """Seconds from the leader's request to everybody's knowledge."""
+        """Return the seconds from the leader's request until every client knows of the commit."""
         before = (0, 0) if self.version == 0 else (0, self.version)
         head, self.heads = self.head(), 0
         began = time.perf_counter()
@@ -145,7 +145,7 @@ class Clients:
         return time.perf_counter() - began
 
     def vote(self) -> float:
-        """Seconds until the leader that commits knows the votes of all: here, until all know all."""
+        """Return the seconds until every client knows all votes."""
         self.records = 0
         held = Held(self.version, "l" * 32, (0,) * (8 * len(self.members)))
         records = [Record(m, held, self.version, self.version, Stance.YES, True) for m in self.members]
@@ -166,7 +166,8 @@ class Clients:
 def ours(
     count: int, rounds: int, most_votes: int, serve: Serve = embedded
 ) -> tuple[list[float], list[float]]:
-    """Seconds of commits, and of whole rounds with their votes where there are not too many."""
+    """Return the seconds of fthsdp's commits and, unless there are too many clients, of whole rounds with
+    their votes."""
     clients = Clients(count, serve)
     try:
         commits = [clients.commit() for _ in range(rounds + 1)][1:]
@@ -179,7 +180,7 @@ def ours(
 
 
 def _ignore(*_: object) -> None:
-    """Nobody waits for it."""
+    """Discard a callback that the benchmark does not wait for."""
 
 
 def milliseconds(found: list[float]) -> float:

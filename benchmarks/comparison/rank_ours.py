@@ -61,7 +61,8 @@ class Counts:
         self.report("commit", step, len(plan.contributors), told)
 
     def turns(self) -> list[int]:
-        """Steps change the parameters, and the rest only if the job says so."""
+        """Steps change the parameters. They change the rest of the state only if the job's settings say
+        so."""
         return [0, 1] if self.job["state_is_trained"] else [0]
 
     def apply_in_turn(
@@ -75,7 +76,7 @@ class Counts:
         self.report("installed")
 
     def warm_up(self) -> None:
-        """It has registered, and the others know it."""
+        """Called when the rank has registered, so the others know of it."""
         if self.job["die_joining"]:
             die()
 

@@ -1,4 +1,4 @@
-"""One rank of torchft, for `benchmarks/comparison/vs_torchft.py`, under torchft's own interpreter.
+"""Runs one torchft rank for ``vs_torchft.py``, under torchft's own interpreter.
 
     python benchmarks/comparison/rank_torchft.py '{"replica": 0, "life": 0, "report": "file", ...}'
 
@@ -29,7 +29,7 @@ def die_with_parent() -> None:
 
 
 class Report:
-    """A line for each thing that happened: seconds of the machine's monotonic clock, what, step, members."""
+    """Writes a line for each event, with the monotonic time, the kind of event, the step and the members."""
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -50,7 +50,7 @@ def manager_of(job: Job, state: dict[str, Any]) -> Any:
     from torchft import Manager, ProcessGroupGloo
 
     class DyingGroup(ProcessGroupGloo):
-        """Of a joiner that dies when it is a member of the quorum, before it has connected."""
+        """A process group that kills its joiner once that is in the quorum, before it has connected."""
 
         def reconfigure(self, *args: Any, **more: Any) -> None:
             os.kill(os.getpid(), signal.SIGKILL)

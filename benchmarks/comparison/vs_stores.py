@@ -1,4 +1,4 @@
-"""How long until all of N members know of a decision, for each kind of store, and for torchft beside them.
+"""Measures how long a decision takes to reach all of N members, for each kind of store and for torchft.
 
     python benchmarks/comparison/vs_stores.py --torchft-python PATH        writes vs_stores.md
     python benchmarks/comparison/vs_stores.py --rounds 20
@@ -35,7 +35,7 @@ FEW = 12  # clients of a library that blocks have two threads each, and here the
 
 
 def etcd(folder: Path) -> tuple[subprocess.Popen[str], Where]:
-    """One server of etcd in ``folder``; clients wait until it is there."""
+    """Start one etcd server in ``folder``. Clients wait until it is up."""
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         port, peers = one.getsockname()[1], other.getsockname()[1]
     at, peer = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peers}"
@@ -53,7 +53,8 @@ def tcpstore(folder: Path) -> tuple[subprocess.Popen[str], Where]:
 
 
 def undisturbed() -> bool:
-    """Run before all ordinary processes, with all that is started from here; False: that is not allowed."""
+    """Move this process and its future children into the real-time class. Return False if that is not
+    allowed."""
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(20))
     except OSError:
@@ -62,14 +63,14 @@ def undisturbed() -> bool:
 
 
 def figure(times: list[float]) -> str:
-    """Median, and the middle eight of ten."""
+    """Format the median, and the range of the middle 80% of the values."""
     ordered, tenth = sorted(times), len(times) // 10
     low, high = ordered[tenth] * 1000, ordered[-1 - tenth] * 1000
     return f"{q.milliseconds(times):.2f} ({low:.2f} to {high:.2f})"
 
 
 def measured(rounds: int, python: str, shown: Console) -> str:
-    """The table, in Markdown."""
+    """Measure every store, and return the Markdown table."""
     kinds: dict[str, q.Serve] = {"embedded": q.embedded, "tcpstore": tcpstore}
     if shutil.which("etcd"):
         kinds["etcd"] = etcd

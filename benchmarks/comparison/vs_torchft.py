@@ -1,4 +1,4 @@
-"""Beside torchft, on this machine, in one run: what a fault costs, and what a step costs without one.
+"""Compares fthsdp with torchft in one run: what a fault costs, and what a step costs without one.
 
     python benchmarks/comparison/vs_torchft.py --torchft-python PATH      writes vs_torchft.md
     python benchmarks/comparison/vs_torchft.py --torchft-python PATH --defaults
@@ -59,12 +59,12 @@ VOTES = 64  # clients up to which a whole round with all votes is measured
 
 
 def systems(python: str) -> dict[str, type[Ours] | type[TorchFT]]:
-    """``python`` has torchft; empty: there is none."""
+    """Return the systems to measure. ``python`` is an interpreter with torchft, or empty if there is none."""
     return SYSTEMS if python else {"ours": Ours}
 
 
 def stalls(name: str, options: argparse.Namespace) -> Iterator[Figure]:
-    """One case on both systems, with little patience, and with their defaults where those are wanted."""
+    """Measure one case on both systems with short timeouts and, if asked, with their defaults."""
     title, case, trials = STALLS[name]
     for tuned in (True, False) if options.defaults else (True,):
         for system, kind in systems(options.torchft_python).items():
@@ -103,7 +103,8 @@ def quiet(limit_s: float) -> None:
 
 
 def overheads(python: str, quick: bool) -> Iterator[Figure]:
-    """In turns, since the machine is never twice the same; each when nobody else is busy, if that comes."""
+    """Time empty steps of both systems in turns, since the machine's speed varies. Each turn waits for a
+    quiet machine."""
     for replicas in (2, 4):
         title = f"a step of {replicas} replicas that computes nothing"
         steps = {system: Figure(title, system, False) for system in systems(python)}
@@ -179,7 +180,7 @@ def measured(options: argparse.Namespace) -> Iterator[Figure]:
 
 
 def told(figure: Figure | None) -> str:
-    """A cell: the median, with the best and the worst where there were several trials."""
+    """Format a cell: the median and, if there were several trials, the best and the worst."""
     if figure is None:
         return "-"
     if figure.problem or figure.text:
@@ -190,7 +191,7 @@ def told(figure: Figure | None) -> str:
 
 
 def tables(figures: list[Figure]) -> str:
-    """Stalls in one table, the rest in another, in Markdown."""
+    """Format two Markdown tables, one of stalls and one of the other figures."""
     found = {(f.case, f.system, f.tuned): f for f in figures}
     names = [title for title, _, _ in STALLS.values() if any(f.case == title for f in figures)]
     columns = [(system, tuned) for tuned in (True, False) for system in ("torchft", "ours")]
@@ -224,7 +225,7 @@ def measured_part(figures: list[Figure], options: argparse.Namespace) -> str:
 
 
 def arguments() -> argparse.Namespace:
-    """The command line; a named interpreter without torchft is refused at once."""
+    """Parse the command line. An interpreter without torchft is refused at once."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

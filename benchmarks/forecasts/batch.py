@@ -96,7 +96,7 @@ def faulty() -> None:
 
 
 def flips() -> None:
-    """One flip in each of twelve steps: a run each, with other ranks."""
+    """Flip one bit in each of twelve steps, each in its own run and at another rank."""
     plain_s = Run([], steps=12).timeline.now
     for every in (1, 2, 4):
         found = 0

@@ -69,7 +69,8 @@ def heading(title: str, *columns: str) -> None:
 
 
 def emulated_table(job: Job, spares: int, hours: float) -> float:
-    """Returns the share of time that stalls take at the job's own failure rate."""
+    """Print the table of emulated runs. Return the share of time that stalls take at the job's own failure
+    rate."""
     title = (
         f"Emulated for {hours:g} hours with {spares} spare hosts; in brackets, the model of the same failures"
     )
@@ -99,7 +100,7 @@ def report_table(job: Job, stalled: float) -> None:
 
 
 def variants_table(job: Job, stalled: float) -> None:
-    """What the gain depends on."""
+    """Print how the gain of shrinking changes with the job's settings."""
     compared = [UNLIMITED, Policy(), *(p for p in policies(job) if p.domain_gpus == 64)]
     heading("Modelled for 14 days without spares, at the job's failure rate", "", *(p.name for p in compared))
     for name, variant, grow_gain in (

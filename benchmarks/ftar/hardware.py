@@ -1,4 +1,4 @@
-"""FTAR's back end on whatever is here: is it right, how fast, how far from the limit (docs/results.md).
+"""Checks that FTAR is correct on this machine's hardware, and measures its speed (docs/ftar.md).
 
     python benchmarks/ftar/hardware.py                   all parts; saves benchmarks/ftar/hardware.json
     python benchmarks/ftar/hardware.py --step 1          on new hardware: 1 bits and hazards, 2 failures,
@@ -69,7 +69,7 @@ DTYPES = ("float32", "bfloat16", "float16")
 
 
 def machine() -> Row:
-    """What is here, as far as it matters."""
+    """Describe the hardware and libraries of this machine."""
     ports = Path("/sys/class/infiniband").glob("*/ports/*/rate")
     return {
         "gpus": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())],
@@ -88,13 +88,13 @@ def _version(name: str) -> str:
 
 
 def link_rate(here: Row) -> float:
-    """Bytes a second of the fastest NIC; 0: there is none."""
+    """Return the bytes a second of the fastest NIC, or 0 if there is none."""
     found = (re.match(r"([\d.]+) Gb/sec", rate) for rate in here["rdma"].values())
     return max((float(rate[1]) * 1e9 / 8 for rate in found if rate), default=0.0)
 
 
 def options_of(given: argparse.Namespace, here: Row) -> Options:
-    """Raises ConfigError for what does not fit."""
+    """Convert the command line to options. Raises ConfigError for values that do not fit."""
     if given.members < 2:
         raise ConfigError(f"--members {given.members} does not fit; write 2 or more")
     gpu, rate = bool(here["gpus"]), link_rate(here)
@@ -119,7 +119,7 @@ def options_of(given: argparse.Namespace, here: Row) -> Options:
 
 
 def attempt(part: Callable[[Options], Iterable[Row]], options: Options) -> list[Row]:
-    """Its rows; if it fails, those so far and one that says why."""
+    """Run one part and return its rows. If it fails, the last row says why."""
     rows: list[Row] = []
     try:
         rows.extend(part(options))
@@ -159,7 +159,7 @@ def parsed(words: list[str] | None) -> argparse.Namespace:
 
 
 def main(words: list[str] | None = None) -> None:
-    """The command line."""
+    """Run the parts that the command line selects."""
     given, here = parsed(words), machine()
     try:
         options = options_of(given, here)
@@ -230,7 +230,7 @@ COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 
 
 def table(rows: list[Row]) -> str:
-    """Rows of one part; those of another shape begin a table of their own."""
+    """Format the rows of one part. Rows with other columns begin a new table."""
     lines: list[str] = []
     names: list[str] = []
     for row in rows:

@@ -72,7 +72,7 @@ def _ring(count: int, device: str, chunk: int, dtype: str, **options: Any) -> cl
 
 
 def bits(options: Options) -> Iterator[Row]:
-    """Every kind of operation of the kernel, in a ring of three, against the reference."""
+    """Check every kind of kernel operation against the reference, in a ring of three."""
     chunk, device = 1 << 16, options["device"]
     for dtype in options["dtypes"]:
         with _ring(3, device, chunk, dtype) as ring:
@@ -85,7 +85,8 @@ def bits(options: Options) -> Iterator[Row]:
 
 
 def threads(options: Options) -> Iterator[Row]:
-    """A ring beside ``torch.add`` of the same gradients, by thread blocks and by the type on the wire."""
+    """Time a ring beside ``torch.add`` of the same gradients, for each number of thread blocks and wire
+    type."""
     device, count, size = options["device"], options["members"], max(options["sizes"])
     grads = [gradient(index, size, "float32").to(device) for index in range(count)]
     floats = [own.view(torch.float32) for own in grads]
@@ -111,7 +112,7 @@ def _block_counts(device: str) -> tuple[int, ...]:
 
 
 def control(options: Options) -> Iterator[Row]:
-    """What a chunk of 16 bytes costs a member, alone and beside a thread that runs Python all the time."""
+    """Measure what a chunk of 16 bytes costs a member, alone and beside a thread that always runs Python."""
     for loop, wire, scale in (("python", "memory", 1), ("native", "memory", 500), ("native", "nixl", 100)):
         chunks = options["control_chunks"] * scale
         with closing(ThreadRing(2, partial(_host_member, loop == "native", wire, Net()))) as ring:
@@ -124,8 +125,8 @@ def control(options: Options) -> Iterator[Row]:
 
 
 def _chunk_costs(ring: ThreadRing, chunks: int) -> Row:
-    """Of one round. CPU time is that of the whole process; the parts add up to it unless threads were
-    preempted, which inflates the loop's and the transport's."""
+    """Return the costs of a chunk in one round. The CPU time is that of the whole process. The parts add up
+    to it unless threads were preempted, which inflates the loop's and the transport's."""
     grads = [torch.zeros(16 * chunks, dtype=torch.uint8)] * 2
     began, before = time.process_time(), ring.costs_s()
     elapsed_s = timed("cpu", partial(ring.sum, grads))
@@ -242,7 +243,7 @@ def _actions(device: str) -> dict[str, Callable[[], object]]:
 
 
 def interference(options: Options) -> Iterator[Row]:
-    """How much slower training's kernels are beside thread blocks of FTAR."""
+    """Measure how much slower training kernels run beside FTAR's thread blocks."""
     device = options["device"]
     width, dtype = (128, torch.float32) if device == "cpu" else (8192, torch.bfloat16)
     x = torch.randn(width, width, device=device, dtype=dtype)

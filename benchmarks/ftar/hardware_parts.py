@@ -34,7 +34,7 @@ Options = dict[str, Any]
 
 
 def alone(target: Callable[..., Any], *arguments: Any) -> Any:
-    """What ``target(pipe, *arguments)`` says, in a process of its own."""
+    """Run ``target(pipe, *arguments)`` in a new process, and return what it sends."""
     rank = Rank(target, *arguments)
     try:
         return rank.hear()
@@ -43,7 +43,7 @@ def alone(target: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def in_process(part: Callable[[Options], Iterator[Row]], options: Options) -> Iterator[Row]:
-    """The rows of ``part`` as they come, from a process of its own."""
+    """Run ``part`` in a new process, and yield its rows as they come."""
     rank = Rank(_send_rows, part, options)
     try:
         yield from iter(rank.hear, None)
@@ -59,7 +59,7 @@ def _send_rows(pipe: Connection, part: Callable[[Options], Iterator[Row]], optio
 
 
 def settle(device: str) -> None:
-    """Wait for what the device was asked to do."""
+    """Wait until the device has finished its queued work."""
     if device != "cpu":
         torch.cuda.synchronize()
 
@@ -73,7 +73,7 @@ def timed(device: str, act: Callable[[], object]) -> float:
 
 
 def copy_rate(device: str, size: int = 64 * MIB) -> float:
-    """Bytes a second that memory takes and gives when a block is copied: read and write counted."""
+    """Return the bytes a second that are read and written when a block of memory is copied."""
     source = torch.zeros(size, dtype=torch.uint8, device=device)
     target = torch.empty_like(source)
     return 2 * size / min(timed(device, lambda: target.copy_(source)) for _ in range(10))
@@ -91,7 +91,7 @@ WORK = {  # (has received, adds the own share, sends, keeps)
 
 
 def kernels(options: Options) -> list[Row]:
-    """What the kernel carries out, each kind many times over, and how far from the rate of copying."""
+    """Time each kind of kernel operation, and compare its rate with that of copying."""
     return list(alone(_kernels, options))
 
 
@@ -139,7 +139,7 @@ def _work(engine: Any, device: str, rates: dict[str, list[float]]) -> None:
 
 
 def _carried_out(engine: Any, take: int, give: int) -> float:
-    """Seconds from the host's flag to the kernel's."""
+    """Measure the seconds from the host's flag to the kernel's answer."""
     began = time.perf_counter()
     number = engine.put(take, give)
     engine.publish(lambda slot: True)
@@ -156,7 +156,7 @@ def ended(engine: Any) -> None:
 
 
 def _signal(device: str, count: int = 500) -> float:
-    """Seconds there and back, for 16 bytes of work."""
+    """Measure the round trip between host and kernel, for 16 bytes of work."""
     engine = engine_on(device, 4, 16, "float32")
     shape = geometry((32 * count,), 2, 16, 4)
     block = torch.zeros(32 * count, dtype=torch.uint8, device=device)
@@ -173,12 +173,12 @@ def _signal(device: str, count: int = 500) -> float:
 
 
 def wire(options: Options) -> list[Row]:
-    """One-sided writes between two processes: small ones there and back, and a chunk after the other."""
+    """Time one-sided writes between two processes: round trips of small ones, and a stream of chunks."""
     return list(_together(_writer, 2, options))
 
 
 class _End:
-    """One end of a link, with slots of ``size`` bytes, and how often it saw what."""
+    """One end of a link with slots of ``size`` bytes. It counts the events that it has seen."""
 
     def __init__(self, pipe: Connection, index: int, size: int) -> None:
         from ftruntime.ftar.transport.nixl_wire import NixlWire
@@ -194,7 +194,7 @@ class _End:
         self._written = 0
 
     def write(self) -> None:
-        """Into the next slot, when that has been written before."""
+        """Write into the next slot, once the previous write to that slot is complete."""
         self.wait_for(Done, self._written - 3)
         word = Chunk(1, 1, self._written, False)
         self.wire.write(self._other, self._written % 4, self._size, word)
@@ -207,7 +207,7 @@ class _End:
 
 
 def _there_and_back(end: _End, turns: int) -> float:
-    """Seconds for a write and its word, one way."""
+    """Measure the one-way time of a write and its notification."""
     began = time.perf_counter()
     for turn in range(1, turns + 1):
         if end.index == 0:
@@ -221,7 +221,7 @@ def _there_and_back(end: _End, turns: int) -> float:
 
 
 def _one_after_another(end: _End, turns: int) -> float:
-    """Seconds a chunk, when both ends write, as members of a ring do."""
+    """Measure the seconds for each chunk when both ends write, as the members of a ring do."""
     began = time.perf_counter()
     for _ in range(turns):
         end.write()
@@ -248,7 +248,7 @@ def _writer(pipe: Connection, index: int, options: Options) -> None:
 
 
 def ring(options: Options) -> list[Row]:
-    """FTAR's sums and torch's own in turn."""
+    """Time FTAR's all-reduce and torch's own, in turns."""
     return [
         _slowest(said, options["link_bytes_s"])
         for said in _together(_member, options["members"], options, every=True)
@@ -256,7 +256,8 @@ def ring(options: Options) -> list[Row]:
 
 
 def _together(target: Callable[..., Any], count: int, options: Options, every: bool = False) -> Iterator[Any]:
-    """What ``count`` processes say, up to None. Bytes are cards, of which each gets all."""
+    """Run ``count`` processes and gather their messages until each sends None. A message of bytes is a
+    connection card, and every process is sent all cards."""
     ranks = [Rank(target, index, options) for index in range(count)]
     try:
         while (said := [rank.hear() for rank in ranks])[0] is not None:
@@ -286,7 +287,7 @@ def _member(pipe: Connection, index: int, options: Options) -> None:
 
 
 def device_of(index: int) -> str:
-    """Members take GPUs in turn."""
+    """Return a member's device. Members take the GPUs in turn."""
     return f"cuda:{index % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
 
 
@@ -321,7 +322,8 @@ def gradient(index: int, size: int, dtype: str) -> torch.Tensor:
 
 
 def expected_sum(every: list[torch.Tensor], dtype: str, chunk: int, slots: int) -> Any:
-    """The protocol's sum: each partition along the ring, from the member at which it begins."""
+    """Compute the sum as the protocol does: each partition along the ring, from the member at which it
+    begins."""
     count, add, size = len(every), adder(dtype), len(every[0])
     share = geometry((size,), count, chunk, slots).partition_bytes(0)
     total = np.zeros(size, np.uint8)
@@ -335,7 +337,7 @@ def expected_sum(every: list[torch.Tensor], dtype: str, chunk: int, slots: int) 
 
 
 def _slowest(said: list[Row], link: float) -> Row:
-    """A turn takes as long as its slowest member."""
+    """Return the time of each turn, which is that of its slowest member."""
     row = dict(said[0])
     ours, torchs = (
         [max(turn) for turn in zip(*(one[k] for one in said), strict=True)] for k in ("ours", "torch")
@@ -355,7 +357,7 @@ def _slowest(said: list[Row], link: float) -> Row:
 
 
 def offload(options: Options) -> list[Row]:
-    """Steps of an optimizer whose state is on the device, and of one whose state is brought for each."""
+    """Time the steps of an optimizer whose state is on the device, and of one whose state is offloaded."""
     return list(alone(_offload, options))
 
 
@@ -411,7 +413,8 @@ def recovery(options: Options) -> list[Row]:
 
 
 def guarantees(options: Options) -> list[Row]:
-    """The conformance suite for all-reduces on GPUs, with compiled kernels; it skips what is not here."""
+    """Run the conformance suite for all-reduces on GPUs, with compiled kernels. It skips what this machine
+    lacks."""
     if options["device"] == "cpu":
         return [{"skipped": "no GPU"}]
     words = [

@@ -23,7 +23,8 @@ KILLED_AT, STEPS, BOUND_S = 5, 40, 400
 
 
 def training(options: dict[str, Any]) -> list[dict[str, Any]]:
-    """Right: replica 0 never restarted, replica 1 trained again, and both end with the same bits."""
+    """Run the job, and check that replica 0 never restarted, replica 1 trained again, and both end with the
+    same bits."""
     width, depth = (16, 1) if options["device"] == "cpu" else (1024, 8)
     with tempfile.TemporaryDirectory() as folder:
         launch = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--rest", "0.2"]

@@ -1,4 +1,4 @@
-"""Processes of FTAR's benchmarks, forked from one that has imported everything: each begins at once."""
+"""Starts the processes of FTAR's benchmarks. They are forked after all imports, so each begins at once."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Rank:
         self._pipe.send(words if len(words) > 1 else words[0])
 
     def hear(self, bound_s: float = BOUND_S) -> Any:
-        """What it says next. Raises SystemExit in one line when it is silent or dead."""
+        """Return the process's next message. Raises SystemExit, with one line, if it is silent or dead."""
         try:
             return heard(self._pipe, bound_s)
         except EOFError:
@@ -40,14 +40,14 @@ class Rank:
 
 
 def heard(pipe: Connection, bound_s: float = BOUND_S) -> Any:
-    """The next word of ``pipe``."""
+    """Return the next message from ``pipe``."""
     if not pipe.poll(bound_s):
         sys.exit(f"nothing was said for {bound_s:g} s")
     return pipe.recv()
 
 
 def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, **options: Any) -> Any:
-    """Slots and kernels on a GPU, or on a thread of the processor that stands in for them."""
+    """Make an engine on a GPU, or on a CPU thread that stands in for one."""
     from ftruntime.ftar import Engine
     from ftruntime.ftar.device.processor import CpuStream
     from ftruntime.ftar.device.stream import CudaStream

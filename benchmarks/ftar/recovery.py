@@ -1,4 +1,4 @@
-"""A member of FTAR's ring dies or stands still: how soon do the others stop, and sum without it?
+"""Kills or stops a member of FTAR's ring, and measures how soon the others notice and sum without it.
 
     python benchmarks/ftar/recovery.py                      a table
     python benchmarks/ftar/recovery.py --members 4 --mib 16 --json
@@ -56,7 +56,8 @@ def communicator(me: MemberId, options: dict[str, Any]) -> Any:
 
 
 def as_on_another_host() -> None:
-    """Nobody can see this process end or write to it directly. A dead writer's memory is free at once."""
+    """Make this process look remote: nobody sees it end or writes to it directly. The memory of a dead writer
+    is free at once."""
     from ftruntime.ftar import grants
     from ftruntime.ftar.transport import member_cards as cards
 
@@ -66,7 +67,7 @@ def as_on_another_host() -> None:
 
 
 class Sums:
-    """Rounds of one bucket of ones: each sum is the number of members."""
+    """Runs rounds of one bucket of ones, so that each sum equals the number of members."""
 
     def __init__(self, ftar: Any, options: dict[str, Any]) -> None:
         import torch
@@ -85,7 +86,8 @@ class Sums:
 
 
 def joined(pipe: Connection, ftar: Any) -> tuple[int, tuple[MemberId, ...], int]:
-    """Meet all others, and wait for them to be ready: (first round, members, which strike comes)."""
+    """Connect to all other members and wait until they are ready. Return the first round, the members and the
+    coming fault."""
     pipe.send(ftar.card)
     cards, round, members, strike = heard(pipe)
     for peer, card in cards.items():
@@ -168,7 +170,7 @@ def survivor(pipe: Connection, me: MemberId, gave_up: Any, options: dict[str, An
 
 
 def holds(ftar: Any) -> dict[str, int]:
-    """What a member may leak."""
+    """Count the resources that a member could leak."""
     process = psutil.Process()
     return {
         "descriptors": process.num_fds(),
@@ -182,7 +184,8 @@ def holds(ftar: Any) -> dict[str, int]:
 
 
 def run(options: dict[str, Any], deaths: int, phases: tuple[str, ...] = PHASES) -> list[dict[str, Any]]:
-    """What became of each strike, ``deaths`` times every phase and signal; or of those before Ctrl-C."""
+    """Inject each signal ``deaths`` times in every phase, and return the results. After Ctrl-C, return those
+    so far."""
     gave_up, struck = RawValue("i", 0), RawValue("d", 0.0)
     others = tuple(MemberId(i, 1) for i in range(options["members"]) if i != VICTIM)
     ranks = {me: Rank(survivor, me, gave_up, options) for me in others}
@@ -209,7 +212,7 @@ def run(options: dict[str, Any], deaths: int, phases: tuple[str, ...] = PHASES) 
 def once(
     ranks: dict[MemberId, Rank], victim: MemberId, round: int, strike: int, struck: Any
 ) -> tuple[dict[str, Any], int]:
-    """One strike, and the round that comes next. Times are of the slowest, in seconds."""
+    """Inject one fault and run the next round. The times are the slowest member's, in seconds."""
     members = tuple(sorted(ranks))
     cards = {me: rank.hear() for me, rank in ranks.items()}
     for rank in ranks.values():
@@ -231,7 +234,7 @@ def once(
 
 
 def main(words: list[str] | None = None) -> None:
-    """The command line."""
+    """Run the benchmark and print its table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

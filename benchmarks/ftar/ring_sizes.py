@@ -1,4 +1,4 @@
-"""How large the chunks of FTAR should be and how many slots it should have: a model of what a ring costs.
+"""Models the time of a ring all-reduce, to choose FTAR's chunk size and number of slots.
 
 All members of a ring do the same at the same time, so one of them is enough: ``seconds`` walks over the
 numbers of its chunks and says when each is made, sent, and acknowledged (design 3.4). ``choose`` tries the
@@ -25,8 +25,8 @@ CLOSE: Final = 1.02  # of two sizes that differ by less in time, the one that ta
 
 
 class Link(NamedTuple):
-    """Between two neighbours: seconds on the way, seconds a byte, and seconds that a chunk costs a member to
-    handle, whatever its size."""
+    """A link between two neighbours: its latency, its seconds for each byte, and the fixed seconds that a
+    member needs to handle a chunk."""
 
     latency_s: float
     byte_s: float
@@ -47,7 +47,7 @@ HOST: Final = Link(50e-6, 1 / 1.5e9, 100e-6)  # sockets of processes of one mach
 
 
 class Sizes(NamedTuple):
-    """S and C of the ring, and the seconds that all buckets of a step take with them."""
+    """A chunk size and a number of slots, with the seconds that all buckets of a step then take."""
 
     chunk_bytes: int
     slots: int
@@ -74,7 +74,7 @@ def choose(buckets: tuple[int, ...], members: int, link: Link, memory: int = 128
 
 
 def _chunks(buckets: tuple[int, ...], members: int) -> Iterator[int]:
-    """Powers of two, up to what one partition of the largest bucket fills."""
+    """List the chunk sizes to try: powers of two, up to one partition of the largest bucket."""
     partition = max(ALIGNMENT, -(-max(buckets) // members))
     chunk = min(SMALLEST, -(-partition // ALIGNMENT) * ALIGNMENT)
     while True:
@@ -115,7 +115,7 @@ def seconds(shape: Geometry, link: Link) -> float:
 
 
 def _acknowledge(used: list[float], acked: list[float], every: int, slots: int, link: Link) -> None:
-    """The right neighbour says in one word that ``every`` chunks are used up: their slots are free."""
+    """Model one acknowledgement from the right neighbour, which frees the slots of ``every`` chunks."""
     if len(used) % every == 0:
         for number in range(len(used) - every, len(used)):
             acked[number % slots] = used[-1] + link.latency_s

@@ -1,4 +1,4 @@
-"""FTAR on CPUs against gloo, on one machine, in one run (docs/results.md has figures).
+"""Times FTAR on CPUs against gloo, on one machine and in one run (README.md has figures).
 
     python benchmarks/ftar/wire.py                    2 processes, 64 MiB
     python benchmarks/ftar/wire.py --members 4 --mib 64 --chunk-mib 4
@@ -57,7 +57,8 @@ class Sums:
         self.met: set[int] = set()
 
     def meet(self, endpoints: list[Endpoint]) -> None:
-        """Until every connection is up, also those that others own: nobody turns this loop between sums."""
+        """Wait until every connection is up, also those that others own, because nothing runs this loop
+        between sums."""
         others = {i for i in range(self.members) if i != self.index}
         self.links.update_endpoints([RankEndpoint(i, 0, 0, endpoint) for i, endpoint in enumerate(endpoints)])
         for other in others:
@@ -66,7 +67,7 @@ class Sums:
             self.loop.turn()
 
     def sum(self, grads: Bytes) -> Bytes:
-        """One round; returns the sums."""
+        """Run one round, and return the sums."""
         self.round += 1
         left, right = ((self.index + k) % self.members for k in (-1, 1))
         self.slots = [memoryview(b"")] * self.shape.slots
@@ -123,7 +124,7 @@ class Sums:
 
 
 class NativeSums:
-    """The same by the native loop, into registered sums."""
+    """A ring member that sums with the native loop, into registered buffers."""
 
     def __init__(self, index: int, members: int, chunk: int, slots: int) -> None:
         self.members, self.round = tuple(MemberId(i, 1) for i in range(members)), 0
@@ -142,7 +143,7 @@ class NativeSums:
 
 
 def gloo_ring(dist: Any, tensor: Any, total: Any, members: int, index: int) -> None:
-    """The same all-reduce out of isend and irecv, a whole partition at a time."""
+    """Run a ring all-reduce with gloo's isend and irecv, a whole partition at a time."""
     parts = list(tensor.chunk(members))
     sums = list(total.chunk(members))
     left, right = (index - 1) % members, (index + 1) % members
@@ -157,7 +158,7 @@ def gloo_ring(dist: Any, tensor: Any, total: Any, members: int, index: int) -> N
 
 
 def member(index: int, arguments: argparse.Namespace, pipe: Any) -> None:
-    """One process: meet the others, then time the ways in turn."""
+    """Run one process: connect to the others, and then time each all-reduce in turn."""
     import torch
     import torch.distributed as dist
 

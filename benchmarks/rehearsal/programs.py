@@ -61,7 +61,7 @@ CASES = {
 
 
 def memory_bytes(process: psutil.Process) -> int:
-    """Of it and its descendants; a page that they share counts once."""
+    """Return the memory of a process and its descendants, in which shared pages count once."""
     total = 0
     for member in (process, *process.children(recursive=True)):
         with contextlib.suppress(psutil.Error):
@@ -86,7 +86,7 @@ def measure(name: str, arguments: list[str], folder: Path) -> bool:
 
 
 def copy_nanogpt(folder: Path) -> None:
-    """With random tokens for its default dataset."""
+    """Copy nanoGPT, and give it random tokens as its default dataset."""
     if not (sources := list(Path(os.environ.get("NANOGPT", "nanoGPT")).glob("*.py"))):
         sys.exit("set NANOGPT to a checkout of github.com/karpathy/nanoGPT")
     for source in sources:

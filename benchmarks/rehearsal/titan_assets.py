@@ -12,7 +12,7 @@ DOCUMENTS = 100_000  # at least one for each of 98,304 ranks
 
 
 def write_assets(folder: Path) -> list[str]:
-    """Returns the flags with which torchtitan uses them."""
+    """Write the tokenizer and the corpus, and return the flags with which torchtitan uses them."""
     texts = [part for topic in topics.values() for part in topic.split("\n\n") if len(part) > 200]
     (folder / "data").mkdir(parents=True, exist_ok=True)
     lines = (json.dumps({"text": texts[index % len(texts)][:200]}) for index in range(DOCUMENTS))

@@ -1,4 +1,4 @@
-"""How fast one process emulates a whole job: seconds a step, memory, and where the time goes.
+"""Measures how fast one process emulates a whole job, how much memory it takes, and where the time goes.
 
     python benchmarks/scale/one_process.py                          98,304 ranks, three steps
     python benchmarks/scale/one_process.py --crash                  and one rank crashes in FTAR of step 1
@@ -28,7 +28,7 @@ CRASH = '{"schema": 1, "faults": [{"kind": "crash", "rank": [3, 17], "step": 1, 
 
 
 class Rounds:
-    """Processor and wall seconds at the first look after each round began."""
+    """Records the processor and wall time at which each round was first seen."""
 
     def __init__(self) -> None:
         self.at: dict[int, tuple[float, float]] = {}
@@ -37,7 +37,7 @@ class Rounds:
         self.at.setdefault(emulation.rounds, (time.process_time(), time.perf_counter()))
 
     def seconds(self) -> list[dict[str, float]]:
-        """Of each round that was seen from beginning to end."""
+        """Return the duration of each round that was seen from beginning to end."""
         found = []
         for (number, (cpu, wall)), (_, (cpu_after, wall_after)) in zip(
             list(self.at.items()), list(self.at.items())[1:], strict=False
@@ -47,7 +47,7 @@ class Rounds:
 
 
 def measure(options: argparse.Namespace, folder: Path) -> dict[str, object]:
-    """Run the job once; the figures."""
+    """Run the job once, and return its figures."""
     settings = RunSettings(
         replicas=options.replicas, ranks_per_replica=options.ranks_per_replica, steps=options.steps
     ).check()
@@ -77,7 +77,8 @@ def measure(options: argparse.Namespace, folder: Path) -> dict[str, object]:
 
 
 def profile(options: argparse.Namespace, folder: Path) -> tuple[dict[str, object], str]:
-    """The figures under a profiler (which slows all down), and its table by own time."""
+    """Run the job under a profiler, which slows it. Return the figures and the profile, sorted by own
+    time."""
     profiler = cProfile.Profile()
     figures = profiler.runcall(measure, options, folder)
     table = io.StringIO()

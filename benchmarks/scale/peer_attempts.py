@@ -1,4 +1,4 @@
-"""One run of a contender in processes of its own: within limits, its memory measured, none left behind."""
+"""Runs one tool in its own processes, within limits. Measures its memory, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENVIRONMENT = {"RES_OPTIONS": "timeout:1 attempts:1", "OMP_NUM_THREADS": "1", "R
 
 @dataclass(frozen=True)
 class Limits:
-    """How much a run may take."""
+    """The time and memory that a run may take."""
 
     gib: float
     seconds: float
@@ -33,7 +33,7 @@ class Limits:
 
 @dataclass
 class Attempt:
-    """How a run went."""
+    """The outcome of one run."""
 
     word: dict[str, Any] = field(default_factory=dict)  # the one JSON object that it prints
     why: str = ""  # what stopped it; empty: it finished
@@ -46,7 +46,7 @@ def _die_with_parent() -> None:
 
 
 def proportional_bytes(leader: int) -> int:
-    """PSS of a process and all below it: pages that several share are counted once, shared out among them."""
+    """Return the PSS of a process and its descendants, in which shared pages count once."""
     total = 0
     with contextlib.suppress(psutil.NoSuchProcess):
         process = psutil.Process(leader)

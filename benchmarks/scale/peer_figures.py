@@ -1,4 +1,4 @@
-"""The arithmetic of `benchmarks/scale/peers.py`: the search for the largest size, ratios, and tables."""
+"""Searches for the largest job that a tool finishes, and formats the tables of ``peers.py``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RATIOS = ("against the emulator", "ranks", "memory a rank", "ranks x steps a sec
 
 @dataclass
 class Row:
-    """What was found about one contender."""
+    """The figures that were measured for one tool."""
 
     name: str
     title: str
@@ -39,7 +39,7 @@ class Row:
 def largest(
     start: int, finishes: Callable[[int], bool], refine: int = 1, top: int = 1 << 24
 ) -> tuple[int, int]:
-    """The largest size that finishes, and the smallest that does not (0: none was met).
+    """Return the largest size that finishes, and the smallest that does not (0 if none failed).
 
     Doubles from ``start`` (or halves, where that is too large already), then looks ``refine`` times between
     the two. A size that cannot finish is taken to rule out all above it.
@@ -67,12 +67,12 @@ def largest(
 
 
 def quotient(a: float, b: float) -> float | None:
-    """``a`` over ``b``; None where either was not measured."""
+    """Return ``a / b``, or None if either was not measured."""
     return a / b if a and b else None
 
 
 def ratios(row: Row, emulator: Row) -> dict[str, float | None]:
-    """How many times better the emulator did than ``row``; below 1 it did worse."""
+    """Return how many times better the emulator did than ``row``. Below 1 it did worse."""
     rate = quotient(row.ranks, row.step_seconds) or 0.0
     emulated = quotient(emulator.ranks, emulator.step_seconds) or 0.0
     return {
@@ -84,7 +84,7 @@ def ratios(row: Row, emulator: Row) -> dict[str, float | None]:
 
 
 def bytes_text(count: float) -> str:
-    """In the unit that leaves one to three digits before the point."""
+    """Format a size in the unit that leaves one to three digits before the point."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1000:
             return f"{count:.3g} {unit}"
@@ -93,19 +93,19 @@ def bytes_text(count: float) -> str:
 
 
 def seconds_text(seconds: float) -> str:
-    """Three digits, in milliseconds below one second."""
+    """Format a time with three digits, in milliseconds if it is below one second."""
     return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1000:.3g} ms"
 
 
 def times_text(ratio: float | None) -> str:
-    """A ratio with two or three digits, thousands in groups; a dash where it was not measured."""
+    """Format a ratio with two or three digits, or as a dash if it was not measured."""
     if ratio is None:
         return "-"
     return f"{ratio:,.0f} x" if ratio >= 100 else f"{ratio:.2g} x"
 
 
 def cells(row: Row) -> list[str]:
-    """A line of the table of what was measured."""
+    """Return the cells of one line in the table of measurements."""
     if not row.ranks:
         failed = f"{row.failed:,}" if row.failed else "-"
         return [row.title, "-", failed, row.why, "-", "-", "-"]
@@ -122,7 +122,7 @@ def cells(row: Row) -> list[str]:
 
 
 def ratio_cells(row: Row, emulator: Row) -> list[str]:
-    """A line of the table of ratios."""
+    """Return the cells of one line in the table of ratios."""
     found = [times_text(ratio) for ratio in ratios(row, emulator).values()]
     if row.same_job_why:
         found[-1] = f"the emulator did not finish it: {row.same_job_why}"
@@ -130,6 +130,6 @@ def ratio_cells(row: Row, emulator: Row) -> list[str]:
 
 
 def markdown(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    """A table in Markdown; a bar in a cell would end it, so it becomes a slash."""
+    """Format a Markdown table. A bar would end its cell, so it is replaced by a slash."""
     table = [headings, ["---"] * len(headings), *lines]
     return "\n".join("| " + " | ".join(cell.replace("|", "/") for cell in line) + " |" for line in table)

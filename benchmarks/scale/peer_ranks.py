@@ -35,7 +35,7 @@ def die_with_parent() -> None:
 
 
 def timed(step: Callable[[], None], steps: int) -> list[float]:
-    """Seconds of each step after a first one, in which all ranks find one another."""
+    """Return the seconds of each step except the first, in which the ranks find one another."""
     step()
     found = []
     for _ in range(steps):
@@ -49,7 +49,7 @@ def timed(step: Callable[[], None], steps: int) -> list[float]:
 
 
 def gloo_rank(job: Job, rank: int, meet: Job) -> list[float]:
-    """All-reduce of one float with every other rank; no quorum and no commit."""
+    """Run a rank whose step is an all-reduce of one float, without a quorum or a commit."""
     import torch
     import torch.distributed as dist
 
@@ -69,7 +69,7 @@ def gloo_rank(job: Job, rank: int, meet: Job) -> list[float]:
 
 
 def torchft_rank(job: Job, rank: int, meet: Job) -> list[float]:
-    """Quorum, all-reduce of one float over the replicas, and the vote whether to commit."""
+    """Run a rank whose step is a quorum, an all-reduce of one float, and a vote on the commit."""
     import torch
     from torchft import Manager, ProcessGroupGloo
 
@@ -112,7 +112,7 @@ RANKS = {"gloo": gloo_rank, "torchft": torchft_rank}
 
 
 def host(job: Job, keep: list[object]) -> Job:
-    """The servers by which ranks find one another: where they are."""
+    """Start the servers through which ranks find one another, and return their addresses."""
     import torch.distributed as dist
 
     stores = job["replicas"] if job["kind"] == "torchft" else 1
@@ -135,7 +135,8 @@ def host(job: Job, keep: list[object]) -> Job:
 
 
 def act(job: Job, rank: int, meet: Job, report: int, hold: int) -> None:
-    """Be rank ``rank``, or the host for -1: report on one pipe, stay until the other one ends."""
+    """Run rank ``rank``, or the servers if it is -1. Report on one pipe, and stay until the other one is
+    closed."""
     die_with_parent()
     keep: list[object] = []
     try:
@@ -160,7 +161,7 @@ class Ranks:
         self.unread = b""
 
     def start(self, rank: int, meet: Job) -> None:
-        """One more process."""
+        """Start one more process."""
         if self.job["start"] == "fork":
             if os.fork() == 0:
                 os.close(self.holds)
@@ -175,7 +176,7 @@ class Ranks:
         )
 
     def next(self) -> Job:
-        """The next report; RuntimeError where a process failed or ended without one."""
+        """Return the next report. Raises RuntimeError if a process failed or ended without one."""
         while b"\n" not in self.unread:
             if select.select([self.reports], [], [], 0.5)[0]:
                 self.unread += os.read(self.reports, 65536)
@@ -192,7 +193,7 @@ class Ranks:
 
 
 def processes(job: Job) -> list[float]:
-    """Every rank is a process: the seconds of rank 0's steps."""
+    """Run every rank as a process, and return the seconds of rank 0's steps."""
     if job["start"] == "fork":
         __import__("torchft" if job["kind"] == "torchft" else "torch.distributed")
     ranks = Ranks(job)
@@ -210,7 +211,8 @@ def processes(job: Job) -> list[float]:
 
 
 def threads(job: Job) -> list[float]:
-    """Every rank is a thread, with torch's own process group for tests: the seconds of rank 0's steps."""
+    """Run every rank as a thread with torch's test process group, and return the seconds of rank 0's
+    steps."""
     import torch
     import torch.distributed as dist
     from torch.testing._internal.distributed.multi_threaded_pg import _install_threaded_pg

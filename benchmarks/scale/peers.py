@@ -1,4 +1,4 @@
-"""The emulator beside its public peers: on this machine, how many ranks can each run, at what cost?
+"""Measures how many ranks the emulator and other public tools can run on this machine, and at what cost.
 
     python benchmarks/scale/peers.py --torchft-python PATH      everything; writes benchmarks/scale/peers.md
     python benchmarks/scale/peers.py --quick                    small limits; writes nothing
@@ -57,7 +57,8 @@ EMULATE = "from emulator.cli import main; main()"
 
 @dataclass(frozen=True)
 class Contender:
-    """What runs a job of ``replicas`` x ``ranks_per_replica``, of which one grows and the other is fixed."""
+    """A tool that runs a job of ``replicas`` x ``ranks_per_replica``. One of the two grows, and the other is
+    fixed."""
 
     name: str
     title: str
@@ -71,7 +72,7 @@ class Contender:
         return (self.replicas, size) if self.replicas else (size, 1)
 
     def command(self, python: str, size: int, seconds: float, folder: str, steps: int = STEPS) -> list[str]:
-        """What to run for a job of this size; run directories go to ``folder``."""
+        """Return the command that runs a job of this size. Run directories go to ``folder``."""
         replicas, per = self.shape(size)
         shape = [
             "--replicas",
@@ -110,7 +111,8 @@ CONTENDERS = (
 
 
 def figures(found: Attempt) -> tuple[float, float | None, float]:
-    """Bytes of all ranks together, seconds to start (None: in the step's), and seconds a step."""
+    """Return the bytes of all ranks, the seconds to start (None if they count as step time), and the seconds
+    a step."""
     word = found.word
     if "seconds" in word:
         return found.pss, word["start_seconds"], statistics.median(word["seconds"])
@@ -120,14 +122,14 @@ def figures(found: Attempt) -> tuple[float, float | None, float]:
 
 
 def violated(found: Attempt) -> str:
-    """What the emulator's own check found wrong; empty: nothing, or it was no run of the emulator."""
+    """Return what the emulator's check found wrong. It is empty if all held, or if another tool ran."""
     checks = found.word.get("invariants", {})
     names = [name for name, check in checks.items() if check["violated"]]
     return f"violated: {', '.join(names)}" if names else ""
 
 
 def missing(contender: Contender, python: str) -> str:
-    """What to say where the contender's package cannot be imported; empty: it can."""
+    """Return a message if the tool's package cannot be imported, and otherwise an empty string."""
     module, package = contender.needs
     if not module or not subprocess.run([python, "-c", f"import {module}"], capture_output=True).returncode:
         return ""
@@ -135,7 +137,7 @@ def missing(contender: Contender, python: str) -> str:
 
 
 def versions(python: str, package: str) -> str:
-    """Of a peer's package and its torch, as its own interpreter finds them."""
+    """Return the versions of a tool's package and of torch, as the tool's own interpreter finds them."""
     names = [name for name in dict.fromkeys((package, "torch")) if name]
     code = (
         f"from importlib.metadata import version as v; print(*(f'{{n}} {{v(n)}}' for n in {names}), sep=', ')"
@@ -183,7 +185,8 @@ def measure(
 def emulated(
     like: Contender, size: int, limits: Limits, say: Callable[[str], None], more: int
 ) -> tuple[float, float, str]:
-    """Seconds to start and seconds a step, of a run of one step and one with ``more`` steps."""
+    """Return the emulator's seconds to start and seconds a step, from a run of one step and one with
+    ``more``."""
     walls = []
     for steps in (1, 1 + more):
         with tempfile.TemporaryDirectory() as folder:
@@ -208,7 +211,7 @@ def emulate_same(row: Row, limits: Limits, say: Callable[[str], None]) -> None:
 
 
 def machine() -> str:
-    """What it ran on, without a name."""
+    """Describe this machine, without its name."""
     with open("/proc/cpuinfo", encoding="utf-8") as lines:
         model = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
     memory = psutil.virtual_memory().total / GIB
@@ -240,7 +243,7 @@ def measured_part(rows: list[Row], emulator: Row | None, options: argparse.Names
 
 
 def show(rows: list[Row], emulator: Row | None) -> None:
-    """The tables, on the terminal."""
+    """Print the tables."""
     console = Console()
     table = Table(*HEADINGS, title=machine())
     for row in rows:
@@ -255,7 +258,7 @@ def show(rows: list[Row], emulator: Row | None) -> None:
 
 
 def arguments() -> argparse.Namespace:
-    """The command line; --quick lowers what was not given."""
+    """Parse the command line. --quick lowers the limits that were not given."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -273,7 +276,7 @@ def arguments() -> argparse.Namespace:
 
 
 def command_line() -> str:
-    """The command as another reader would give it: without this machine's path of an interpreter."""
+    """Return this run's command, without this machine's path of an interpreter."""
     words: list[str] = []
     for word in sys.argv[1:]:
         if words and words[-1] == "--torchft-python":

@@ -1,4 +1,4 @@
-"""How the emulator grows with the number of ranks: seconds a step, microseconds a rank-step, bytes a rank.
+"""Measures how the emulator's time and memory grow with the number of ranks.
 
     python benchmarks/scale/sizes.py                               1,008 to 1,048,576 ranks; table and plot
     python benchmarks/scale/sizes.py --most 100000                 no more than that many ranks
@@ -34,7 +34,7 @@ PHASES = ("compute", "ftar", "vote", "quorum", "commit")
 
 
 class Phases:
-    """Processor seconds by the phase of replica 0's leader, step by step."""
+    """Records the processor seconds that replica 0's leader spends in each phase of each step."""
 
     def __init__(self) -> None:
         self.steps: list[dict[str, float]] = []
@@ -42,7 +42,7 @@ class Phases:
         self._step = dict.fromkeys(PHASES, 0.0)
 
     def span(self, replica: int, name: str, start: float, end: float, args: dict[str, Any]) -> None:
-        """A span of a leader has ended."""
+        """Record that a leader has finished a phase."""
         if replica != 0 or name not in PHASES:
             return
         now = time.process_time()
@@ -54,7 +54,7 @@ class Phases:
 
 
 def measure(replicas: int, ranks: int, steps: int, fold: bool) -> dict[str, Any]:
-    """One size, in this process: the figures."""
+    """Run one size in this process, and return its figures."""
     settings = RunSettings(replicas=replicas, ranks_per_replica=ranks, steps=steps + 1, fold=fold).check()
     empty = psutil.Process().memory_info().rss  # the interpreter and what it has imported
     phases, begun = Phases(), time.process_time()
@@ -82,7 +82,8 @@ def phases_begin(phases: Phases) -> float:
 
 
 def in_fresh_process(replicas: int, ranks: int, options: argparse.Namespace) -> dict[str, Any]:
-    """The figures of one size, or ``{"ranks", "failed"}`` with the last line of what it said."""
+    """Run one size in a new process. Return its figures, or ``{"ranks", "failed"}`` with its last line of
+    output."""
     command = [sys.executable, __file__, "--one", f"{replicas}x{ranks}", "--steps", str(options.steps)]
     command += ["--fold"] if options.fold else []
     done = subprocess.run(command, capture_output=True, text=True, timeout=options.limit_seconds)
@@ -94,7 +95,7 @@ def in_fresh_process(replicas: int, ranks: int, options: argparse.Namespace) -> 
 
 
 def table(rows: list[dict[str, Any]]) -> str:
-    """The figures as a table in Markdown."""
+    """Format the figures as a Markdown table."""
     names = ("ranks", "shape", "s a step", "us a rank-step", "bytes a rank", "peak MiB", *PHASES)
     head = f"| {' | '.join(names)} |"
     lines = [head, "|" + "---|" * len(names)]
@@ -111,7 +112,8 @@ def table(rows: list[dict[str, Any]]) -> str:
 
 
 def plot(rows: list[dict[str, Any]], path: Path) -> str:
-    """Seconds a step over ranks, both axes logarithmic. Returns a line on what became of it."""
+    """Plot the seconds a step over the ranks, on logarithmic axes. Return a line that says where the plot
+    is."""
     try:
         import matplotlib
 
@@ -140,7 +142,7 @@ def plot(rows: list[dict[str, Any]], path: Path) -> str:
 
 
 def page(rows: list[dict[str, Any]], options: argparse.Namespace) -> str:
-    """The table with the command that made it."""
+    """Return the table together with the command that made it."""
     compiled = "FTHSDP_COMPILED=build/compiled " if os.environ.get("FTHSDP_COMPILED") else ""
     flags = (" --fold" if options.fold else "") + (f" --steps {options.steps}" if options.steps != 2 else "")
     core = "the compiled core" if compiled else "Python alone"

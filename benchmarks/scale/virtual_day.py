@@ -1,4 +1,4 @@
-"""A virtual day of 98,304 ranks, folded: 4,320 steps of 20 s, one failure every 18 minutes, and its check.
+"""Emulates and checks a day of 98,304 folded ranks: 4,320 steps of 20 s, with a failure every 18 minutes.
 
     python benchmarks/scale/virtual_day.py
     python benchmarks/scale/virtual_day.py --steps 200 --profile      where the time goes
@@ -39,7 +39,7 @@ def settings_of(options: argparse.Namespace) -> RunSettings:
 
 
 def measure(options: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    """Run and check it once; the figures."""
+    """Run and check the job once, and return its figures."""
     settings = settings_of(options)
     begun, wall = os.times(), time.perf_counter()
     with progress(settings.steps, quiet=options.json) as told:

@@ -1,4 +1,4 @@
-"""One job by one worker and by several: wall seconds of each step, memory, and the same trace.
+"""Runs one job with one worker and with several, and compares step times, memory and traces.
 
     python benchmarks/scale/workers.py        98,304 ranks, clean and with a crash in FTAR
     python benchmarks/scale/workers.py --workers 2 --replicas 16 --ranks-per-replica 65536 --no-crash
@@ -47,7 +47,8 @@ class Commits:
 
 
 def measure(settings: RunSettings, faults: Schedule) -> dict[str, Any]:
-    """One run: seconds of the start and of each further step, MiB, trace hash."""
+    """Run the job once. Return the seconds of the start and of each later step, the memory, and the trace
+    hash."""
     with tempfile.TemporaryDirectory(prefix="fthsdp-workers-") as folder:
         path = Path(folder) / "events.log"
         with crew(settings, faults, path) as team:

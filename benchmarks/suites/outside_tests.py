@@ -56,7 +56,7 @@ def torch_tests(file: Path) -> Iterator[tuple[str, list[Rank]]]:
 
 
 def torchft_tests() -> Iterator[tuple[str, list[Rank]]]:
-    """Its other manager tests, manager_test.py, mock the process group."""
+    """Run torchft's manager tests. Those of manager_test.py mock the process group, and are left out."""
     from torchft import manager_integ_test as module
 
     def run(name: str, sums: str, folder: str) -> None:

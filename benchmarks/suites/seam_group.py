@@ -67,7 +67,7 @@ class SeamGroup(dist.ProcessGroup):
         self._aborted = True
 
     def get_error(self) -> ErrorType:
-        """A failure ends one round, and is not a state of the back end."""
+        """Report no lasting error, because a failure ends only one round."""
         return ErrorType.SUCCESS
 
     def rank(self) -> int:

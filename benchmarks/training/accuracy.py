@@ -1,4 +1,4 @@
-"""Does a model learn the same while replicas fail? Loss curves with and without failures, over each other.
+"""Compares the loss curves of a model that is trained with and without failures of replicas.
 
     python benchmarks/training/accuracy.py --out docs/accuracy.svg
 
@@ -38,7 +38,7 @@ SEEDS = 3
 
 
 class Step(NamedTuple):
-    """One committed step: all that its result depends on."""
+    """One committed step, with everything on which its result depends."""
 
     samples: tuple[tuple[int, int], ...]
     contributors: int
@@ -47,7 +47,8 @@ class Step(NamedTuple):
 
 
 class Run(NamedTuple):
-    """``losses``: (step, loss on held-out documents); ``present``: share of replicas that trained."""
+    """One training run: (step, loss on held-out documents) in ``losses``, and the share of replicas that
+    trained."""
 
     name: str
     losses: list[tuple[int, float]]
@@ -59,7 +60,8 @@ class Run(NamedTuple):
 
 
 def history(steps: int, minutes: float) -> list[Step]:
-    """The steps of an emulated job with a failure every ``minutes`` (0: none), as they count in the end.
+    """Return the steps that count at the end of an emulated job with a failure every ``minutes`` (0 for
+    none).
 
     Rules for the learning rate change nothing of who trains what, so one job serves for all.
     """
@@ -93,7 +95,7 @@ def _step(plan: dict[str, Any]) -> Step:
 
 
 def train(name: str, steps: list[Step], seed: int) -> Run:
-    """The model after each of ``steps``, by the optimizer step that real ranks take."""
+    """Train the model on ``steps``, with the optimizer step that real ranks take."""
     torch.manual_seed(seed)
     model = Llama(32, 4, 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
@@ -124,7 +126,7 @@ def train(name: str, steps: list[Step], seed: int) -> Run:
 
 
 def _gradients(trainee: TorchTrainee, samples: tuple[tuple[int, int], ...]) -> list[np.ndarray[Any, Any]]:
-    """Summed over the samples of all replicas, in the buckets of ``trainee``."""
+    """Return the gradients in the buckets of ``trainee``, summed over the samples of all replicas."""
     trainee.model.zero_grad()
     (loss_of(trainee.model, [_document(*sample) for sample in samples]) * len(samples)).backward()
     return [
@@ -148,7 +150,8 @@ _DOCUMENTS = Documents()
 
 
 def measure(steps: int) -> tuple[list[Run], list[Run]]:
-    """Runs without failures, by seeds; runs with failures, all of the first seed."""
+    """Return the runs without failures, one for each seed, and the runs with failures, which all use the
+    first seed."""
     whole = history(steps, 0)
     calm = [train(f"no failures, seed {seed}", whole, seed) for seed in range(SEEDS)]
     rough = []
@@ -163,7 +166,7 @@ def measure(steps: int) -> tuple[list[Run], list[Run]]:
 
 
 def table(calm: list[Run], rough: list[Run]) -> str:
-    """In Markdown."""
+    """Format the results as a Markdown table."""
     finals = [run.final for run in calm]
     rows = [f"| none | | 100 % | {min(finals):.3f} to {max(finals):.3f} ({SEEDS} seeds) | |"]
     for run in rough:
@@ -175,7 +178,7 @@ def table(calm: list[Run], rough: list[Run]) -> str:
 
 
 def draw(calm: list[Run], rough: list[Run], path: Path) -> None:
-    """Calm runs as a band, the others over it."""
+    """Plot the runs without failures as a band, and the other runs over it."""
     import matplotlib
 
     matplotlib.use("svg")

@@ -77,7 +77,7 @@ def data_of(kind: str, size: int, folder: Path) -> dict[str, Any]:
 
 
 def train(kind: str, path: str, steps: int, ranks: int, batch: str, kill: bool) -> None:
-    """One rank."""
+    """Run one rank of the job."""
     import torch
 
     from ftruntime.train import Trainer, replica_mesh

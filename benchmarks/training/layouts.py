@@ -45,7 +45,7 @@ def tensors(samples: Iterable[bytes]) -> tuple[Tensor, Tensor]:
 
 
 def optimizer_of(parts: list[Model]) -> torch.optim.SGD:
-    """Not Adam, which would hide a gradient that is wrong by a factor."""
+    """Make the optimizer. It is not Adam, which would hide a gradient that is wrong by a factor."""
     return torch.optim.SGD([p for part in parts for p in part.parameters() if p.requires_grad], 0.1, 0.5)
 
 
@@ -108,7 +108,8 @@ def states(folder: Path, replica: int) -> list[bytes]:
 
 
 def difference(folder: Path, steps: int) -> float:
-    """The largest between a job's last checkpoint, as torch alone reads it, and the reference."""
+    """Return the largest difference between the reference and a job's last checkpoint, as plain torch reads
+    it."""
     saved, expected = Model().state_dict(), reference(steps)
     dcp.load({"model": saved}, checkpoint_id=newest(folder / "checkpoints"), no_dist=True)
     return float(torch.stack([(saved[name] - expected[name]).abs().max() for name in expected]).max())

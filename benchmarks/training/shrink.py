@@ -1,4 +1,6 @@
-"""One of three replicas goes from 4 ranks to 3 by ``kill -9``, and back: python -m benchmarks.training.shrink
+"""Shrinks one of three replicas from 4 ranks to 3 with ``kill -9``, and lets it grow again.
+
+    python -m benchmarks.training.shrink
 
 Real processes over gloo, with a constant batch. The result is compared with a job in which that replica has 3
 ranks in every step, and with plain torch in one process. Ranks are forked, so a restart imports nothing.
@@ -31,7 +33,8 @@ TOLERANCE = 1e-4
 
 
 def stalls(folder: Path) -> None:
-    """At replica 0. A constant batch makes its steps longer while replica 1 is away, which counts here."""
+    """Return the stalls of replica 0. They include that a constant batch makes its steps longer while replica
+    1 is away."""
     applied = {commit.step: commit.at_s for commit in commits(folder) if commit.replica == 0}
     seconds = {step: applied[step] - applied[before] for before, step in itertools.pairwise(sorted(applied))}
     (_, whole), (_, shrunk), (_, grown) = lives(folder)

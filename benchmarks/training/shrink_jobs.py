@@ -67,7 +67,7 @@ def optimizer_of(model: torch.nn.Module) -> torch.optim.Optimizer:
 
 
 def train(case: Case, folder: Path) -> None:
-    """One rank."""
+    """Run one rank of the job."""
     model, trained, steps = distributed(transformer(), mesh_of(case.mesh)), defaultdict(list), set()
     optimizer, data = optimizer_of(model), sequences()
 
@@ -119,7 +119,7 @@ def keep_pace(case: Case, folder: Path, job: Trainer, step: Step) -> None:
 
 
 def run(case: Case, folder: Path, script: Callable[[Case, Path], None] = train) -> None:
-    """Under the real launcher. Exits with the end of the job's output if it fails."""
+    """Run a case under the real launcher. If the job fails, exit with the end of its output."""
 
     def main() -> None:
         try:
@@ -144,7 +144,7 @@ def commits(folder: Path) -> list[Commit]:
 
 
 def lives(folder: Path, replica: int = 1) -> list[tuple[int, list[int]]]:
-    """For each life that has trained: its ranks, and the steps."""
+    """Return the ranks and the steps of each life that has trained."""
     steps = defaultdict(set)
     for commit in commits(folder):
         if commit.replica == replica and commit.samples:

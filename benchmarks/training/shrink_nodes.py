@@ -37,7 +37,7 @@ def free_port() -> int:
 
 
 class Cluster:
-    """Of a job with two replicas of four ranks, two on a node."""
+    """The launcher and nodes of a job with two replicas of four ranks, two on each node."""
 
     def __init__(self, layout: str, folder: Path) -> None:
         self._layout, self._folder, self._port, self._store_port = layout, folder, free_port(), free_port()
@@ -64,14 +64,15 @@ class Cluster:
         self._start(f"node 127.0.0.1:{self._port} -- {script}")
 
     def rank(self, number: int) -> psutil.Process:
-        """Of replica 1."""
+        """Return the process of one rank of replica 1."""
         wanted = {"FTHSDP_REPLICA": "1", "RANK": str(number)}.items()
         running = (psutil.Process(process.pid) for process in self._processes if process.poll() is None)
         return next(rank for node in running for rank in node.children() if wanted <= rank.environ().items())
 
     @contextmanager
     def event(self, name: str, ranks: int) -> Iterator[None]:
-        """Afterwards, wait for a step that one replica trains whole and the other on ``ranks``."""
+        """Wrap an event, and then wait for a step that one replica trains whole and the other on ``ranks``
+        ranks."""
         began_s = time.monotonic()
         yield
         seen = max((commit.step for commit in jobs.commits(self._folder)), default=0) + 1
@@ -89,7 +90,7 @@ class Cluster:
         return [sorted(by_replica.values()) for by_replica in sizes.values()]
 
     def stop(self) -> None:
-        """With a checkpoint."""
+        """Stop the job, which saves a checkpoint."""
         self.launcher.terminate()
         for process in self._processes:
             process.wait(WAIT_S)

@@ -22,7 +22,7 @@ BATCH, BLOCK, SKIPPED = 8, 64, 3
 
 
 class Samples:
-    """Both a dataset and a source."""
+    """Training data that can be used both as a dataset and as a source."""
 
     reads = 0
 
@@ -38,7 +38,7 @@ class Samples:
 
 
 def train(args: argparse.Namespace) -> None:
-    """At each rank."""
+    """Run one rank of the job."""
     import torch
     from torch.distributed.fsdp import fully_shard
     from torch.utils.data import DataLoader, Subset

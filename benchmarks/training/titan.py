@@ -39,7 +39,7 @@ TOLERANCE = 1e-3
 
 
 class Curve(BaseLogger):
-    """Takes the place of TensorBoard."""
+    """Records the loss curve in place of TensorBoard."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "curve.jsonl"
@@ -52,12 +52,13 @@ class Curve(BaseLogger):
                 )
 
     def read(self) -> torch.Tensor:
-        """Step, loss and norm. Replicas that disagree give more rows than there are steps."""
+        """Return the step, loss and norm of each logged step. If replicas disagree, there are more rows than
+        steps."""
         return torch.tensor(sorted(map(json.loads, set(self._path.read_text().splitlines()))))
 
 
 def stock_main(config: Any, folder: Path) -> None:
-    """torchtitan's own HSDP."""
+    """Train with torchtitan's own HSDP."""
     config.parallelism.data_parallel_replicate_degree = REPLICAS
     trainer = config.build()
     for group in (group for part in trainer.model_parts for group in fsdp_groups(part)):

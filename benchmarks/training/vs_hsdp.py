@@ -1,4 +1,4 @@
-"""The same batches through ftruntime and through torch's own HSDP: are the parameters equal to the bit?
+"""Trains the same batches with fthsdp and with torch's own HSDP, and compares the parameters bit by bit.
 
     python benchmarks/training/vs_hsdp.py                  two replicas of two ranks
     python benchmarks/training/vs_hsdp.py --replicas 3     how far apart are they?
@@ -29,7 +29,8 @@ IMPORTS = ["torch.distributed.fsdp", "ftruntime.train", "faker", "numpy"]  # onc
 
 
 class Job(NamedTuple):
-    """``samples``: of a rank in a step. ``store``: HOST:PORT of the runtime's."""
+    """The settings of both jobs. ``samples`` is a rank's in a step, and ``store`` is the HOST:PORT of
+    fthsdp's store."""
 
     replicas: int
     ranks: int
@@ -42,7 +43,8 @@ class Job(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """``steps``: trained by all. ``differing`` of ``numbers`` differ, at most by ``furthest``."""
+    """The result of the comparison: after ``steps`` steps, ``differing`` of ``numbers`` parameters differ, by
+    at most ``furthest``."""
 
     steps: int
     numbers: int
@@ -111,7 +113,7 @@ def ours(job: Job, replica: int, position: int, port: int) -> None:
 
 
 def torchs(job: Job, replica: int, position: int, port: int) -> None:
-    """The same rank in a mesh of all replicas, on the same samples."""
+    """Run the same rank with torch's HSDP, in a mesh of all replicas and on the same samples."""
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
 
