@@ -273,3 +273,7 @@ def test_the_first_job_of_the_readme_succeeds(tmp_path, capsys):
         main([*shlex.split(command)[1:], "--run-dir", str(tmp_path / "run")])
     printed = capsys.readouterr()
     assert ended.value.code == 0 and printed.out.count(" held") == 11, printed
+    (shown,) = [body for kind, body in FENCE.findall(_text(ROOT / "README.md")) if kind == "text"]
+    lines = [line.split() for line in printed.out.splitlines()]
+    stale = [line for line in shown.splitlines() if line.split() not in lines]
+    assert not stale, f"copy these lines into README.md again from:\n{printed.out}"
