@@ -39,6 +39,7 @@ class RehearsedExecution(Execution):
     machine: ClassVar[Machine]
     _miniature: Miniature | None = None
     _measured = False
+    resumes = False  # the driver's configuration and state are not the script's
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)

@@ -20,6 +20,7 @@ from .local_ranks import StartRank, start_python
 from .node import Node
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
+STEPS_LOST = 3  # exit status
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
@@ -71,7 +72,8 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
 def launch(**options: Any) -> int:
     """Run a training job and restart the replicas that fail. SIGTERM or Ctrl-C saves its state.
 
-    Exit status: 0 trained to the end; 1 failed or interrupted; 2 bad input.
+    Exit status: 0 trained to the end; 1 failed, or interrupted with its last step saved; 2 bad input;
+    3 ended or interrupted, but its last step could not be saved.
 
     \b
     Examples:
@@ -85,7 +87,8 @@ def launch(**options: Any) -> int:
 def run_job(options: Options, start_rank: StartRank = start_python) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
     try:
-        return 0 if Job(options, start_rank).run() else 1
+        job = Job(options, start_rank)
+        return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         say(f"the job does not start: {error}")
         return 2 if isinstance(error, ConfigError) else 1

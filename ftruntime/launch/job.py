@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import os
@@ -12,15 +13,15 @@ import socket
 import subprocess
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints import BadCheckpoint, newest
-from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim
@@ -29,7 +30,9 @@ from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
 from .error_output import ErrorOutput
+from .first_checkpoint import first_checkpoint, forget_lost_store
 from .gpu_loss import GpuLoss, LocalGpus
+from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
 from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, start_python
 from .meeting import MeetingPoint
@@ -78,9 +81,7 @@ class Job:
         folder = options.folder
         self._address = local_address(options.interface)
         self._notice_s = notice_seconds()
-        for name in ("journals", "checkpoints"):
-            (folder / name).mkdir(parents=True, exist_ok=True)
-        self._claim = Claim(folder)
+        begin_with = self._open_folder()
         # The same at each start: an external store knows the job by it.
         earlier_token = kept_token(folder, options.job)
         self._token = os.environ.get("FTHSDP_TOKEN") or earlier_token or secrets.token_hex(16)
@@ -91,17 +92,7 @@ class Job:
         self._reserved_port: socket.socket | None = None
         self._store_port = 0 if external else self._choose_store_port()
         store = external or Where((Endpoint(self._address, self._store_port),))
-        self._spec = JobSpec(
-            options.job,
-            options.replicas,
-            options.ranks,
-            options.ranks_per_node or options.replicas * options.ranks,
-            str(store),
-            str(folder.absolute()),
-            _first_checkpoint(folder, options.begin_with),
-            options.history,
-            options.on_gpu_loss == "shrink",
-        )
+        self._spec = _job_spec(options, store, begin_with)
         self._loop = Loop()
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
@@ -127,20 +118,52 @@ class Job:
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
             failure=(pool or self._ranks).take_failure,
         )
+        self._adopts = resumes
+        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up)
+        self._read_head = partial(read_head, store, key, options.job)
+        self._was_signalled = False
+        self.loses_steps = False
         Connect(str(store), options.job, self._token).write(folder)
         # The store comes last, so that no error leaves it running.
         self._store = None if external else self._supervise_store()
+
+    def _open_folder(self) -> str:
+        """Claim the job's folder, and return the checkpoint with which the job begins, or ""."""
+        options = self._options
+        folder = options.folder
+        folder.mkdir(parents=True, exist_ok=True)
+        self._claim = Claim(folder)
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self._claim.close)
+            if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
+                forget_lost_store(folder)
+            for name in ("journals", "checkpoints"):
+                (folder / name).mkdir(exist_ok=True)
+            begin_with = first_checkpoint(folder, folder / "checkpoints", options.begin_with)
+            on_error.pop_all()
+        return begin_with
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
         end."""
         for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda *_: self._loop.call(self._interrupted))
+            signal.signal(number, lambda *_: self._loop.call(self._signalled))
         try:
             self._loop.run()
-            self._explain_failures()
+            self._errors.forward()
+            saved = self._what_is_saved()
+            failures = self._failures()
+            for line in (*failures, *saved) if self.loses_steps else (*saved, *failures):
+                say(line)
         finally:
-            for part in (self._pool, self._launcher, self._store, self._errors, self._reserved_port):
+            for part in (
+                self._pool,
+                self._absences,
+                self._launcher,
+                self._store,
+                self._errors,
+                self._reserved_port,
+            ):
                 if part is not None:
                     part.close()
             self._claim.close()
@@ -232,13 +255,22 @@ class Job:
     def _states(self) -> set[ProcessState]:
         return {self._launcher.state(replica) for replica in range(self._options.replicas)}
 
+    def _is_over(self, replica: Replica, life: int) -> bool:
+        """Return whether that life has certainly ended. Ranks on nodes can outlive an earlier launcher."""
+        return not self._adopts and (replica >= self._options.replicas or life < self._launcher.life(replica))
+
+    def _given_up(self) -> list[Replica]:
+        replicas = range(self._options.replicas)
+        return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
+
     def _changed(self, replica: Replica) -> None:
         launcher = self._launcher
         state = self._launcher.state(replica)
         why = f", {launcher.reason(replica)}" if state in (ProcessState.RESTING, ProcessState.AWAY) else ""
         if state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
             why = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
-        say(f"replica {replica}, life {launcher.life(replica)}: {state.value}{why}")
+        if not (launcher.noticed and state is ProcessState.RESTING):
+            say(f"replica {replica}, life {launcher.life(replica)}: {state.value}{why}")
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
         if self._states() <= set(FINAL) or (launcher.noticed and not launcher.busy):
@@ -253,11 +285,18 @@ class Job:
         states = [self._launcher.state(replica) for replica in range(self._options.replicas)]
         left = len(states) - states.count(ProcessState.AWAY)
         needed = _min_replicas(self._options.folder)
-        if left < needed and ProcessState.DONE not in states:
+        finished = ProcessState.DONE in states or (
+            self._launcher.head is not None and self._launcher.head.finished
+        )
+        if left < needed and not finished:
             return f"min_replicas is {needed}, and {left} are left"
         return self._launcher.repeated.fatal
 
     # -- the end -------------------------------------------------------------------------------
+
+    def _signalled(self) -> None:
+        self._was_signalled = True
+        self._interrupted()
 
     def _interrupted(self) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}
@@ -275,16 +314,42 @@ class Job:
         else:
             self._pool.finish(0 if self._succeeded() else 1, self._loop.stop)
 
-    def _explain_failures(self) -> None:
-        """Print why replicas were given up, in one line for all that share a reason."""
+    def _failures(self) -> list[str]:
+        """Say why replicas were given up, in one line for all that share a reason."""
         if self._states() == {ProcessState.DONE} and self._never_joined():
-            say("warning: the script made no fthsdp.Trainer, so replicas shared nothing (docs/train.md)")
+            return ["warning: the script made no fthsdp.Trainer, so replicas shared nothing (docs/train.md)"]
         away: dict[str, list[str]] = {}
-        for replica in range(self._options.replicas):
-            if self._launcher.state(replica) is ProcessState.AWAY:
-                away.setdefault(self._launcher.reason(replica), []).append(str(replica))
-        for reason, replicas in away.items():
-            say(f"the job has failed at replica {', '.join(replicas)}: {reason}")
+        for replica in self._given_up():
+            away.setdefault(self._launcher.reason(replica), []).append(str(replica))
+        return [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
+
+    def _what_is_saved(self) -> list[str]:
+        """Return the line that says which step is saved, if there is a job, and set ``loses_steps`` if the
+        job should have saved its newest step and has not."""
+        head = None if self._never_joined() else self._read_head() or self._launcher.head
+        if head is None:
+            return []
+        unsaved = saved_step(head) < head.end.step
+        self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
+        ended = head.finished and (self._succeeded() or unsaved)
+        line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"
+        if self.loses_steps and not head.finished:
+            line += f"; a step and a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
+        return [line]
+
+
+def _job_spec(options: Options, store: Where, begin_with: str) -> JobSpec:
+    return JobSpec(
+        name=options.job,
+        replicas=options.replicas,
+        ranks=options.ranks,
+        local_ranks=options.ranks_per_node or options.replicas * options.ranks,
+        store=str(store),
+        folder=str(options.folder.absolute()),
+        begin_with=begin_with,
+        history=options.history,
+        shrinks=options.on_gpu_loss == "shrink",
+    )
 
 
 def _check(options: Options) -> None:
@@ -310,23 +375,3 @@ def _min_replicas(folder: Path) -> int:
         return int(json.loads((folder / "journals" / "job.json").read_bytes())["min_replicas"])
     except (OSError, ValueError, KeyError):
         return 1
-
-
-def _first_checkpoint(folder: Path, given: Path | None) -> str:
-    """Return the checkpoint that the job in ``folder`` begins with, or "" if it begins with none.
-
-    It is chosen once, because every later life must begin with the same one even if newer ones exist by then.
-    Raises ConfigError and OSError.
-    """
-    chosen = folder / "begins-with"
-    if chosen.exists():
-        return chosen.read_text()
-    if given is None:
-        return ""
-    if (folder / "lives").exists():
-        raise ConfigError(f"{folder} has a job already, which began without {given}: give another --folder")
-    try:
-        durable(chosen, str(newest(given).resolve()).encode())
-    except BadCheckpoint as error:
-        raise ConfigError(str(error)) from None
-    return chosen.read_text()

@@ -73,6 +73,11 @@ class _LeaderSearch:
             self._loop.stop()
 
 
+def leaders_answer(store: Where, token: bytes, job: str) -> bool:
+    """Return whether a leader of the job answers a connection. Raises ConfigError if the store refuses."""
+    return bool(_LeaderSearch(store, token, job, None).found)
+
+
 def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = None) -> None:
     """Raise ConfigError if leaders of the job, or of replica ``only``, keep answering, because new lives
     would fence those healthy replicas. An unreachable store is no error."""

@@ -139,6 +139,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     save_last:                    whether the last step is saved, with retries; None: one attempt is made if
                                   ``checkpoint_every`` is set
     replaces:                     the stopped job that this process may take over (``registry.identity``)
+    random_key:                   seeds the random numbers of steps in place of ``initial_digest``, so that a
+                                  job draws the same ones after it has continued from a checkpoint
     origin:                       what the initial state has behind it, if it is another job's checkpoint
     """
 
@@ -180,6 +182,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     on_unreadable: Literal["wait", "skip"] = "wait"
     save_last: bool | None = None
     replaces: str = ""
+    random_key: str = ""
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -231,6 +234,7 @@ LATER: tuple[str, ...] = (
     *ADVISORY,
     "recompute_every",
     "duplicate_every",
+    "random_key",
     "batch",
     "ftar.wire_dtype",
     "microbatch",

@@ -26,6 +26,7 @@ class Config(TypedDict, total=False):
     lr_scaling:        how the rate follows an elastic batch that has shrunk (default ``sqrt``)
     divisor:           ``replicas`` divides gradients as if missing replicas had contributed zeros
     checkpoints_kept:  how many checkpoints stay on the disk (default 3)
+    on_unreadable:     ``skip`` lets a rollback pass over checkpoints that no replica can read
     compare_every:     steps between comparisons of the replicas' states (default 100); 0 turns them off
     checksum_every:    the same, but the job reports a difference without a majority and continues
     not_finite:        ``exclude`` repeats a step without the replica whose gradient is not finite
@@ -44,6 +45,7 @@ class Config(TypedDict, total=False):
     lr_scaling: Literal["none", "linear", "sqrt"]
     divisor: Literal["contributors", "replicas"]
     checkpoints_kept: int
+    on_unreadable: Literal["wait", "skip"]
     compare_every: int
     checksum_every: int
     not_finite: Literal["skip", "exclude"]
@@ -81,6 +83,7 @@ class Arguments:
     before_update: UpdateHook | None
     after_update: UpdateHook | None
     save_every: int
+    save_last: bool | None
     mesh: DeviceMesh | None
     job: str
     config: Mapping[str, Any] | None
@@ -113,6 +116,9 @@ class Arguments:
             if value is not None:
                 check_agrees(config, key, value, f"{argument}={value!r}")
         batch = self.batch or "elastic"
+        if self.save_last is not None:
+            check_agrees(config, "save_last", self.save_last, f"save_last={self.save_last}")
+            config = {**config, "save_last": self.save_last}
         return {"job": job_name(self.job), "batch": batch, "checkpoint_every": self.save_every, **config}
 
 

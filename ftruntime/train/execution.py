@@ -16,11 +16,13 @@ class Execution:
     """Creates a rank's driver and passes its work to the loop. All ranks of a replica construct it together.
 
     audit:         whether to audit the job even if the script does not ask for it
+    resumes:       whether the job may continue with other settings (``resumption.py``)
     state_digest:  set if the driver gets a substitute for the trainee's state, and then names it;
                    the trainee's own state is neither hashed nor saved in that case
     """
 
     audit = False
+    resumes = True
     state_digest = ""
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:

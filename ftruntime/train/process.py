@@ -5,6 +5,7 @@ The class here runs one position. ``shrink`` has subclasses for replicas that ma
 
 from __future__ import annotations
 
+import atexit
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -16,16 +17,21 @@ from torch.profiler import record_function
 from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver import Driver, Settings, Work
-from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.driver.process import FOR_GOOD, exit_at_once
+from ftruntime.observe import say
+from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.events import UpdateKnown
+from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Ranges
 
 from .arguments import check_agrees
 from .checkpoints.dcp_storage import TorchShelf
-from .checkpoints.initial_state import adopt_initial_state
-from .checkpoints.restore import begin_with
+from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
+from .checkpoints.resumption import Resumption
+from .checkpoints.script_settings import ScriptSettings, update_settings
 from .configure import job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
@@ -60,6 +66,7 @@ class Script(NamedTuple):
     offload: bool
     audit: bool
     standalone: bool
+    epochs: int | None = None
 
 
 class RankProcess:
@@ -88,13 +95,16 @@ class RankProcess:
         script = self._script
         self.trainee = trainee
         self.body = Body(trainee, self._layout, self._feed, script.form)
-        self.config = self._configured(self._samples(script.samples_per_step, script.accumulation))
+        samples = self._samples(script.samples_per_step, script.accumulation)
+        self.config = self._configured(samples, execution.resumes)
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
         trainee.square_norm = SquareNorm(trainee.groups, trainee.place, self._layout)
         self._execution = execution(me, trainee, self.config)
         self.audit |= self._execution.audit
         shelf = self._name_initial_state(script.settings)
+        if execution.resumes:
+            self._resumption.record(self.config)
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), shelf)]
         if me.journals is not None and me.position == 0:
@@ -124,17 +134,24 @@ class RankProcess:
         self._layout.check_batch(samples)
         return samples
 
-    def _configured(self, samples: int) -> JobConfig:
+    def _configured(self, samples: int, resumes: bool) -> JobConfig:
+        """Return the configuration, and load the state of the run that this process joins or begins."""
         me = self._me
         trainee = self.trainee
         script = self._script
-        origin = Origin()
-        if me.begin_with is not None:
-            origin = begin_with(trainee, me.begin_with, me.position, me.ranks)
-        settings = {"samples_per_step": samples, "origin": origin, "streams": len(origin.ledger)}
+        if me.checkpoints is None and script.settings.get("save_last"):
+            raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
+        settings = {"samples_per_step": samples, "save_last": None if me.checkpoints is None else True}
         totals = script.form.totals.bucket_bytes if script.form.totals else []
         config = job_config(me, trainee, totals, settings | script.settings)
-        config = check(self._feed.configure(config, self._layout.batch_ranks))
+        more = {"max_norm": float(script.max_norm or 0), "epochs": script.epochs}
+        if config.batch == "constant" or config.recompute_every:
+            more["the microbatch"] = self._feed.batch
+        self._resumption = Resumption(
+            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, resumes
+        )
+        config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
+        self._resumption.check_data(config.initial_digest)
         trainee.content.commit()
         return config
 
@@ -164,9 +181,15 @@ class RankProcess:
             return TorchShelf(folder, self.trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
 
         shelf = named()
-        if shelf is None or not self._script.form.adopts_state or self._script.standalone:
-            return shelf
-        return named() if adopt_initial_state(self.trainee, me, self.config.job, shelf) else shelf
+        if shelf is None:
+            return None
+        if self._resumption.joins:
+            return named() if self._resumption.take_initial_state(self.config) else shelf
+        if self._script.form.adopts_state and not self._script.standalone:
+            shelf = named() if adopt_initial_state(self.trainee, me, self.config, shelf) else shelf
+        if shelf is not None and self.config.origin.ledger:
+            keep_initial_state(self.trainee, shelf)
+        return shelf
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
@@ -202,7 +225,17 @@ class RankProcess:
                 work = next(works, None)
             if work is None:
                 return
+            self._announce_update(work)
             yield work
+
+    def _announce_update(self, work: Work) -> None:
+        """Let the leader compare the settings of the coming update with those of the other replicas."""
+        driver = self.drivers[0]
+        plan = work.plan
+        if driver.rank.leader is not None and plan is not None and len(plan.contributors) > 1:
+            settings = update_settings(self.trainee, self._script.hooks.lr, plan.base.step)
+            event = UpdateKnown(plan, tuple(settings.items()))
+            driver.loop.call(lambda: driver.handle(event))
 
     def _ordered(self) -> Iterator[Work]:
         return self.drivers[0].worker.works()
@@ -231,9 +264,22 @@ class RankProcess:
             driver.watchdog.paused = paused
 
     def stop(self) -> None:
-        """Shut the drivers down after the last step."""
+        """Shut the drivers down after the last step, and say which step is saved.
+
+        If the last one could not be saved, the script may still export its model, so only its exit status
+        changes.
+        """
         for driver in self.drivers:
             driver.stop()
+        leader = self.drivers[0].rank.leader
+        head = None if leader is None else leader.session.client.head
+        if head is None or (self._script.standalone and self._me.checkpoints is None):
+            return
+        if self.config.save_last and saved_step(head) < head.end.step:
+            say(f"replica {self._me.replica}: {describe_saved(head)}; the script goes on, and then fails")
+            atexit.register(exit_at_once, FOR_GOOD)
+        elif RankProcess.is_main(self):
+            say(f"replica {self._me.replica}: the training has ended, and {describe_saved(head)}")
 
     def is_main(self) -> bool:
         """See ``Trainer.is_main``."""

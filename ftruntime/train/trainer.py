@@ -66,6 +66,7 @@ class Trainer:
     buffers:           patterns of names, each with ``mean``, ``sum``, ``constant`` or ``local``
     before_update:     called with the ``Update`` when parameters have their summed, clipped gradients
     after_update:      called after optimizer and scheduler. Both may change the state, at all replicas alike
+    save_last:         False: do not save the last step, which a job with a folder of checkpoints does
     save_every:        steps between checkpoints
     mesh:              all ranks of the replica, with named dimensions
     config:            more of ``JobConfig``, which all replicas must share: ``timeouts``, ``lr_scaling`` ...
@@ -100,6 +101,7 @@ class Trainer:
         before_update: UpdateHook | None = None,
         after_update: UpdateHook | None = None,
         save_every: int = 0,
+        save_last: bool | None = None,
         mesh: DeviceMesh | None = None,
         job: str = "job",
         config: Config | dict[str, Any] | None = None,
@@ -153,6 +155,7 @@ class Trainer:
             offload=given.offload,
             audit=given.audit,
             standalone=self._standalone is not None,
+            epochs=given.epochs,
         )
 
     def _trainee(self, given: Arguments, script: Script) -> TorchTrainee:
@@ -170,7 +173,7 @@ class Trainer:
         )
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
-        saves = bool(settings["checkpoint_every"])
+        saves = bool(settings["checkpoint_every"] or settings.get("save_last"))
         self._standalone = None if launched() else Standalone(settings["job"], saves)
         if self._standalone is None:
             return counted(environment(), settings["job"])

@@ -69,6 +69,11 @@ def test_a_replica_number_outside_the_job_is_refused_in_one_line(known, replica)
         lives.lives_before(me, "job")
 
 
+def test_a_job_with_checkpoints_may_start_again_with_more_replicas(known, tmp_path):
+    me = msgspec.structs.replace(environment(ENVIRONMENT), replica=4, replicas=5, checkpoints=tmp_path)
+    assert lives.lives_before(me, "job") == 0
+
+
 def test_ranks_agree_on_fresh_keys_whatever_earlier_starts_left_in_the_store():
     """The restart counts of torchrun differ between nodes, so they cannot name a life."""
     store, prefixes = lives.dist.HashStore(), []

@@ -3,7 +3,7 @@
 A job keeps its initial state as a checkpoint anyway. The first replica that has written one claims it for the
 job, and the others load it unless they already hold the same state. The folder of checkpoints contains:
 
-    starts/KEY/N/claim.json    names that checkpoint; KEY hashes the job's name, token, replicas and tensors
+    starts/KEY/N/claim.json    names that checkpoint; KEY hashes the job's name, token, shape and origin
     starts/KEY/N/REPLICA-LIFE  marks each process start that has used the claim
 
 A job never uses a life number twice. A process that finds its own mark therefore belongs to a new job, and
@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -24,18 +23,19 @@ import msgspec
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import delete, durable
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.environment import Environment
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .dcp_storage import TorchShelf
 from .restore import copy_of, load_tensors
 
 FORMAT: Final = 1
-INITIAL: Final = "initial"
 
 
 class Claim(msgspec.Struct):
@@ -47,7 +47,7 @@ class Claim(msgspec.Struct):
     format: int = FORMAT
 
 
-def adopt_initial_state(trainee: TorchTrainee, me: Environment, job: str, shelf: TorchShelf) -> bool:
+def adopt_initial_state(trainee: TorchTrainee, me: Environment, config: JobConfig, shelf: TorchShelf) -> bool:
     """Claim the state of ``trainee`` as the job's initial state, or load the state that another replica has
     claimed. Returns True if it loaded one.
 
@@ -57,16 +57,18 @@ def adopt_initial_state(trainee: TorchTrainee, me: Environment, job: str, shelf:
     checkpoints = shelf.folder.parent
     own = Claim(shelf.folder.name, me.replica)
     shapes = [(part.name, tuple(part.tensor.shape)) for part in trainee.content.parts]
-    key = hashlib.blake2b(repr((job, me.token, me.replicas, me.ranks, shapes)).encode(), digest_size=8)
+    origin = [] if not config.origin.ledger else [config.origin]
+    run = (config.job, me.token, me.replicas, me.ranks, shapes, *origin)
+    key = hashlib.blake2b(repr(run).encode(), digest_size=8)
     try:
         file = Path(
-            _at_first_rank(me, lambda: str(_mark_start(checkpoints / "starts" / key.hexdigest(), me)))
+            at_first_rank(me.position, lambda: str(_mark_start(checkpoints / "starts" / key.hexdigest(), me)))
         )
-        content = _at_first_rank(me, lambda: file.read_text() if file.exists() else "")
+        content = at_first_rank(me.position, lambda: file.read_text() if file.exists() else "")
         if not content:
             new = not shelf.folder.exists()
             shelf.write(INITIAL, copy_of(trainee))
-            content = _at_first_rank(me, lambda: _claim(file, own))
+            content = at_first_rank(me.position, lambda: _claim(file, own))
             if new and me.position == 0 and _decoded(file, content).folder != own.folder:
                 delete(shelf.folder)
     except OSError as error:
@@ -85,17 +87,15 @@ def adopt_initial_state(trainee: TorchTrainee, me: Environment, job: str, shelf:
     return True
 
 
-def _at_first_rank(me: Environment, act: Callable[[], str]) -> str:
-    """Run ``act`` at rank 0 only, and return its result, or raise its OSError, at every rank."""
-    result: str | OSError
+def keep_initial_state(trainee: TorchTrainee, shelf: TorchShelf) -> None:
+    """Store an initial state that came from a checkpoint, so that later lives do not need that checkpoint.
+
+    All ranks of the replica must call it. Raises ConfigError.
+    """
     try:
-        result = act() if me.position == 0 else ""
+        shelf.write(INITIAL, copy_of(trainee))
     except OSError as error:
-        result = error
-    result = gathered(result)[0]
-    if isinstance(result, OSError):
-        raise result
-    return result
+        raise ConfigError(f"the job cannot store its initial state in {shelf.folder}: {error}") from None
 
 
 def _mark_start(starts: Path, me: Environment) -> Path:

@@ -15,11 +15,12 @@ from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from ftruntime.checkpoints import BadCheckpoint, manifest, newest
-from ftruntime.checkpoints.catalogue import NUMBER, RECORDED, check_format, checksum, sums_of
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.catalogue import NUMBER, check_format, checksum, sums_of
 from ftruntime.memory import Bytes
-from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import WRAPPERS
+from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
 from ftruntime.train.state.trainee import TorchTrainee
@@ -31,22 +32,35 @@ EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of eac
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
 
 
-def begin_with(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> Origin:
+def load_state(trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool) -> None:
     """Make the checkpoint at ``path`` the state of ``trainee``, which has not trained yet (design 3.9).
 
-    Raises ConfigError.
+    Without ``all_buffers``, buffers that are not persistent stay as the script has made them. All ranks of
+    the replica must call it. Raises BadCheckpoint.
     """
-    try:
-        if not (path / RECORDED).exists():  # a life that starts later might find another one to be the newest
-            raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {newest(path)}")
-        begins = manifest(path)
-        # As with load_state_dict, buffers that are not persistent stay as this job's model has made them.
-        state = read_state(Names(trainee), path, copy_of(trainee), position, ranks, skip=NOT_PERSISTENT)
-    except BadCheckpoint as error:
-        raise ConfigError(f"the job cannot begin with {error}") from None
+    skip = "" if all_buffers else NOT_PERSISTENT
+    state = read_state(Names(trainee), path, copy_of(trainee), position, ranks, skip)
     trainee.place.load(trainee.state(), state)
     trainee.installed()
-    return Origin(begins.step, begins.ledger)
+
+
+def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
+    """Raise ConfigError, with the name of a tensor, if the checkpoint at ``path`` is of another model.
+
+    All ranks of the replica must call it. Raises BadCheckpoint if the checkpoint's index cannot be read.
+    """
+    entries = trainee.model.state_dict().items()
+    own = {WRAPPERS.sub("", name): list(value.shape) for name, value in entries if torch.is_tensor(value)}
+    shapes = {name: shape for of_rank in gathered(own) for name, shape in of_rank.items()}
+    stored = {
+        key.removeprefix("model."): list(entry.size)
+        for key, entry in _VerifyingReader(path).read_metadata().state_dict_metadata.items()
+        if key.startswith("model.") and isinstance(entry, TensorStorageMetadata)
+    }
+    for name in sorted(shapes.keys() | stored.keys()):
+        if shapes.get(name) != stored.get(name) and (name in shapes or not name.count("._extra_state.")):
+            then, now = (found.get(name, "absent") for found in (stored, shapes))
+            raise ConfigError(f"the model cannot change, and {name} was {then} and is {now}: {remedy}")
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:
@@ -115,8 +129,12 @@ class _VerifyingReader(FileSystemReader):
         try:
             sums = msgspec.json.decode((self._folder / sums_of(rank)).read_bytes(), type=dict[str, str])
             intact = (optional and name not in sums) or sums.get(name) == checksum(file)
-        except (OSError, ValueError) as error:
-            raise BadCheckpoint(f"{file} cannot be read: {error}") from None
+        except OSError as error:
+            raise BadCheckpoint(
+                f"{error.filename or file} cannot be read: {error.strerror or error}"
+            ) from None
+        except ValueError as error:
+            raise BadCheckpoint(f"{self._folder / sums_of(rank)} is damaged: {error}") from None
         if not intact:
             raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
 

@@ -89,7 +89,7 @@ class DataForm:
 
         def seed(index: int) -> None:
             key = keys[index] if index < len(keys) else (self._layout.seed_offset, -number, index)
-            seed_all(self._device, attempt.config.initial_digest, *key)
+            seed_all(self._device, attempt.config.random_key or attempt.config.initial_digest, *key)
 
         seed(0)
         microbatches = Microbatches(attempt.batches, self._device, seed, attempt.accumulation)

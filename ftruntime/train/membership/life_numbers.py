@@ -23,9 +23,9 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.head import Head
 from ftruntime.stores import RankEndpoint, StoreCallbacks, connect
 from ftruntime.wire import Loop, PeerIdentity, checked_token
+from ftruntime.wire.handshake import is_refusal
 
 from .environment import Environment, life_of
 
@@ -109,20 +109,34 @@ def counted(me: Environment, job: str, variables: Mapping[str, str] = os.environ
 def lives_before(me: Environment, job: str) -> int:
     """Ask the job's store how many lives of this replica have registered or announced an endpoint. Raises
     ConfigError."""
+    view, endpoints = read_store(me, job)
+    known = me.replicas if view.head is None else len(view.head.incarnations)
+    if me.replicas != known and me.checkpoints is None:
+        raise ConfigError(
+            f"FTHSDP_REPLICAS is {me.replicas}, but the job at {me.store} has {known} replicas: set it to "
+            f"{known}, since only a job with FTHSDP_CHECKPOINTS can continue with another number"
+        )
+    registered = 0 if view.head is None else view.head.latest(me.replica)
+    return max([0, registered, *(rank.life + 1 for rank in endpoints if rank.replica == me.replica)])
+
+
+def read_store(me: Environment, job: str, quiet_s: float = 0.0) -> tuple[s.View, list[RankEndpoint]]:
+    """Wait for the job's store, and return its content and the endpoints that it lists. The first
+    ``quiet_s`` of the wait are not reported. Raises ConfigError."""
     loop = Loop()
-    heads = list[Head]()
-    endpoints = list[RankEndpoint]()
+    views: list[s.View] = []
+    endpoints: list[RankEndpoint] = []
     wait = StartupWait(me.replica, me.store)
+    since = loop.now()
 
     def answered(call: int, view: object) -> None:
         assert isinstance(view, s.View)
-        if view.head is not None:
-            heads.append(view.head)
+        views.append(view)
         loop.stop()
 
     def ask() -> None:
         """Send the request once a tick, because a request to an unreachable store is dropped."""
-        if client.reason:
+        if client.reason and (is_refusal(client.reason) or loop.now() >= since + quiet_s):
             wait.failed(client.reason)
         client.ask(1, s.Read(linearizable=True))
         loop.after(TICK_S, ask)
@@ -135,15 +149,4 @@ def lives_before(me: Environment, job: str) -> int:
         loop.run()
     finally:
         client.close()
-    registered = [_registered(me, head) for head in heads]
-    return max([0, *registered, *(rank.life + 1 for rank in endpoints if rank.replica == me.replica)])
-
-
-def _registered(me: Environment, head: Head) -> int:
-    known = len(head.incarnations)
-    if me.replicas != known:
-        raise ConfigError(
-            f"FTHSDP_REPLICAS is {me.replicas}, but the job at {me.store} has {known} replicas: set it to "
-            f"{known}, or begin a job of its own, with a store of its own"
-        )
-    return head.incarnations[me.replica][0]
+    return views[0], endpoints

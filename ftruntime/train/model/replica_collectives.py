@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TypeVar
 
 import torch.distributed as dist
@@ -15,3 +16,17 @@ def gathered(own: T) -> list[T]:
     if len(every) > 1:
         dist.all_gather_object(every, own)
     return every
+
+
+def at_first_rank(position: int, act: Callable[[], T]) -> T:
+    """Run ``act`` at rank 0 only, and return its result, or raise its OSError or ValueError, at every
+    rank."""
+    outcome: list[T] | Exception = []
+    try:
+        outcome = [act()] if position == 0 else []
+    except (OSError, ValueError) as error:
+        outcome = error
+    outcome = gathered(outcome)[0]
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome[0]

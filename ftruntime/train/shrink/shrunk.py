@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.joint_worker import JointWork, JointWorker
 from ftruntime.observe import observed
@@ -18,7 +19,6 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
-from ftruntime.train.checkpoints.initial_state import INITIAL
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError

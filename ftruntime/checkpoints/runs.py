@@ -1,0 +1,101 @@
+"""Describes the runs of a job beside their checkpoints, so that the folder needs nothing else
+(docs/resume.md).
+
+A run is a stretch of training with one shape and one set of optimizer settings. It has its own lineage root,
+and therefore its own folder of checkpoints. When a job continues with other settings, a new run begins with
+the newest checkpoint of the previous one.
+
+    checkpoints/ROOT/settings-DIGEST.json
+
+DIGEST is the digest of the configuration, as the head has it. Timeouts may change within a run, so a folder
+can hold several descriptions, and the head says which one is in force.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.formats import refusal_of_json
+from ftruntime.protocol.config import JobConfig, Origin
+
+from .catalogue import BadCheckpoint, durable, manifest, recorded
+
+FORMAT: Final = 1
+INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
+
+
+class Run(msgspec.Struct, frozen=True):
+    """The settings of one run.
+
+    script:      what the script decides beside ``config``, such as rates, as text by name. It is None for a
+                 run of a release that did not record this
+    number:      how many runs came before this one in the same folder
+    began_with:  the name of the other job's checkpoint with which the job's first run began, if any
+    """
+
+    config: JobConfig
+    script: dict[str, str] | None = None
+    number: int = 0
+    began_with: str = ""
+    format: int = FORMAT
+
+
+def write_run(folder: Path, digest: str, run: Run) -> None:
+    """Store ``run`` in its ``folder``, unless it is there already. Raises OSError."""
+    file = folder / f"settings-{digest}.json"
+    content = msgspec.json.encode(run)
+    if not (file.exists() and file.read_bytes() == content):
+        durable(file, content)
+
+
+def read_run(folder: Path, digest: str = "*") -> Run | None:
+    """Return the description in ``folder`` that has ``digest``, by default the one written last, or None if
+    there is none. Raises BadCheckpoint."""
+    file = folder
+    try:
+        files = sorted(folder.glob(f"settings-{digest}.json"), key=lambda path: path.stat().st_mtime)
+        if not files:
+            return None
+        file = files[-1]
+        content = file.read_bytes()
+        if why := refusal_of_json(content, FORMAT):
+            raise BadCheckpoint(f"{file}: {why}")
+        return msgspec.json.decode(content, type=Run)
+    except (OSError, msgspec.MsgspecError) as error:
+        raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
+
+
+def origin_of(checkpoint: Path) -> Origin:
+    """Return the step and the ledger of a recorded checkpoint or of a run's initial state. Raises
+    BadCheckpoint."""
+    if checkpoint.name == INITIAL and (run := read_run(checkpoint.parent)) is not None:
+        return run.config.origin
+    entry = manifest(checkpoint)
+    return Origin(entry.step, entry.ledger)
+
+
+def last_saved(checkpoints: Path) -> Path | None:
+    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone.
+
+    That is the newest one of the latest run that has recorded any, whether or not it is intact. Without
+    recorded checkpoints it is an initial state that came from another job, and otherwise None. Raises
+    BadCheckpoint.
+    """
+    inherited = [path for path in checkpoints.glob(f"*/{INITIAL}") if _has_origin(path.parent)]
+    return max(recorded(checkpoints) or inherited, key=_age, default=None)
+
+
+def _has_origin(folder: Path) -> bool:
+    run = read_run(folder)
+    return run is not None and run.config.origin != Origin()
+
+
+def _age(checkpoint: Path) -> tuple[int, int]:
+    """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
+    that a damaged file in an old checkpoint is no obstacle."""
+    run = read_run(checkpoint.parent)
+    step = 0 if checkpoint.name == INITIAL else int(checkpoint.name.split("-")[1])
+    return (0 if run is None else run.number), step

@@ -1,0 +1,81 @@
+"""Chooses the checkpoint with which the job in a launcher's folder begins (docs/resume.md)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.runs import last_saved
+from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
+
+CHOSEN: Final = "begins-with"  # the path of the checkpoint
+GIVEN: Final = "begins-with-option"  # the value of --begin-with, as it was typed
+# These describe the processes of the job that a store has known.
+OF_THE_STORE: Final = ("lives", "journals", CHOSEN, GIVEN)
+
+
+def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str:
+    """Return the checkpoint that the job in ``folder`` begins with, or "" if it begins with none.
+
+    It is the one ``given``, or the last one in ``checkpoints`` if nothing else is left of the job. It is
+    chosen once, because every life must begin with the same one even if newer ones exist by then. Ranks read
+    it only until the job has stored its own initial state. Raises ConfigError and OSError.
+    """
+    chosen = _text(folder / CHOSEN)
+    repeated = given is None or _is_repeated(given, _text(folder / GIVEN), Path(chosen))
+    has_begun = (folder / "journals" / "job.json").exists()
+    if has_begun and not repeated:
+        began = f"with {chosen}" if chosen else f"without {given}"
+        raise ConfigError(
+            f"{folder} has a job already, which began {began}: give another --folder, or leave "
+            f"--begin-with out and run `fthsdp tell {folder} go-back STEP`"
+        )
+    # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
+    chooses_again = not has_begun and checkpoints.resolve() in Path(chosen).parents
+    if repeated and (folder / "lives").exists() and not chooses_again:
+        return chosen
+    try:
+        path = last_saved(checkpoints)
+        if given is not None and (path is None or checkpoints.resolve() in given.resolve().parents):
+            path = newest(given)
+            if path != given:
+                say(f"the job begins with {path}, the newest intact checkpoint in {given}")
+        elif given is not None:
+            say(f"{checkpoints} holds the job's own checkpoints, so --begin-with {given} is not used")
+    except BadCheckpoint as error:
+        raise ConfigError(str(error)) from None
+    if path is None:
+        (folder / CHOSEN).unlink(missing_ok=True)
+        return ""
+    durable(folder / GIVEN, str(given or "").encode())
+    durable(folder / CHOSEN, str(path.resolve()).encode())
+    return str(path.resolve())
+
+
+def forget_lost_store(folder: Path) -> None:
+    """If the store's folder is gone, move aside what belonged to it, so that the job continues from its
+    checkpoints instead of waiting for the store's content. Raises OSError."""
+    if (folder / "store").exists() or not (folder / "journals" / "job.json").exists():
+        return
+    aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
+    aside.mkdir()
+    for name in OF_THE_STORE:
+        if (folder / name).exists():
+            (folder / name).rename(aside / name)
+    say(
+        f"{folder / 'store'} is missing, so only checkpoints are left of the job; its journals are in {aside}"
+    )
+
+
+def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:
+    """Whether ``given`` means the ``chosen`` checkpoint, which may have been moved or deleted since."""
+    if str(given) == given_before or given.resolve() in (chosen, *chosen.parents):
+        return True
+    return bool(chosen.name) and (given.name == chosen.name or any(given.glob(f"**/{chosen.name}")))
+
+
+def _text(file: Path) -> str:
+    return file.read_text() if file.exists() else ""

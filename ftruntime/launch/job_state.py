@@ -1,0 +1,96 @@
+"""Tells the store what only a launcher knows: which lives have ended, and which replicas will not return."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from ftruntime.protocol import store as s
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import MemberId, Replica
+from ftruntime.protocol.record import gone
+from ftruntime.stores import StoreCallbacks, Where, connect
+from ftruntime.wire import Loop, PeerIdentity
+
+TICK_S: Final = 1.0
+READ_S: Final = 2.0  # for the last look at the store
+READ: Final = 1  # the number of the calls whose answers are used
+WRITE: Final = 2
+
+
+class Absences:
+    """Spares the replicas of a job the wait for processes that no longer exist.
+
+    It ends the leases that processes of an earlier launch have left behind, and records each replica that has
+    been given up as ``gone``. It compares the store with ``is_over`` and ``given_up`` once a tick while there
+    may be something to do, so a request that is lost is repeated.
+
+    is_over:   returns whether the life with this number, of this replica, has certainly ended
+    given_up:  returns the replicas that have no process and will not be restarted
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        store: Where,
+        token: bytes,
+        job: str,
+        is_over: Callable[[Replica, int], bool],
+        given_up: Callable[[], list[Replica]],
+    ) -> None:
+        self._loop = loop
+        self._is_over = is_over
+        self._given_up = given_up
+        self._leases_are_clean = False
+        callbacks = StoreCallbacks(self._answered, None, lambda endpoints: None)
+        self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
+        loop.soon(self._tick)
+
+    def _tick(self) -> None:
+        self._loop.after(TICK_S, self._tick)
+        if not self._leases_are_clean or self._given_up():
+            self._client.ask(READ, s.Read(linearizable=True))
+
+    def _answered(self, call: int, view: s.Answer) -> None:
+        if not isinstance(view, s.View):
+            return
+        head = view.head
+        stale = [] if head is None else [member for member in view.leased if self._has_ended(head, member)]
+        self._leases_are_clean = not stale
+        for member in stale:
+            self._client.ask(WRITE, s.Expire(member))
+        for replica in self._given_up():
+            if head is not None and head.latest(replica) >= 0:
+                record = gone(MemberId(replica, head.latest(replica)))
+                if record not in view.records:
+                    self._client.ask(WRITE, s.Put(record))
+
+    def _has_ended(self, head: Head, member: MemberId) -> bool:
+        """A life's incarnation is its number plus one (``registry.register``)."""
+        return not head.current(member) or self._is_over(member.replica, member.incarnation - 1)
+
+    def close(self) -> None:
+        self._client.close()
+
+
+def read_head(store: Where, token: bytes, job: str) -> Head | None:
+    """Return the store's head, or None if it has none or does not answer at once."""
+    loop = Loop()
+    views: list[s.View] = []
+
+    def answered(call: int, view: s.Answer) -> None:
+        assert isinstance(view, s.View)
+        views.append(view)
+        loop.stop()
+
+    def ask() -> None:
+        client.ask(READ, s.Read(linearizable=True))
+        loop.after(READ_S / 10, ask)
+
+    callbacks = StoreCallbacks(answered, None, lambda endpoints: None)
+    client = connect(loop, store, token, PeerIdentity("observer", job), callbacks)
+    loop.after(READ_S, loop.stop)
+    ask()
+    loop.run()
+    client.close()
+    return views[0].head if views else None

@@ -1,0 +1,98 @@
+"""Names the settings in which a process differs from a run, and says what each difference requires.
+
+kind     examples                                while the job runs           when it starts again
+-------  --------------------------------------  ---------------------------  ----------------------
+OWN      stragglers, served_rounds               the process keeps its value  the run continues
+SHARED   timeouts, save_every, checkpoints_kept  it takes the job's value     the run continues
+UPDATE   max_norm, the function ``lr``           it is refused                the run continues
+STATE    replicas, ranks, the optimizer's rate   it is refused                a new run begins
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ftruntime.protocol.config import ADVISORY, JobConfig
+
+from .script_settings import RATE_AT, shown
+
+SHARED_SETTINGS: Final = ("timeouts", "checkpoint_every", "checkpoints_kept")
+# The data and the state decide these, after the comparison.
+DERIVED: Final = (
+    "initial_digest",
+    "origin",
+    "streams",
+    "stream_ends",
+    "microbatch",
+    "replaces",
+    "random_key",
+)
+# These follow from the number of replicas and ranks, and from the model.
+FOLLOWING: Final = ("ftar.buckets", "ftar.chunk_bytes", "catch_up.ranges")
+ARGUMENTS: Final = {"checkpoint_every": "save_every", "ranks_per_replica": "ranks"}  # the names users know
+
+
+class Kind(enum.IntEnum):
+    OWN = 1
+    SHARED = 2
+    UPDATE = 3
+    STATE = 4
+
+
+class Change(NamedTuple):
+    """A setting that is ``old`` in the run and ``new`` in this process."""
+
+    name: str
+    old: str
+    new: str
+    kind: Kind
+
+    def __str__(self) -> str:
+        return f"{ARGUMENTS.get(self.name, self.name)} from {self.old} to {self.new}"
+
+
+def config_changes(old: JobConfig, new: JobConfig, ignored: Collection[str] = DERIVED) -> list[Change]:
+    """Return the settings in which two configurations differ."""
+    before = dict(_flattened(old))
+    return [
+        Change(name, shown(before[name]), shown(value), _config_kind(name))
+        for name, value in _flattened(new)
+        if value != before[name] and name.partition(".")[0] not in ignored
+    ]
+
+
+def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Change]:
+    """Return the differences between two ``ScriptSettings.values``.
+
+    A name that only one of them has is no change: another version of torch may add options.
+    """
+    return [
+        Change(name, old[name], text, Kind.UPDATE if name.startswith(("max_norm", RATE_AT)) else Kind.STATE)
+        for name, text in new.items()
+        if old.get(name, text) != text
+    ]
+
+
+def listed(changes: Collection[Change]) -> str:
+    """Return ``changes`` as text, without those that only follow from the others."""
+    rates = [change for change in changes if change.name.startswith(RATE_AT)]
+    causes = [c for c in changes if c.name not in FOLLOWING and "._" not in c.name and c not in rates[1:]]
+    return ", ".join(map(str, causes or changes))
+
+
+def _config_kind(name: str) -> Kind:
+    if name in ADVISORY:
+        return Kind.OWN
+    return Kind.SHARED if name.partition(".")[0] in SHARED_SETTINGS else Kind.STATE
+
+
+def _flattened(table: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in msgspec.structs.asdict(table).items():
+        if isinstance(value, msgspec.Struct):
+            yield from _flattened(value, f"{prefix}{name}.")
+        else:
+            yield prefix + name, value

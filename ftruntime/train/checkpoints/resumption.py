@@ -1,0 +1,314 @@
+"""Decides which run a starting process belongs to, and loads that run's initial state (docs/resume.md).
+
+    what the process finds                          what it does
+    ----------------------------------------------  ----------------------------------------------------
+    no job, or a stopped one that has saved nothing  begins the job, with ``begin_with`` if that is given
+    a run, and no change to its state or shape      joins the run
+    a stopped run, and such a change                begins a new run with the newest checkpoint
+    a running one, and a change to its updates      raises ConfigError, which names the change
+
+Safety does not depend on this decision. The head admits only processes of one configuration, and lets a
+process replace it only if it is still the head that the process has seen here (``registry.take_over``).
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
+from ftruntime.checkpoints.catalogue import RECORDED
+from ftruntime.checkpoints.runs import INITIAL, Run, last_saved, origin_of, read_run, write_run
+from ftruntime.launch.preflight import leaders_answer
+from ftruntime.observe import say
+from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.plan import beginning
+from ftruntime.protocol.recovery import newest_of
+from ftruntime.protocol.registry import NO_JOB, identity
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.life_numbers import read_store
+from ftruntime.train.model.replica_collectives import at_first_rank
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.wire import checked_token
+
+from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
+from .restore import load_state, refuse_other_model
+from .script_settings import ScriptSettings
+
+POLL_S: Final = 1.0
+QUIET_S: Final = 5.0  # a launcher starts its store together with the ranks
+NEW_JOB: Final = "to begin another job, give another folder and store"
+
+
+class Found(NamedTuple):
+    """The job as a starting process finds it.
+
+    run:      the description of the head's run, if this host can read one
+    running:  whether another replica has a lease
+    """
+
+    head: Head | None = None
+    run: Run | None = None
+    running: bool = False
+
+
+class Resumption:
+    """Prepares ``trainee`` to train in the job of ``me``. All ranks of a replica use it together.
+
+    ``config`` is the ``requested`` configuration with what the job decides. ``joins`` says whether the
+    process joins an existing run. With ``looks`` false it begins the job without looking for one. Every
+    method raises ConfigError.
+    """
+
+    def __init__(
+        self,
+        me: Environment,
+        trainee: TorchTrainee,
+        script: ScriptSettings,
+        requested: JobConfig,
+        looks: bool,
+    ) -> None:
+        self._me = me
+        self._trainee = trainee
+        self._script = script
+        self._previous: Run | None = None  # the run in the same folder that this one is or continues
+        self._number = 0
+        self._began_with = "" if me.begin_with is None else me.begin_with.name
+        self.config = requested
+        self.joins = False
+        try:
+            self._found = at_first_rank(me.position, self._find) if looks else Found()
+            head, run, running = self._found
+            if run is None or not (running or head is None or head.checkpoints or run.config.origin.ledger):
+                self._begin()
+            else:
+                self._resume(run)
+        except BadCheckpoint as error:
+            raise ConfigError(f"the job cannot continue: {error}") from None
+        if looks and me.checkpoints is not None and (head is None or run is not None):
+            self.config = replace(self.config, replaces=NO_JOB if head is None else identity(head))
+
+    # -- what is there -------------------------------------------------------------------------
+
+    def _find(self) -> Found:
+        """Look at the job. A lease can outlive its process, so before a running job makes this process give
+        up a change, one of its leaders must answer."""
+        me = self._me
+        told = False
+        while True:
+            found = self._look()
+            disputed = found.running and found.run is not None and self._changes(found.run, Kind.SHARED)
+            if not disputed or leaders_answer(me.store, checked_token(me.token), self.config.job):
+                return found
+            if not told:
+                say(
+                    f"replica {me.replica} has new settings, and waits for old leases to end (timeouts.lease)"
+                )
+            told = True
+            time.sleep(POLL_S)
+
+    def _look(self) -> Found:
+        me = self._me
+        noted = _noted_config(me)
+        if me.checkpoints is None or (noted is None and not any(me.checkpoints.glob("*/settings-*.json"))):
+            return Found()
+        view = read_store(me, self.config.job, QUIET_S)[0]
+        heads = [head for head in (view.head, *(record.seen for record in view.records)) if head is not None]
+        running = any(member.replica != me.replica for member in view.leased)
+        if heads:
+            head = newest_of(heads)
+            run = read_run(folder_of(me.checkpoints, head.chain[0].lineage), head.job)
+            if run is None and noted is not None and head.job in noted.digests():
+                run = Run(noted)
+            return Found(head, run, running)
+        if noted is None or not me.life:
+            return Found()
+        # The store has lost the head, and other replicas may be about to rebuild it.
+        return Found(None, read_run(self._folder(noted), noted.digest()) or Run(noted), running)
+
+    def _folder(self, config: JobConfig) -> Path:
+        assert self._me.checkpoints is not None, "without a folder no run is found"
+        return folder_of(self._me.checkpoints, beginning(config).lineage)
+
+    def _changes(self, run: Run, least: Kind = Kind.OWN) -> list[Change]:
+        found = config_changes(run.config, self.config) + script_changes(
+            run.script or {}, self._script.values
+        )
+        return [change for change in found if change.kind >= least]
+
+    # -- the three ways to start -------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        me, run = self._me, self._found.run
+        if run is not None:
+            self._announce(self._changes(run))
+        if me.begin_with is None:
+            if me.position == 0 and self._found.head is None and me.checkpoints is not None:
+                _mention_checkpoints(me.checkpoints)
+            return
+        path = me.begin_with
+        try:
+            if path.name != INITIAL and not (path / RECORDED).exists():
+                # A life that starts later might find another one to be the newest.
+                raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {newest(path)}")
+            self._continue_from(path, origin_of(path), read_run(path.parent))
+        except BadCheckpoint as error:
+            raise ConfigError(f"the job cannot begin with {error}") from None
+
+    def _resume(self, run: Run) -> None:
+        head, running = self._found.head, self._found.running
+        self._refuse_other_beginning(run)
+        loaded = run.script is None and self._load_initial_state(run, needed=False)
+        if loaded:
+            run = replace(run, script=self._script.before_edit(trained=run.config.origin.step > 0))
+        if running or head is None:
+            self._follow(run)
+        elif self._changes(run, Kind.STATE):
+            last = head.checkpoints[-1] if head.checkpoints else None
+            origin = run.config.origin if last is None else Origin(last.step, last.ledger)
+            self._continue_from(
+                self._folder(run.config) / (INITIAL if last is None else last.name), origin, run
+            )
+            return
+        else:
+            self._announce(self._changes(run))
+        self.joins = True
+        self._previous = run
+        self._number = run.number
+        self._began_with = run.began_with or self._began_with
+        self._set_origin(run.config.origin)
+        self.config = replace(self.config, random_key=run.config.random_key)
+        if run.config.origin.ledger and not loaded:
+            self._load_initial_state(run)
+
+    def _follow(self, run: Run) -> None:
+        """Take the settings of a job that is running, or refuse to join it."""
+        replica = self._me.replica
+        if changes := self._changes(run, Kind.UPDATE):
+            raise ConfigError(
+                f"replica {replica} would change {listed(changes)} while the job runs: undo that, or stop "
+                "the job and start all replicas with the new settings"
+            )
+        if (changes := self._changes(run, Kind.SHARED)) and self._me.position == 0:
+            say(f"replica {replica} does not change {listed(changes)} until the whole job starts again")
+        self.config = replace(self.config, **{name: getattr(run.config, name) for name in SHARED_SETTINGS})
+
+    def _continue_from(self, path: Path, origin: Origin, run: Run | None) -> None:
+        """Begin a new run with the checkpoint at ``path``, which ``run`` has written."""
+        me, script = self._me, self._script
+        own = self._is_own(path)
+        if own:
+            refuse_other_model(self._trainee, path, NEW_JOB)
+        # As with load_state_dict, another job's buffers that are not persistent are not loaded.
+        whole = own and run is not None and run.config.ranks_per_replica == me.ranks
+        load_state(self._trainee, path, me.position, me.ranks, all_buffers=whole)
+        before = None if run is None else run.script
+        edits = script_changes(before or script.before_edit(trained=True), script.values)
+        script.impose({change.name for change in edits}, origin.step)
+        if me.position == 0 and own:
+            say(f"replica {me.replica}: the job continues at step {origin.step}, from {path}")
+        self._announce(([] if run is None else config_changes(run.config, self.config)) + edits)
+        self._set_origin(origin)
+        if run is not None:
+            self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
+        if own:
+            self._previous = run
+            self._number = 1 if run is None else run.number + 1
+            self._began_with = "" if run is None else run.began_with
+
+    def _is_own(self, path: Path) -> bool:
+        checkpoints = self._me.checkpoints
+        return checkpoints is not None and path.parent.parent.resolve() == checkpoints.resolve()
+
+    def _refuse_other_beginning(self, run: Run) -> None:
+        given = self._me.begin_with
+        if given is not None and run.script is not None and given.name != run.began_with:
+            if not self._is_own(given):
+                raise ConfigError(f"the job has begun already, and not with {given}: {NEW_JOB}")
+
+    def _set_origin(self, origin: Origin) -> None:
+        if origin != Origin():
+            streams = self.config.streams or len(origin.ledger)
+            self.config = check(replace(self.config, origin=origin, streams=streams))
+
+    def _announce(self, changes: list[Change]) -> None:
+        if changes and self._me.position == 0:
+            say(f"replica {self._me.replica}: the job changes {listed(changes)}")
+
+    def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
+        """Load the initial state of ``run``. Unless it is ``needed``, return False if its folder is
+        missing."""
+        me, path = self._me, self._folder(run.config) / INITIAL
+        if not needed and not at_first_rank(me.position, path.exists):
+            return False
+        if not needed and run.config.ranks_per_replica != me.ranks:
+            return False
+        try:
+            refuse_other_model(self._trainee, path, NEW_JOB)
+            load_state(self._trainee, path, me.position, me.ranks, all_buffers=True)
+        except BadCheckpoint as error:
+            raise ConfigError(
+                f"replica {me.replica} needs the job's initial state: restore {error}"
+            ) from None
+        self._trainee.content.commit()
+        return True
+
+    # -- once the data and the state are known ---------------------------------------------------------
+
+    def check_data(self, data_digest: str) -> None:
+        """Refuse data on which the job in this folder was not trained."""
+        if self._previous is not None and not self._previous.config.initial_digest.endswith(data_digest):
+            raise ConfigError(
+                "the data (its size, content, order or seed) is not the job's, and cannot change: to train "
+                "on other data, begin a job in another folder with a checkpoint of this one (--begin-with)"
+            )
+
+    def take_initial_state(self, config: JobConfig) -> bool:
+        """Load the joined run's initial state if ``config`` names another, as that of an unseeded script
+        does. Returns whether it was loaded."""
+        run = self._previous
+        assert run is not None and self.joins
+        if run.config.origin.ledger or run.config.initial_digest == config.initial_digest:
+            return False
+        return self._load_initial_state(run)
+
+    def record(self, config: JobConfig) -> None:
+        """Check the final ``config`` against the joined run, and store the description of the run."""
+        me, run = self._me, self._previous
+        if self.joins and run is not None:
+            shared = {name: getattr(run.config, name) for name in SHARED_SETTINGS}
+            if replace(config, **shared).digest() != run.config.digest():
+                changes = [c for c in config_changes(run.config, config, ()) if c.kind is Kind.STATE]
+                raise ConfigError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
+        keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
+        if me.position or me.checkpoints is None or keeps:
+            return
+        described = Run(replace(config, replaces=""), self._script.values, self._number, self._began_with)
+        head = self._found.head
+        digest = head.job if head is not None and head.job in config.digests() else config.digest()
+        try:
+            write_run(self._folder(config), digest, described)
+        except OSError as error:
+            say(f"replica {me.replica} cannot store the job's settings beside its checkpoints: {error}")
+
+
+def _noted_config(me: Environment) -> JobConfig | None:
+    """Return the configuration that a process has noted beside the journals, as earlier releases did too."""
+    if me.journals is None:
+        return None
+    try:
+        return msgspec.json.decode((me.journals / "job.json").read_bytes(), type=JobConfig)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def _mention_checkpoints(checkpoints: Path) -> None:
+    """Several jobs may share a folder of checkpoints, so a new job only mentions those that it finds."""
+    if (path := last_saved(checkpoints)) is not None:
+        say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={path}")

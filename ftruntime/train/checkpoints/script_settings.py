@@ -1,0 +1,170 @@
+"""Records the settings that a script chooses, and makes a changed one win over a checkpoint's
+(docs/resume.md).
+
+A checkpoint holds rates, weight decay and the state of schedulers, and loading it overwrites the script's.
+That is right for a value that training has moved, and wrong for one that the user has edited. The two are
+told apart by comparing what the script sets now with what it set when the checkpoint's run began.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import warnings
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.state.optimizers import options, set_options
+from ftruntime.train.state.plain_values import unpack
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.update import Schedule
+
+OPTIMIZER: Final = "the optimizer's "
+RATE_AT: Final = "lr at step "
+SAMPLED_STEPS: Final = (0, *(10**power for power in range(1, 7)))  # at which a function of the step is noted
+# Options that a scheduler may set. Any option with "lr" in its name is one, too.
+SCHEDULED: Final = ("momentum", "betas", "base_momentum", "max_momentum")
+LONGEST: Final = 200  # characters of a value's text
+
+
+class ScriptSettings:
+    """The settings of a script, read before anything is loaded into ``trainee``.
+
+    ``values`` has them as text by name, equal at all ranks, which must construct this together. ``schedule``
+    is the Trainer's ``lr``, and ``more`` has further settings that are no part of the state.
+    """
+
+    def __init__(self, trainee: TorchTrainee, schedule: Schedule | None, more: Mapping[str, object]) -> None:
+        self._trainee = trainee
+        self._sets_rate = schedule is not None or bool(trainee.schedulers)
+        self._options = [options(group) for group in trainee.optimizers.param_groups]
+        self._objects = _plain_entries(trainee)
+        self._schedulers = [copy.deepcopy(scheduler.state_dict()) for scheduler in trainee.schedulers]
+        given = {name: shown(value) for name, value in more.items()}
+        self.values = _of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
+
+    def before_edit(self, trained: bool) -> dict[str, str]:
+        """Guess the ``values`` of a run that recorded none, from its state, which was just loaded.
+
+        If that state is ``trained``, only the options that no schedule moves are taken from it.
+        """
+        loaded = _of_replica(_in_state(self._trainee))
+        if trained:
+            fixed = ["initial_lr", "weight_decay", "eps", *(() if self._sets_rate else ("lr", *SCHEDULED))]
+            loaded = {name: text for name, text in loaded.items() if name.removeprefix(OPTIMIZER) in fixed}
+        return {name: loaded.get(name, text) for name, text in self.values.items()}
+
+    def impose(self, changed: Collection[str], step: int) -> None:
+        """Give the script's values of the settings ``changed`` to the loaded state, which is of ``step``.
+
+        If the schedule has changed, it continues where the new one is after as many steps. Raises
+        ConfigError.
+        """
+        trainee = self._trainee
+        keys = {name.removeprefix(OPTIMIZER) for name in changed if name.startswith(OPTIMIZER)}
+        reschedule = any(map(_is_scheduled, keys))
+        for one in trainee.content.objects:
+            own = self._objects.get(one.name, {})
+            edits = {key: value for key, value in own.items() if f"{one.name}.{key}" in changed}
+            if any(one.target is scheduler for scheduler in trainee.schedulers):
+                reschedule |= bool(edits)
+            elif edits:
+                one.load(unpack(one.values) | edits)
+        self._set_options(keys.__contains__)
+        if reschedule and trainee.schedulers:
+            self._replay_schedulers(step)
+        trainee.content.commit()
+
+    def _set_options(self, wanted: Callable[[str], bool]) -> None:
+        for group, own in zip(self._trainee.optimizers.param_groups, self._options, strict=True):
+            set_options(group, {key: value for key, value in own.items() if wanted(key)})
+
+    def _replay_schedulers(self, step: int) -> None:
+        """Reset the schedulers, and step them until they are as far as the loaded ones."""
+        schedulers = self._trainee.schedulers
+        reached = getattr(schedulers[0], "last_epoch", step)
+        self._set_options(_is_scheduled)
+        for scheduler, fresh in zip(schedulers, self._schedulers, strict=True):
+            scheduler.load_state_dict(copy.deepcopy(fresh))
+        with warnings.catch_warnings(action="ignore"):  # torch warns that the optimizer has not stepped
+            try:
+                for _ in range(reached - getattr(schedulers[0], "last_epoch", 0)):
+                    for scheduler in schedulers:
+                        scheduler.step()
+            except ValueError as error:
+                raise ConfigError(f"the changed schedule does not reach step {step}: {error}") from None
+
+
+def update_settings(trainee: TorchTrainee, schedule: Schedule | None, step: int) -> dict[str, str]:
+    """Return the rates and options with which this rank will update the state of ``step``, as text by
+    name."""
+    rate = {} if schedule is None else {f"{RATE_AT}{step}": _rates(schedule(step))}
+    return rate | _options_of(trainee)
+
+
+def shown(value: object) -> str:
+    """Return ``value`` as short text that differs whenever the value does."""
+    return _shortened(repr(value))
+
+
+def _shortened(text: str) -> str:
+    if len(text) <= LONGEST:
+        return text
+    return f"{text[: LONGEST // 2]}... ({hashlib.blake2b(text.encode(), digest_size=4).hexdigest()})"
+
+
+def _joined(texts: Iterable[str]) -> str:
+    """Return one text for the values of several parameter groups or ranks, which mostly agree."""
+    every = list(texts)
+    return every[0] if len(set(every)) == 1 else _shortened(f"[{', '.join(every)}]")
+
+
+def _is_scheduled(key: str) -> bool:
+    return "lr" in key or key in SCHEDULED
+
+
+def _options_of(trainee: TorchTrainee) -> dict[str, str]:
+    groups = [options(group) for group in trainee.optimizers.param_groups]
+    keys = dict.fromkeys(key for group in groups for key in group)
+    return {OPTIMIZER + key: _joined(repr(group.get(key)) for group in groups) for key in keys}
+
+
+def _plain_entries(trainee: TorchTrainee) -> dict[str, dict[Any, Any]]:
+    """Return the plain values of the schedulers and of the script's own objects, by object and key."""
+    found = {one.name: unpack(one.values) for one in trainee.content.objects}
+    return {name: values for name, values in found.items() if isinstance(values, dict)}
+
+
+def _in_state(trainee: TorchTrainee) -> dict[str, str]:
+    objects = _plain_entries(trainee).items()
+    return _options_of(trainee) | {f"{name}.{k}": shown(v) for name, own in objects for k, v in own.items()}
+
+
+def _sampled_rates(trainee: TorchTrainee, schedule: Schedule | None) -> dict[str, str]:
+    """Return a few values of the functions that give the rate, since functions cannot be compared."""
+    lambdas = [function for one in trainee.schedulers for function in getattr(one, "lr_lambdas", ())]
+    if schedule is None and not lambdas:
+        return {}
+    found = {}
+    for step in SAMPLED_STEPS:
+        try:
+            if schedule is not None:
+                found[f"{RATE_AT}{step}"] = _rates(schedule(step))
+            else:
+                found[f"{RATE_AT}{step}, as a factor"] = _rates([function(step) for function in lambdas])
+        except Exception:  # a schedule need not be defined beyond the job's last step
+            break
+    return found
+
+
+def _rates(rates: Any) -> str:
+    return _joined(repr(float(rate)) for rate in (rates if isinstance(rates, list | tuple) else [rates]))
+
+
+def _of_replica(own: dict[str, str]) -> dict[str, str]:
+    """Merge the settings of all ranks, which differ between pipeline stages."""
+    every = gathered(own)
+    names = dict.fromkeys(name for one in every for name in one)
+    return {name: _joined(dict.fromkeys(one[name] for one in every if name in one)) for name in names}
