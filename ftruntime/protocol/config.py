@@ -105,43 +105,63 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that the protocol needs to know about a job. All members share it (``digest``).
+    """Everything that the protocol needs to know about a job. All members must share it (``digest``).
 
-    replicas, ranks_per_replica:  R replicas of W ranks
-    min_replicas:                 fewer contributors than this do not train
-    fan_out:                      children of a rank in the tree of its replica
-    streams:                      streams of the data; 0 means 8 x replicas
-    samples_per_step:             samples that one contributor trains in a step
-    max_stream_lag:               samples that a stream may lag before anyone takes it
-    scalars:                      numbers that ride on the vote (global norm, found-inf), summed
-    checkpoint_every:             steps between recorded checkpoints; 0 means none
-    milestone_every:              steps between checkpoints that are never deleted; 0 means none
-    checksum_every:               steps between comparisons of all states; 0 means none (design 3.10)
-    compare_every:                instead: also in the first steps, and replicas stop if there is no majority
-    not_finite:                   a gradient that is infinite or not a number: ``skip`` the update, or first
-                                  try the step without the replica that it comes from (design 3.11)
-    max_skipped:                  updates skipped in a row after which the job stops; 0 means never
-    chain_limit:                  commits that the head keeps at most
-    trail:                        heads carry footprints of those before them (``head.Footprint``)
-    batch:                        ``elastic``: a missing replica makes steps smaller; ``constant``: the others
-                                  train its samples (docs/batch.md)
-    microbatch:                   samples of one forward pass of a replica, the unit in which they are dealt
-    stream_ends:                  samples in each stream; the job ends when all are trained. Empty: no end
-    stragglers:                   what is done about slow replicas (``stragglers.py``)
-    slow_factor, slow_seconds:    a straggler exceeds the median replica's time for a step by both
-    recompute_every:              steps between two in which all replicas compute the same microbatch and
-                                  compare its gradients; 0 means never. Needs deterministic kernels
-    duplicate_every:              steps between two that each rank computes twice; it exits if the gradients
-                                  differ. 0 means never. Needs deterministic kernels
-    served_rounds:                further rounds for which applied sums are kept for a catcher that lacks them
-    on_unreadable:                if no replica can read the newest checkpoint, ``wait`` for it, or ``skip``
-                                  it and go back further
-    save_last:                    whether the last step is saved, with retries; None: one attempt is made if
-                                  ``checkpoint_every`` is set
-    replaces:                     the stopped job that this process may take over (``registry.identity``)
-    random_key:                   seeds the random numbers of steps in place of ``initial_digest``, so that a
-                                  job draws the same ones after it has continued from a checkpoint
-    origin:                       what the initial state has behind it, if it is another job's checkpoint
+    replicas:            the number of replicas
+    ranks_per_replica:   the number of ranks in each replica
+    min_replicas:        the fewest replicas that may train a step; with fewer, the job waits
+    job:                 the job's name, which separates jobs in one store
+    initial_digest:      a hash of the initial state and the data; a replica with another one cannot join
+    fan_out:             the most children of a rank in its replica's tree of orders and votes
+    streams:             the number of streams into which the data is divided; 0 means 8 x replicas
+    samples_per_step:    the samples that one replica trains in a step
+    max_stream_lag:      the samples by which a stream may lag before another replica trains it
+    scalars:             how many numbers, such as the squared norm, travel with the votes and are summed
+    divisor:             gradients are divided by the samples of the ``contributors``, or by those that all
+                         ``replicas`` would have trained
+    lr_scaling:          when a step has only a share of the samples, the learning rate is multiplied by that
+                         share (``linear``), by its root (``sqrt``), or not at all (``none``)
+    gradient_retention:  a rank keeps its gradients for a retry on the ``device`` or, in the emulator, on the
+                         ``host``; with ``none`` it computes them again
+    checkpoint_every:    the steps between two checkpoints; 0 means none
+    checkpoints_kept:    how many of the newest checkpoints are kept
+    compare_every:       the steps between two comparisons of the replicas' states, which are also compared in
+                         the first steps; without a majority the job stops. 0 means none
+    checksum_every:      an alternative to ``compare_every`` that only reports if there is no majority (design
+                         3.10)
+    not_finite:          what follows an infinite or NaN gradient: ``skip`` the update, or first ``exclude``
+                         the replica that produced it and try again (design 3.11)
+    max_skipped:         the number of skipped updates in a row after which the job stops; 0 means never
+    chain_limit:         the most commits that the head keeps
+    trail:               whether each head carries digests of earlier heads, which reveal a store that was
+                         restored from a backup
+    ftar:                the settings of the all-reduce
+    catch_up:            the settings for returning replicas
+    timeouts:            the timeouts, in seconds
+    microbatch:          the samples in one forward pass of a replica; a constant batch is dealt in these
+                         units
+    stream_ends:         the number of samples in each stream; the job ends when all are trained. If it is
+                         empty, the streams are endless
+    stragglers:          whether to ``ignore``, ``name``, ``ease`` or ``replace`` a slow replica
+                         (docs/batch.md)
+    slow_factor:         a straggler takes at least this many times as long for a step as the median replica
+    slow_seconds:        a straggler also takes at least this many seconds longer
+    served_rounds:       for how many more rounds applied sums are kept for a catcher that lacks them
+    origin:              the step and ledger of the checkpoint from which the job begins, if there is one
+    milestone_every:     steps between checkpoints that are never deleted; 0 means none
+    batch:               ``elastic``: a missing replica makes steps smaller; ``constant``: the others train
+                         its samples (docs/batch.md)
+    recompute_every:     steps between two in which all replicas compute the same microbatch and compare its
+                         gradients; 0 means never. Needs deterministic kernels
+    duplicate_every:     steps between two that each rank computes twice; it exits if the gradients differ. 0
+                         means never. Needs deterministic kernels
+    on_unreadable:       if no replica can read the newest checkpoint, ``wait`` for it, or ``skip`` it and go
+                         back further
+    save_last:           whether the last step is saved, with retries; None: one attempt is made if
+                         ``checkpoint_every`` is set
+    replaces:            the stopped job that this process may take over (``registry.identity``)
+    random_key:          seeds the random numbers of steps in place of ``initial_digest``, so that a job draws
+                         the same ones after it has continued from a checkpoint
     """
 
     replicas: int = 12
