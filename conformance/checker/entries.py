@@ -272,6 +272,32 @@ class Initial(_Entry, frozen=True, array_like=True, tag="initial", forbid_unknow
     state_digest: int
 
 
+class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_fields=True):
+    """A rank of an audited real job describes its data and its state, once in each life.
+
+    samples:    digests of some samples, by names that are to mean the same sample in every process
+    gradients:  for each parameter its name, and the bucket, start and length of its gradient
+    parts:      the names of the parts of the state
+    """
+
+    replica: int
+    incarnation: int
+    position: int
+    samples: dict[str, str]
+    gradients: list[tuple[str, int, int, int]]
+    parts: list[str]
+
+
+class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fields=True):
+    """The digest of each part of the state that the next entry of this rank reports."""
+
+    replica: int
+    incarnation: int
+    position: int
+    lineage: str
+    digests: list[int]
+
+
 class Shard(_Entry, frozen=True, array_like=True, tag="shard", forbid_unknown_fields=True):
     """A rank writes its shard of checkpoint ``name``."""
 
@@ -353,11 +379,20 @@ class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_u
 AnyEntry = (
     Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
-    | Over | End | LastFault | Shrunk | Grows | Listed
+    | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}
 ARITY: dict[str, int] = {kind: 1 + len(t.__struct_fields__) for kind, t in TYPES.items()}
+
+
+def same(one: Any, other: Any) -> bool:
+    """Whether two numbers, or nested lists of numbers, are equal. Unlike with ``==``, NaN equals NaN."""
+    if one == other:
+        return True
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(same, one, other))
+    return bool(one != one and other != other)
 
 
 def typed(entry: Entry, number: int = 0) -> Any:

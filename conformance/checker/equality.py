@@ -131,6 +131,7 @@ class Equality(Invariant):
             self._explained(life, position, first == digest, copied)
         elif first != digest:
             message = f"two states of lineage {short(lineage)} at position {position}: {first} and {digest}"
+            message += self.world.audit.differing_parts(position, lineage)
             self.fail(message, e, members=((e[2], e[3]),) if isinstance(e[2], int) else ())
 
     def _explained(self, life: Life | None, position: int, equal: bool, copied: bool) -> None:

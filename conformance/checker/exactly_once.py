@@ -10,6 +10,8 @@ Judged by what the devices computed, not by what the ledger claims:
 - The one exception is what an operator has told the job to skip. A cursor passes exactly those samples
   without training them, and no plan contains one of them.
 - All that read one row of ranges read the same tokens, at whatever position, in whatever round.
+- In an audited real job, all processes find the same content in the samples that they probe. Otherwise one
+  number names different samples, and some are trained twice and others never.
 - Gradients are reused only by the rank that computed them, on the same state and ranges, unchanged.
   With a constant batch it may add to them: kept and added ranges together must be the plan's.
 """
@@ -17,7 +19,7 @@ Judged by what the devices computed, not by what the ledger claims:
 from __future__ import annotations
 
 from .chain import CHAIN_WINDOW
-from .entries import Entry
+from .entries import Entry, same
 from .invariant import Invariant
 from .lives import Life
 from .readable import span
@@ -37,8 +39,26 @@ class ExactlyOnce(Invariant):
         self._ledgers: dict[str, list[int]] = {}
         self._pinned: dict[str, list[int]] = {world.config.lineage_root: self._root}
         self._read: dict[str, int] = {}
+        self._probed: dict[
+            str, tuple[str, str]
+        ] = {}  # by sample: its digest, and the rank that read it first
 
     # -- what devices did --------------------------------------------------------------------
+
+    def on_audit(self, e: Entry) -> None:
+        rank = f"{e[2]}.{e[3]} rank {e[4]}"
+        self.checked += 1
+        differing = [
+            n for n, digest in e[5].items() if self._probed.setdefault(n, (digest, rank))[0] != digest
+        ]
+        if differing:
+            self.fail(
+                f"{rank} and {self._probed[differing[0]][1]} read different content as {differing[0]} "
+                f"({len(differing)} of {len(e[5])} probes differ), so samples are repeated and others are "
+                "left out: give every process the same data in one order, such as a sorted list of files",
+                e,
+                members=((e[2], e[3]),),
+            )
 
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:
         if book is None:
@@ -65,7 +85,7 @@ class ExactlyOnce(Invariant):
         old = life.retained_book[e[4]]
         if old is None or old.base_lineage != book.base_lineage or old.ranges[old.index[life.key]] != e[6]:
             self._bad(f"{life} rank {e[4]} reuses gradients that it has not computed on this base", e, life)
-        elif life.retained_grads[e[4]] != e[7]:
+        elif not same(life.retained_grads[e[4]], e[7]):
             self._bad(f"{life} rank {e[4]} reuses gradients that have changed since", e, life)
         elif book.corpus[i] is None:
             book.corpus[i] = old.corpus[old.index[life.key]]

@@ -15,16 +15,18 @@ has. In fidelity ``tensor`` sums are compared within 1e-6 of the summed magnitud
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 from . import fingerprint
-from .entries import Entry, typed
+from .entries import Entry, same, typed
 from .invariant import Invariant
 from .lives import Life
 from .rounds import Book
 from .world import HeadView, World
 
 TOLERANCE = 1e-6
+FLOAT16_MAX = 65504.0
 BATCH = 512  # gradients that are recomputed together
 PLANTED = ("corrupt_gradient", "inf_gradient")
 
@@ -158,12 +160,14 @@ class Gradient(Invariant):
             self._on_its_own(e, life, sums[e[4]] if known is not None else None)
         elif known is None:
             self._first(e, life, book)
-        elif known != e[15] or sums[e[4]] != e[9] or e[10] != book.scalars:
-            self._bad(f"{life} rank {e[4]} applies another update than its peers in round {e[5]}", e, life)
+        elif known != e[15] or not same(sums[e[4]], e[9]) or not same(e[10], book.scalars):
+            where = self._difference(e, [sums[e[4]]], _equal) or self.world.audit.differing_parts(e[4], e[14])
+            message = f"{life} rank {e[4]} applies another update than its peers in round {e[5]}{where}"
+            self._bad(message, e, life)
 
     def _on_its_own(self, e: Entry, life: Life, sums: Any) -> None:
         """An update of a state that nobody else has, by the same sums as others'."""
-        if sums is not None and sums != e[9]:
+        if sums is not None and not same(sums, e[9]):
             self._bad(f"{life} rank {e[4]} applies another sum than its peers in round {e[5]}", e, life)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
             self._bad(f"{life} rank {e[4]}: the new state does not follow from the update", e, life)
@@ -177,10 +181,11 @@ class Gradient(Invariant):
             message = f"round {e[5]} at position {position}: {missing} of {len(book.contributors)} "
             self._bad(f"{message}contributors are not in the sum", e, life)
         elif not (self._exact_sum(e, book) if self._exact else self._close_sum(e, book)):
-            self._bad(f"round {e[5]} at position {position}: not the sum of its contributors", e, life)
+            where = "" if self._exact else self._difference(e, self._summands(e, book), _close)
+            self._bad(f"round {e[5]} at position {position}: not the sum of its contributors{where}", e, life)
         if book.scalars is None:
             book.scalars = self._scalars(e, book)
-        if e[10] != book.scalars:
+        if not same(e[10], book.scalars):
             self._bad(f"{life} rank {position} applies scalars {e[10]}, not {book.scalars}", e, life)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
             self._bad(f"{life} rank {position}: the new state does not follow from the update", e, life)
@@ -191,9 +196,21 @@ class Gradient(Invariant):
         assert book.sums is not None
         return bool([total & fingerprint.MASK for total in book.sums[e[4]]] == e[9])
 
-    def _close_sum(self, e: Entry, book: Book) -> bool:
+    def _summands(self, e: Entry, book: Book) -> list[Any]:
         assert book.sums is not None
-        parts = [grads for _, grads in sorted(book.sums[e[4]].items())]
+        return [grads for _, grads in sorted(book.sums[e[4]].items())]
+
+    def _difference(self, e: Entry, summands: list[Any], fits: Callable[[float, list[float]], bool]) -> str:
+        """Return a clause that names the first element of the applied sum that does not fit ``summands``."""
+        for bucket, (got, *terms) in enumerate(() if self._exact else zip(e[9], *summands, strict=False)):
+            for index, (value, *column) in enumerate(zip(got, *terms, strict=False)):
+                if not fits(value, column):
+                    name = self.world.audit.element(e[4], bucket, index)
+                    return f"; the gradient of {name} is {value:.9g}, not {sum(column):.9g}"
+        return ""
+
+    def _close_sum(self, e: Entry, book: Book) -> bool:
+        parts = self._summands(e, book)
         return len(e[9]) == len(parts[0]) and all(
             len(got) == len(terms[0])
             and all(_close(x, column) for x, *column in zip(got, *terms, strict=True))
@@ -214,8 +231,14 @@ class Gradient(Invariant):
         self.fail(message, e, round=e[5], members=(life.key,))
 
 
+def _equal(got: float, terms: list[float]) -> bool:
+    return same(got, terms[0])
+
+
 def _close(got: float, terms: list[float]) -> bool:
     if not all(map(math.isfinite, terms)):
         return got == sum(terms) or (math.isnan(got) and math.isnan(sum(terms)))
+    if math.isinf(got):  # finite terms may overflow, in float16 already
+        return math.fsum(max(0.0, math.copysign(1.0, got) * term) for term in terms) > FLOAT16_MAX
     scale = math.fsum(abs(term) for term in terms)
     return abs(got - math.fsum(terms)) <= TOLERANCE * scale + 1e-300

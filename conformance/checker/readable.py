@@ -7,6 +7,8 @@ from typing import Any
 
 from .entries import Entry
 
+SHOWN = 4  # digests of buckets in one line
+
 
 def describe(entry: Entry) -> str:
     """One line for ``entry``, whatever is in it."""
@@ -28,6 +30,13 @@ def short(lineage: str) -> str:
 
 def span(ranges: Any) -> str:
     return ", ".join(f"stream {s} [{start}, {start + n})" for s, start, n in ranges) or "no samples"
+
+
+def _buckets(buckets: list[Any]) -> str:
+    """Show the first digests of some buckets, or only their size if they are tensors."""
+    if any(isinstance(bucket, list) for bucket in buckets):
+        return f"{sum(map(len, buckets)):,} numbers"
+    return str(buckets) if len(buckets) <= SHOWN else f"{str(buckets[:SHOWN])[:-1]}, ...]"
 
 
 def _who(e: Entry) -> str:
@@ -94,14 +103,17 @@ _TEXTS: dict[str, Callable[[Entry], str]] = {
     "register": lambda e: f"{_who(e)} is registered",
     "fenced": lambda e: f"a write of {_who(e)} is refused",
     "computed": lambda e: (
-        f"{_rank(e)} computes round {e[5]} on {short(e[6])} state {e[7]}, {span(e[8])}, gives {e[10]}"
+        f"{_rank(e)} computes round {e[5]} on {short(e[6])} state {e[7]}, {span(e[8])}, "
+        f"gives {_buckets(e[10])}"
     ),
-    "reused": lambda e: f"{_rank(e)} reuses gradients in round {e[5]}, {span(e[6])}, gives {e[7]}",
+    "reused": lambda e: f"{_rank(e)} reuses gradients in round {e[5]}, {span(e[6])}, gives {_buckets(e[7])}",
     "applied": lambda e: (
         f"{_rank(e)} applies round {e[5]} ({'contributing' if e[6] else 'held'}) on {short(e[7])} "
-        f"state {e[8]}: sum {e[9]}, divisor {e[11]}, lr x {e[12]:g} "
+        f"state {e[8]}: sum {_buckets(e[9])}, divisor {e[11]}, lr x {e[12]:g} "
         f"-> step {e[13]} {short(e[14])} state {e[15]}"
     ),
+    "audit": lambda e: f"{_rank(e)} has probed {len(e[5])} samples",
+    "parts": lambda e: f"{_rank(e)} lists the {len(e[6])} parts of its state {short(e[5])}",
     "dropped": lambda e: f"{_rank(e)} drops round {e[5]}",
     "installed": lambda e: f"{_rank(e)} installs step {e[5]} {short(e[6])} from {e[8]}, state {e[7]}",
     "initial": lambda e: f"{_rank(e)} starts with step {e[5]} {short(e[6])}, state {e[7]}",

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from .audit import Audit
 from .chain import Chain, Link
 from .corrupt import Corrupt
 from .entries import Config, Entry, Member, Shrunk, typed
@@ -58,6 +59,7 @@ class World:
     """Config, lives, books of rounds, chain and faults. Memory: a few words a rank."""
 
     def __init__(self, config: Config) -> None:
+        self.audit = Audit()
         self.config = config
         self.positions: Sequence[int] = config.positions or range(config.ranks_per_replica)  # that are run
         self.chain = Chain(config.lineage_root, config.origin_step)
@@ -98,6 +100,12 @@ class World:
             found = Life(key, self.config.ranks_per_replica, self.positions, self.now)
             self.lives[key] = found
         return found
+
+    def on_audit(self, e: Entry) -> None:
+        self.audit.add_names(e)
+
+    def on_parts(self, e: Entry) -> None:
+        self.audit.add_parts(e)
 
     def on_start(self, entry: Entry) -> None:
         self.life(entry[2], entry[3])

@@ -19,6 +19,10 @@ from ..cli import OK, WRONG, UserError
 
 AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty
 TIMED = ("progress", "convergence")
+BY_NUMBER = (
+    "exactly_once was judged by the numbers of samples; whether all processes read the same data under them "
+    "was not exercised: that needs Trainer(audit=True) and samples that read the same twice"
+)
 
 
 @click.command("check")
@@ -63,7 +67,9 @@ def check_run(folder: Path, as_json: bool) -> int:
     meta = log[0][2]
     if not meta["timed"]:
         _discount(result, TIMED)
-    _print(result, audited, meta["caveats"], as_json)
+    probed = sum(bool(entry[5]) for entry in log if entry[0] == "audit") > 1
+    unprobed = not probed and result.invariants["exactly_once"].checked and meta["replicas"] > 1
+    _print(result, audited, meta["caveats"] + ([BY_NUMBER] if unprobed else []), as_json)
     return OK if result.ok else WRONG
 
 

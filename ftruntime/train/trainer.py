@@ -26,6 +26,7 @@ from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
+from .audit import audit_facts
 from .execution import Execution
 from .feeds import feed_of
 from .loop.forms import DataForm, SourceForm
@@ -127,6 +128,9 @@ class Trainer:
         self._body = self._process.body
         self.config = self._process.config
         self.driver = self._process.drivers[0]
+        if audit:
+            whole = self.driver.device.state.trainee is self.trainee and not self.me.missing
+            self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
 
     def _script(self, given: Arguments, settings: dict[str, Any]) -> Script:
         """Inspect the model and the optimizer. All ranks of the replica call it together."""

@@ -3,7 +3,11 @@ each."""
 
 from __future__ import annotations
 
+import math
+
 import pytest
+
+from conformance.checker import check
 
 from .log_builder import good_log
 from .planting import broken, heads, of, pick, rollback_head, where
@@ -208,3 +212,53 @@ def test_tensors_that_are_not_the_sum_are_a_violation(log, place):
     for i in where(log, "applied", lambda e: e[5] == 4):
         log[i][9][1][place] *= 1.0001
     assert broken(log) == {"gradient"}
+
+
+def _audit(log, samples_of=lambda replica: {"sample 0": "a"}):
+    """Add the entry with which each rank of an audited job describes itself."""
+    gradients = [["embed.weight", 0, 0, 2], ["head.weight", 1, 0, 1], ["head.bias", 1, 1, 1]]
+    for i in reversed(where(log, "initial")):
+        log.insert(
+            i, ["audit", *log[i][1:5], samples_of(log[i][2]), gradients, ["embed.weight", "head.bias"]]
+        )
+    return log
+
+
+def _findings(log):
+    return "\n".join(str(first) for found in check(log).invariants.values() for first in found.first)
+
+
+def test_a_step_that_is_nan_in_all_replicas_is_no_violation(log):
+    for e in _as_tensors(log):
+        if e[0] in ("computed", "reused"):
+            e[-1][0][0] = float("nan")
+        elif e[0] == "applied":
+            e[9][0][0] = float("nan")
+            e[10] = [float("nan")]
+    assert broken(log) == set()
+    pick(log, "applied", lambda e: e[5] == 4, -1)[9][0][0] = math.inf
+    assert broken(log) == {"gradient"}
+
+
+@pytest.mark.parametrize("which", [slice(None), slice(-1, None)])
+def test_a_wrong_sum_is_named_by_its_parameter_in_a_few_lines(log, which):
+    for e in _audit(_as_tensors(log)):
+        if e[0] in ("computed", "reused", "applied"):
+            e[9 if e[0] == "applied" else -1][0] += [0.0] * 10_000
+    for i in where(log, "applied", lambda e: e[5] == 4)[which]:
+        log[i][9][1][1] *= 1.0001
+    found = _findings(log)
+    assert "the gradient of head.bias[0] is" in found and len(found) < 1000
+
+
+def test_states_that_differ_are_named_by_their_part(log):
+    wrong = pick(_audit(log), "applied", lambda e: e[5] == 4, -1)
+    wrong[15] += 1
+    for i in reversed(where(log, "applied")):
+        log.insert(i, ["parts", *log[i][1:5], log[i][14], [1, 2 + (log[i] is wrong)]])
+    assert "they differ in head.bias" in _findings(log)
+
+
+def test_processes_that_read_other_content_under_one_number_violate_exactly_once(log):
+    assert broken(_audit([*log])) == set()
+    assert broken(_audit(log, lambda replica: {"sample 0": "ab"[replica == 2]})) == {"exactly_once"}

@@ -7,6 +7,7 @@ read the state on background threads, and a change waits for those that are unde
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
@@ -46,6 +47,7 @@ class RankState:
         self.step = initial.step
         self.lineage = initial.lineage
         self.digest = 0
+        self.part_digests: list[int] = []  # with ``audit``, one for each view of the state
         self.size_bytes = sum(len(view) for view in trainee.state())
         self._loop = loop
         self._threads = threads
@@ -160,6 +162,10 @@ class RankState:
         self.last_change = self.memory.mark()
         if self._audit:
             digest = hashlib.blake2b(digest_size=8)
+            parts = []
             for view in self.trainee.state():
-                digest.update(self.memory.fetch(view).data)
+                data = self.memory.fetch(view).data
+                digest.update(data)
+                parts.append(zlib.crc32(data))
+            self.part_digests = parts
             self.digest = int.from_bytes(digest.digest(), "little")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ftruntime.driver.device.rank_device import RankDevice
 from ftruntime.driver.job import Settings
@@ -21,8 +21,20 @@ from ftruntime.protocol.rank import Rank
 from ftruntime.seams import Ranges
 
 
+class AuditFacts(NamedTuple):
+    """The fields of the entry ``audit``, which ``conformance/checker/entries.py`` explains."""
+
+    samples: dict[str, str]
+    gradients: list[tuple[str, int, int, int]]
+    parts: list[str]
+
+
 class EventJournal:
-    """Has one method for each kind of entry. ``source`` says where the staged state came from."""
+    """Has one method for each kind of entry.
+
+    source:  says where the staged state came from
+    facts:   set before an audited rank starts, so that the checker can compare data and name parameters
+    """
 
     def __init__(self, settings: Settings, device: RankDevice, rank: Rank) -> None:
         self._device = device
@@ -37,6 +49,7 @@ class EventJournal:
         self._shrunk = [] if settings.layout is None else shrunk_fields(settings.config, settings.layout)
         self._growing = False
         self.source = ""
+        self.facts: AuditFacts | None = None
 
     def _write(self, kind: str, *fields: object) -> None:
         self._append(kind, *self._who(), *fields)
@@ -80,7 +93,14 @@ class EventJournal:
             fault = {"kind": "script_pause", "replica": self._who()[0]}
             self._log(["fault" if paused else "heal", self._log.now(), fault])
 
+    def _parts(self) -> None:
+        if self.facts is not None and self.facts.parts:
+            self._write("parts", self._state.lineage, self._state.part_digests)
+
     def initial(self) -> None:
+        if self.facts is not None:
+            self._write("audit", *self.facts)
+        self._parts()
         self._write("initial", self._state.step, self._state.lineage, self._state.digest)
 
     def computed(self, work: Work) -> None:
@@ -115,6 +135,7 @@ class EventJournal:
 
         def written() -> None:
             after = (self._state.step, self._state.lineage, self._state.digest)
+            self._parts()
             self._write("applied", plan.round, contributing, *base, lists, *numbers, *after)
             self._resources()
 
@@ -124,6 +145,7 @@ class EventJournal:
         self._write("dropped", round)
 
     def installed(self, step: Step, lineage: Lineage) -> None:
+        self._parts()
         self._write("installed", step, lineage, self._state.digest, self.source)
 
     def over(self, step: Step, lineage: Lineage) -> None:

@@ -107,6 +107,11 @@ class Feed(ABC):
         samples."""
         return 0
 
+    def probe(self) -> dict[str, str]:
+        """Return hashes of some samples for audits, by names that mean the same samples in every process.
+        Samples that cannot be read are left out."""
+        return {}
+
     @abstractmethod
     def close(self) -> None:
         """Stop workers and drop what was read ahead."""

@@ -4,6 +4,7 @@ data streams."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from .samplers import Order, order_of
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
 _PROBES = 8
+_AUDITED = 1024  # items of a dataset that an audit reads
 _BATCH_ATTEMPTS = 4
 
 
@@ -109,6 +111,15 @@ class IndexedFeed(Feed):
         if self._agreement is not None:
             self._agreement.check(batches)
         return batches
+
+    def probe(self) -> dict[str, str]:
+        """Hash samples at even distances in the first epoch, or all samples of a small dataset."""
+        found = {}
+        for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
+            _, index = self._order.locate(number)
+            with suppress(Exception), seeded(self._order.seed, number):
+                found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
+        return found
 
     def close(self) -> None:
         if self._prefetcher is not None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_reader import ShardReader
 from .shards import Sharded
 
+_AUDITED_SHARDS = 16
 _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker processes
 
 
@@ -83,6 +85,15 @@ class IteratedFeed(Feed):
         for stream in [s for s in self._readers if s not in self._own][:-_MAX_FOREIGN_READERS]:
             del self._readers[stream]
         return batches
+
+    def probe(self) -> dict[str, str]:
+        """Hash the first batch of each of the first shards."""
+        found = {}
+        for shard in range(min(self._shards, _AUDITED_SHARDS)):
+            with suppress(Exception):
+                first, _ = self._open_shard(shard, Bookmarks(None, 1)).get(0)
+                found[f"the first batch of shard {shard} of {self._shards}"] = fingerprint(first)
+        return found
 
     def close(self) -> None:
         self._readers.clear()

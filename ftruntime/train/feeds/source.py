@@ -17,6 +17,8 @@ from ftruntime.protocol.plan import Plan
 from .damage import Damage, DamageLimit, read_or_damage
 from .feed import Batch, Feed, Share
 
+_AUDITED = 8  # streams that an audit reads, and samples of each
+
 
 class SourceFeed(Feed):
     def __init__(self, source: SampleSource, max_damaged: int) -> None:
@@ -52,6 +54,13 @@ class SourceFeed(Feed):
             return corpus_digest(self._source, ranges)
         except Exception:  # a damaged sample: the rank that trains it reports it
             return 0
+
+    def probe(self) -> dict[str, str]:
+        """Hash the first samples of the first streams."""
+        firsts = (
+            SampleRange(stream, 0, _AUDITED) for stream in range(min(len(self._sampler.ledger), _AUDITED))
+        )
+        return {f"the start of stream {r.stream}": f"{d:x}" for r in firsts if (d := self.digest([r]))}
 
     def close(self) -> None:
         self._thread.shutdown(cancel_futures=True)
