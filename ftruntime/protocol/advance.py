@@ -144,7 +144,7 @@ def _close(config: JobConfig, head: Head, by: MemberId, members: Members) -> Adv
             return NotYet(f"the job is over at step {head.end.step}, and nobody has that state")
     elif unreachable or not (holders or restoring):
         return _recover(head, by, members, unreachable)
-    penalties, known = _left_out(head, members) if training else (head.penalties, head.quarrels)
+    penalties, known = _left_out(config, head, members) if training else (head.penalties, head.quarrels)
     closed = successor(
         head,
         round=head.round + 1,
@@ -162,15 +162,28 @@ def _recorded(head: Head, members: Members, lineage: str) -> set[MemberId]:
     return {r.member for r in members.live_records(head) if r.holds(lineage)}
 
 
-def _left_out(head: Head, members: Members) -> tuple[tuple[Penalty, ...], tuple[Quarrel, ...]]:
-    """Penalties and quarrels once the open round has failed."""
+def _left_out(
+    config: JobConfig, head: Head, members: Members
+) -> tuple[tuple[Penalty, ...], tuple[Quarrel, ...]]:
+    """Return the penalties and quarrels once the open round has failed.
+
+    A quarrel with a stalled replica says nothing against the other one, and is forgotten. Others last until
+    a commit, although their cause may be over. So if they leave too few replicas to train, all are forgotten,
+    and the search for the culprit begins again with this round.
+    """
     accused_by, live = accused(head, members)
-    out = culprits(accused_by, head.quarrels, live)
+    live -= {member.replica for member in head.plan.ring() if not head.current(member)}  # a new life is clean
+    stalled = {member.replica for member in members.stalled(head)}
+    earlier = tuple(pair for pair in head.quarrels if stalled.isdisjoint(pair))
+    out = culprits(accused_by, earlier, live)
+    if len(live - out) < config.min_replicas < len(live) and len(out) > 1:
+        earlier = ()
+        out = culprits(accused_by, earlier, live)
     penalties = reconsider(head.penalties, out, head.quarrels, head.round) if out else head.penalties
     missed = frozenset().union(*accused_by.values())
     guilty = [m for m in head.plan.ring() if m.replica in out or _fails_its_hosts(m, missed, head, members)]
     guilty += [member for member in _spoilt_alone(head, members) if member not in guilty]
-    return punish(penalties, guilty, head.round), quarrels(head.quarrels, accused_by, live)
+    return punish(penalties, guilty, head.round), quarrels(earlier, accused_by, live)
 
 
 def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:

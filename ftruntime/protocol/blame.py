@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from .head import Penalty, Quarrel
+from .head import Head, Penalty, Quarrel
 from .ids import MemberId, Replica, Round
 from .record import Record, Stance
 
@@ -84,6 +84,19 @@ def punish(penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Ro
         count = min((old.strikes if old else 0) + 1, MAX_STRIKES)
         strikes[member] = Penalty(member, round + (1 << count), count)
     return tuple(strikes[member] for member in sorted(strikes))
+
+
+def has_penalty(head: Head, member: MemberId) -> bool:
+    """Whether ``member`` was blamed so recently that the head still remembers it."""
+    return any(penalty.member == member for penalty in head.penalties)
+
+
+def is_stalled(penalty: Penalty, record: Record | None) -> bool:
+    """Whether the member is still computing a round for which it was blamed.
+
+    Its leader answers and its ranks drop rounds, so nothing else tells it from a member that has recovered.
+    """
+    return record is not None and 0 < record.stalled < penalty.until
 
 
 def reconsider(

@@ -105,9 +105,12 @@ class Branch:
         """Count one answer, and pass ``message`` on when it was the last one of the subtree."""
         if self._children:
             call = self._calls.setdefault((topic, key), RollCall(self._voters))
+            call.stalled |= isinstance(message, m.Done) and message.stalled
             if not call.answer(voter):
                 return
             del self._calls[topic, key]
+            if call.stalled:
+                message = m.Done(key, stalled=True)
         self._tell(message, out)
 
     def _forget_ballots(self, round: Round) -> None:

@@ -83,6 +83,7 @@ class Comparison:
         "_state_sums",
         "_gradient_sums",
         "_gradients_alike_at",
+        "_failed_links",
     )
 
     def __init__(
@@ -102,6 +103,7 @@ class Comparison:
         self._names: tuple[str, ...] = ()
         self._by_state: dict[Lineage, dict[MemberId, bytes]] = {}
         self._alike_at = self._gradients_alike_at = self._awaited = -1
+        self._failed_links: tuple[Replica, ...] = ()  # the peer of each failure in the newest round
         self._reported = ""  # ranks and parts of the last undecided mismatch that was reported
         self.verdict = Verdict.OPEN
         self.accused: tuple[MemberId, ...] = ()
@@ -171,6 +173,7 @@ class Comparison:
             return
         self._plan, lineage = plan, plan.base.lineage
         self._by_state = {lineage: self._by_state.get(lineage, {})}
+        self._failed_links = ()
         if self._me in self._by_state[lineage]:
             self._tell_all(plan, out)
         else:
@@ -215,6 +218,19 @@ class Comparison:
         )
         if self._plan is not None and own == message.lineage:
             self._judge(self._plan)
+
+    def may_resend(self, replica: Replica, retries: int) -> bool:
+        """Count a failure of the link to ``replica``, and return whether to send it the checksums again.
+
+        A link that stays dead gets only ``retries`` new connections in a round, and at least one.
+        """
+        peers = () if self._plan is None else self._plan.contributors
+        if all(peer.replica != replica for peer in peers) or self._failed_links.count(replica) >= max(
+            1, retries
+        ):
+            return False
+        self._failed_links += (replica,)
+        return True
 
     def tell_again(self, replica: Replica, out: list[Effect]) -> None:
         """Resend the checksums after reconnecting to ``replica``: messages in flight may be lost."""

@@ -57,12 +57,13 @@ class Ballot:
 
 
 class RollCall:
-    """Tracks which ranks of a subtree have acknowledged a request."""
+    """Tracks which ranks of a subtree have acknowledged a request, and whether one of them is stalled."""
 
-    __slots__ = ("_missing",)
+    __slots__ = ("_missing", "stalled")
 
     def __init__(self, voters: tuple[Position, ...]) -> None:
         self._missing = frozenset(voters)
+        self.stalled = False
 
     def clone(self) -> RollCall:
         return copy.copy(self)

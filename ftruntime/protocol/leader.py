@@ -23,6 +23,7 @@ import msgspec
 
 from . import messages as m
 from .advice import rest, should_close, should_wait, time_to_spare
+from .blame import has_penalty
 from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
@@ -270,15 +271,17 @@ class Leader(Orders):
         if run.yes:
             run.move(RunState.COMPLETE)
 
-    def done(self, number: int, failure: str, out: list[Effect]) -> None:
+    def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Every rank has carried order ``number`` out; or one could not write its shard of a checkpoint."""
         if failure:
             self._unsaved(number, failure, out)
         elif self._saving is not None and self._saving[0] == number:
             self._saved, self._saving = self._saving[1], None
         elif number == self._roll:
+            self._note_stall(number, stalled)
             self._roll = 0
         elif self._order is not None and self._order.number == number:
+            self._note_stall(number, stalled)
             order, self._order = self._order, None
             self._carried_out(order, out)
         self._reconcile(out)
@@ -517,6 +520,7 @@ class Leader(Orders):
             pace=self._pacing.meter.pace,
             layout=self.layout,
             growing=self._grow_after is not None,
+            stalled=self._stalled if has_penalty(head, self.session.me) else 0,
             unsaved=self._last_save.failures_at(self.held.lineage),
         )
         self.session.draft = record
@@ -527,7 +531,7 @@ class Leader(Orders):
         took_back = said is not None and said.round == head.round and said.stance is Stance.NO
         if said is not None and (said.pace != record.pace or said.paused or self._paused):
             self.session.publish(record, out)
-        if said is not None and said.growing != record.growing:
+        if said is not None and (said.growing, said.stalled) != (record.growing, record.stalled):
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:
             self.session.publish(record, out)

@@ -207,6 +207,11 @@ class Member(Voter):
     ) -> None:
         """The local gradient of ``bucket`` is ready."""
         share = self.shares.get(round)
+        if bucket == len(self._config.ftar.buckets) - 1:
+            if share is not None:
+                share.computed = True
+            elif round == self._unfinished:
+                self._unfinished = 0
         if share is None or share.ring is None:
             return
         if share.task.strict and not (finite or share.spoilt):
@@ -292,6 +297,9 @@ class Member(Voter):
                 share.source.end(out)
             share.source = None
         if message.verdict is m.Verdict.DROP:
+            if share is not None and share.task.part is Part.CONTRIBUTE:
+                overdue = share.overdue or self._unfinished > 0
+                self._unfinished = message.round if overdue and not self._has_computed(share) else 0
             self._forget(message.round, out)
             self._done(message.order, out)
             self._leave_if_outvoted(out)
@@ -303,12 +311,19 @@ class Member(Voter):
         self._change = Change(message.order, plan.base.step + 1, plan.lineage_after, plan.round)
         out.append(Apply(plan, message.scalars, keep=not share.served))
 
+    def _has_computed(self, share: Share) -> bool:
+        """Whether all gradients of ``share`` are ready. A driver that runs equal rings once sets only
+        the ring's count."""
+        buckets = len(self._config.ftar.buckets)
+        return share.computed or (share.ring is not None and share.ring.ready == buckets)
+
     def applied(self, round: Round, out: list[Effect]) -> None:
         """The device holds the new state."""
         change = self._change
         assert change is not None and change.round == round, "an answer to no order"
         self.step, self.lineage = change.step, change.lineage
         self._change = self._launched = None
+        self._unfinished = 0  # the device works in order
         self._move(Phase.IDLE)
         if round < 0:
             self._fetch, self._staged, self._restoring = None, False, None
@@ -390,6 +405,7 @@ class Member(Voter):
         assert name == "chunk", f"timer {name} belongs to no rank"
         share = self.shares.get(tag)
         if share is not None and share.ring is not None:
+            share.overdue = True
             share.ring.timer(now, out)
             self._progress(share, out)
 

@@ -148,10 +148,14 @@ class Sealed(Message, frozen=True, array_like=True, tag=True):
 
 
 class Done(Message, frozen=True, array_like=True, tag=True):
-    """A whole subtree has completed ``order``, or ``failure`` says why a rank could not write its shard."""
+    """A whole subtree has completed ``order``, or ``failure`` says why a rank could not write its shard.
+
+    ``stalled``: a rank of the subtree is still computing the gradients of a round that was dropped.
+    """
 
     order: int
     failure: str = ""
+    stalled: bool = False
 
 
 class Fetched(Message, frozen=True, array_like=True, tag=True):

@@ -66,6 +66,7 @@ class Orders:
         "_saved",
         "_saving",
         "_spoilt",
+        "_stalled",
         "_unreadable",
         "down",
         "held",
@@ -85,6 +86,7 @@ class Orders:
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
         self._broken: Round = 0  # the newest round in which the catch-up path had a gap
         self._lagging: Round = 0  # the newest round for which the ``late`` timer was set
+        self._stalled: Round = 0  # see ``Record.stalled``
         self._next_order = 0
         self._order: Order | None = None
         self._outrun = 0  # times the catch-up window was exceeded since this replica last trained
@@ -264,6 +266,15 @@ class Orders:
         else:
             reason = f"a rank did not carry out order {number} ({self._order.what})"
             out.append(Exit(reason, restart=True, overdue=True))
+
+    def _note_stall(self, number: int, stalled: bool) -> None:
+        """Remember from the answer to order ``number`` which dropped round a rank is still computing."""
+        order = self._order
+        run = self.run
+        if not stalled:
+            self._stalled = 0
+        elif order is not None and run is not None and (order.number, order.round) == (number, run.round):
+            self._stalled = run.round
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
         """All ranks have completed ``order``. Only now may the record show the new state (!)."""

@@ -12,6 +12,7 @@ from functools import cached_property
 import msgspec
 
 from .batch import Ranges, deal, sample_count, stretch
+from .blame import is_stalled
 from .config import JobConfig
 from .head import Head, Penalty
 from .ids import MemberId, Replica, Round
@@ -22,6 +23,7 @@ from .skips import Gaps
 from .stragglers import Stragglers
 
 MAX_DOUBLINGS = 6
+REDEAL_AFTER = 2  # consecutive closes of a step
 
 
 class Members(msgspec.Struct, frozen=True, dict=True):
@@ -73,6 +75,10 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         record = self.record(member)
         return record is not None and record.growing
 
+    def stalled(self, head: Head) -> frozenset[MemberId]:
+        """Return the members that were blamed for a round and are still computing it."""
+        return frozenset(p.member for p in head.penalties if is_stalled(p, self.record(p.member)))
+
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
         """Layouts of the shrunk members in ``among``. Records of earlier incarnations do not apply."""
         return {
@@ -115,7 +121,7 @@ def make_plan(
     contributors = _without_stragglers(head, contributors, stragglers)
     contributors = _without_growing(config, contributors, members)
     gaps = Gaps(base.ledger, head.steering.skips)
-    kept = gaps.undone(_kept(config, head.plan, base, contributors))
+    kept = gaps.undone(_kept(config, head, base, contributors))
     layouts = members.layouts(contributors)
     dealt = deal(config, base.ledger, [m.replica for m in contributors], kept, stragglers.eased, layouts)
     owned = gaps.around(dealt)
@@ -144,9 +150,20 @@ def make_plan(
 
 
 def _kept(
-    config: JobConfig, last: Plan, base: Base, contributors: Collection[MemberId]
+    config: JobConfig, head: Head, base: Base, contributors: Collection[MemberId]
 ) -> dict[Replica, Ranges]:
-    """The samples whose gradients contributors have, or are computing, from the last attempt at this step."""
+    """The samples whose gradients contributors have, or are computing, from the last attempt at this step.
+
+    If the same members keep failing with all microbatches of a constant batch, the batch is dealt anew.
+    Otherwise no other member would get any, and nobody could notice which of them is stalled.
+    """
+    last = head.plan
+    if (
+        head.closes >= REDEAL_AFTER
+        and config.batch == "constant"
+        and set(last.contributors) < set(contributors)
+    ):
+        return {}
     if last.base.lineage != base.lineage or config.gradient_retention == "none":
         return {}
     return {m.replica: r for m, r in zip(last.contributors, last.ranges, strict=True) if m in contributors}
@@ -162,10 +179,12 @@ def _penalised(head: Head, members: Members) -> set[MemberId]:
 
 def _well(penalty: Penalty, head: Head, members: Members) -> bool:
     """Whether the member has trained since the round that it failed, or all its ranks have left that
-    round."""
+    round and have finished computing it."""
     member, record = penalty.member, members.record(penalty.member)
     trained = member in head.plan.contributors and head.end.round == head.plan.round
-    return trained or (record is not None and record.as_of > penalty.failed)
+    return trained or (
+        record is not None and record.as_of > penalty.failed and not is_stalled(penalty, record)
+    )
 
 
 def _able(member: MemberId, head: Head, members: Members) -> bool:
@@ -185,10 +204,13 @@ def _without_leaving(config: JobConfig, able: list[MemberId], members: Members) 
 def _without_penalised(
     config: JobConfig, head: Head, able: list[MemberId], members: Members
 ) -> tuple[MemberId, ...]:
-    """Exclude penalised members, unless fewer than ``min_replicas`` would remain."""
-    out = _penalised(head, members)
-    kept = tuple(m for m in able if m not in out)
-    return kept if len(kept) >= config.min_replicas else tuple(able)
+    """Exclude penalised members. If fewer than ``min_replicas`` would remain, exclude only the stalled ones
+    among them, or else none."""
+    for out in (_penalised(head, members), members.stalled(head)):
+        kept = tuple(m for m in able if m not in out)
+        if len(kept) >= config.min_replicas:
+            return kept
+    return tuple(able)
 
 
 def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Stragglers) -> tuple[MemberId, ...]:

@@ -137,7 +137,7 @@ class Rank:
         self.member.each_ring(
             lambda ring: ring.transient(event.peer, event.reason, now, out), event.round, out
         )
-        self.member.tell_again(event.peer, out)
+        self.member.link_failed(event.peer, out)
 
     def _reconnected(self, event: e.Reconnected, now: float, out: list[Effect]) -> None:
         self.member.each_ring(lambda ring: ring.reconnected(event.peer, now, out), None, out)
@@ -235,7 +235,7 @@ _UP: Final[dict[type[m.Message], Callable[..., None]]] = {
     m.Late: Leader.late,
     m.Sealed: Leader.sealed,
     m.Fetched: Leader.fetched,
-    m.Done: lambda leader, message, out: leader.done(message.order, message.failure, out),
+    m.Done: lambda leader, message, out: leader.done(message.order, message.failure, out, message.stalled),
     m.Prepared: lambda leader, message, out: leader.prepared(out),
     m.Remark: lambda leader, message, out: leader.remark(message, out),
 }

@@ -56,6 +56,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     layout:    of a replica that lacks GPUs
     growing:   it restarts with more GPUs as soon as a round is planned without it
     unsaved:   how often it has failed to save ``held`` before it exits (``last_save.py``)
+    stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     """
 
     member: MemberId
@@ -75,6 +76,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     layout: ShrunkLayout | None = None
     growing: bool = False
     unsaved: int = 0
+    stalled: Round = 0
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

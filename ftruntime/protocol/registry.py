@@ -134,4 +134,5 @@ def register(
     if head.steering.goal is not None:  # a restart does not undo an operator's stop (!)
         steering = msgspec.structs.replace(head.steering, goal=until)
         return successor(head, incarnations=tuple(lives), steering=steering, by=None), incarnation
-    return successor(head, incarnations=tuple(lives), until=until, by=None), incarnation
+    quarrels = tuple(pair for pair in head.quarrels if replica not in pair)  # they were of its earlier lives
+    return successor(head, incarnations=tuple(lives), until=until, quarrels=quarrels, by=None), incarnation

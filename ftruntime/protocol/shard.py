@@ -63,6 +63,7 @@ class Shard(Branch):
         "_saving",
         "_slow",
         "_staged",
+        "_unfinished",
         "_warm",
         "lineage",
         "phase",
@@ -71,6 +72,7 @@ class Shard(Branch):
 
     def __init__(self, config: JobConfig, replica: Replica, position: Position) -> None:
         super().__init__(config, replica, position)
+        self._unfinished: Round = 0  # an overdue round that was dropped, and that the device still computes
         self.phase = Phase.NEW
         begins = beginning(config)
         self.step: Step = begins.step
@@ -97,7 +99,7 @@ class Shard(Branch):
         self.phase = phase
 
     def _done(self, order: int, out: list[Effect]) -> None:
-        self._answer("done", order, self.position, m.Done(order), out)
+        self._answer("done", order, self.position, m.Done(order, stalled=self._unfinished > 0), out)
 
     # -- warm-up -------------------------------------------------------------------------------
 

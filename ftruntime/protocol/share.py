@@ -57,7 +57,9 @@ class Share:
     """
 
     __slots__ = (
+        "computed",
         "external",
+        "overdue",
         "plan",
         "ring",
         "said_no",
@@ -80,6 +82,8 @@ class Share:
         source: TapSource | None,
         external: ExternalSum | None = None,
     ) -> None:
+        self.computed = False  # the rank's last bucket is ready; a ring counts them itself
+        self.overdue = ring is None  # a chunk timeout has passed; an external sum does not tell
         self.plan, self.task = plan, task
         self.ring, self.sink, self.source, self.external = ring, sink, source, external
         self.state = ShareState.WORKING

@@ -11,7 +11,7 @@ from . import messages as m
 from .comparison import Comparison, Verdict
 from .config import JobConfig
 from .congestion import Window
-from .effects import Abort, Drop, Effect, Exit, Measure
+from .effects import Abort, Drop, Effect, Exit, Measure, Reconnect
 from .errors import ErrorClass, ErrorReport
 from .ids import Address, Lineage, MemberId, Position, Replica, Round, Step
 from .ring import Ring
@@ -200,6 +200,12 @@ class Voter(Shard):
         if self._config.compares and self.phase is not Phase.NEW:
             self._compare().heard(message)
             self._compared(out)
+
+    def link_failed(self, peer: Replica, out: list[Effect]) -> None:
+        """Checksums on their way to ``peer`` may be lost: ask for a new connection, unless the ring has."""
+        wanted = self._comparison is not None and self._comparison.may_resend(peer, self._config.ftar.retries)
+        if wanted and Reconnect(peer) not in out:
+            out.append(Reconnect(peer))
 
     def tell_again(self, peer: Replica, out: list[Effect]) -> None:
         """Resend the checksums after reconnecting to ``peer``."""

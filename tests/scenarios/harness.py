@@ -16,6 +16,7 @@
                              and what follows from it
     lose WHAT                link 0>1 (what is under way), request R (not carried out), answer R (carried out)
     cut 0-1 / heal 0-1       the connections are reset, and trying anew fails / works again
+    flap 0>1                 what is under way is lost, and the sender sees an error that may pass
     fire NAME RANK [TAG]     the timers NAME of a rank (0, or 0/1) fire
     wait SECONDS             the clock goes on
     times N COMMAND          COMMAND, N times, each time with what follows from it
@@ -224,6 +225,13 @@ class Harness:
                 if peer is not None:
                     self.world.tell(at, e.PeerLost(peer.replica, peer.incarnation, "connection reset"))
 
+    def _flap(self, link: str) -> None:
+        assert self.world.head is not None
+        for source, to in _link(link):
+            self._lose_link(source, to)
+            for at in [a for a in self.world.ranks if _within(a, source)]:
+                self.world.tell(at, e.Transient(self.world.head.round, to[0], "retry exceeded"))
+
     def _heal(self, link: str) -> None:
         self.world.parted -= {(source[0], to[0]) for source, to in _link(link)}
 
@@ -360,6 +368,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "let": Harness._let,
     "lose": Harness._lose,
     "cut": Harness._cut,
+    "flap": Harness._flap,
     "heal": Harness._heal,
     "fire": Harness._fire,
     "wait": Harness._wait,
