@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from .workers import start_worker
+from .workers import tied
 
 
 class Prefetcher:
@@ -29,7 +29,7 @@ class Prefetcher:
                 "persistent_workers": True,
                 "timeout": loader.timeout,
                 "multiprocessing_context": loader.multiprocessing_context,
-                "worker_init_fn": partial(_start_reader, loader.dataset, loader.worker_init_fn),
+                "worker_init_fn": partial(_start_reader, loader.dataset, tied(loader.worker_init_fn)),
             }
         self._loader = DataLoader(
             reader,
@@ -79,4 +79,4 @@ def _unchanged(result: Any) -> Any:
 
 def _start_reader(dataset: Any, worker_init_fn: Any, worker: int) -> None:
     object.__setattr__(get_worker_info(), "dataset", dataset)  # the script expects its own, not the reader
-    start_worker(worker_init_fn, worker)
+    worker_init_fn(worker)

@@ -2,38 +2,48 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import threading
 from collections.abc import Callable
 from functools import partial
 
+import psutil
 from torch.utils.data import DataLoader
 
-_PARENT_POLL_SECONDS = 0.2
+_RANK_POLL_SECONDS = 0.2
 
 
 def tie_workers(loader: object) -> None:
-    """Make the worker processes of ``loader``, if it has any, run ``start_worker`` when they start."""
+    """Make the worker processes of ``loader``, if it has any, end with this process."""
     if isinstance(loader, DataLoader) and loader.num_workers:
-        loader.worker_init_fn = partial(start_worker, loader.worker_init_fn)
+        loader.worker_init_fn = tied(loader.worker_init_fn)
 
 
-def start_worker(worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
+def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
+    """Return a ``worker_init_fn`` that ties the worker to this process, and then calls the given one."""
+    return partial(_start_worker, os.getpid(), worker_init_fn)
+
+
+def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+    threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
     if worker_init_fn is not None:
         worker_init_fn(worker)
 
 
-def _exit_with_parent(parent: int) -> None:
-    """Exit when the parent rank dies or sends SIGTERM, and ignore SIGTERM from any other process.
+def _exit_with_rank(rank_pid: int) -> None:
+    """Exit when the rank dies or sends SIGTERM, and ignore SIGTERM from any other process.
 
     A scheduler sends its notice to all processes, but the rank needs data until it has saved a checkpoint. A
-    worker that outlived its rank would keep the rank's sockets open.
+    worker that outlived its rank would keep the rank's sockets open. The rank need not be the worker's
+    parent: with the start method "forkserver", that is a server that lives as long as its workers.
     """
-    while os.getppid() == parent:
-        received = signal.sigtimedwait({signal.SIGTERM}, _PARENT_POLL_SECONDS)
-        if received is not None and received.si_pid == parent:
-            break
+    with contextlib.suppress(psutil.NoSuchProcess):
+        rank = psutil.Process(rank_pid)
+        while rank.is_running() and rank.status() != psutil.STATUS_ZOMBIE:
+            received = signal.sigtimedwait({signal.SIGTERM}, _RANK_POLL_SECONDS)
+            if received is not None and received.si_pid == rank_pid:
+                break
     os._exit(0)
