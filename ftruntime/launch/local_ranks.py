@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import msgspec
 
@@ -24,6 +24,9 @@ from .gpu_loss import LAYOUTS
 from .parent_death import bound
 from .processes import Process
 
+# By default gloo connects every rank with every other when a group is made, which takes hours for thousands
+# of ranks. In larger replicas than this, it connects two ranks when they first exchange data.
+FULL_MESH_RANKS: Final = 16
 StartRank = Callable[[list[str], dict[str, str], IO[bytes]], Process]  # script and arguments, env, stderr
 
 
@@ -103,6 +106,7 @@ class LocalRanks:
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
             "GLOO_SOCKET_IFNAME": interface,
+            "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
             "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
             **os.environ,
             **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
