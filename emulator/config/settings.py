@@ -18,7 +18,17 @@ import faultinject
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError
 from faultinject.spares import with_repairs
 from faultinject.vocabulary import GpuBroken
-from ftruntime.protocol.config import JobConfig, Timeouts, load
+from ftruntime.protocol.config import (
+    Batch,
+    CatchUpMode,
+    Divisor,
+    GradientRetention,
+    JobConfig,
+    LrScaling,
+    StragglerPolicy,
+    Timeouts,
+    load,
+)
 from ftruntime.protocol.errors import ConfigError
 
 from ..devices.hardware import MemoryConfig, slots_bytes
@@ -89,8 +99,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     faults: str = "none"
     mtbf_minutes: float | None = None
     fidelity: Literal["fingerprint", "tensor"] = "fingerprint"
-    catch_up: Literal["tap", "zeros"] = JOB.catch_up.mode
-    gradient_retention: Literal["device", "host", "none"] = JOB.gradient_retention
+    catch_up: CatchUpMode = JOB.catch_up.mode
+    gradient_retention: GradientRetention = JOB.gradient_retention
     min_replicas: int | None = None
     buckets: int = 1
     bucket_mib: int = 96
@@ -98,14 +108,14 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     slots: int = JOB.ftar.slots
     streams: int = JOB.streams
     samples_per_step: int = JOB.samples_per_step
-    batch: Literal["elastic", "constant"] = JOB.batch
+    batch: Batch = JOB.batch
     microbatch: int = JOB.microbatch
     recompute_every: int = JOB.recompute_every
     duplicate_every: int = JOB.duplicate_every
-    stragglers: Literal["ignore", "name", "ease", "replace"] = JOB.stragglers
+    stragglers: StragglerPolicy = JOB.stragglers
     checkpoint_every: int = JOB.checkpoint_every
-    divisor: Literal["contributors", "replicas"] = JOB.divisor
-    lr_scaling: Literal["none", "linear", "sqrt"] = JOB.lr_scaling
+    divisor: Divisor = JOB.divisor
+    lr_scaling: LrScaling = JOB.lr_scaling
     step_seconds: float = 20.0
     jitter: float = 0.0
     corpus: tuple[str, ...] = ()

@@ -9,12 +9,20 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping
 from itertools import product
-from typing import Any, Literal
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
 from .errors import ConfigError
 from .geometry import ALIGNMENT, Geometry, geometry
+
+# The choices of the settings that an emulation has too.
+CatchUpMode: TypeAlias = Literal["tap", "zeros"]
+Divisor: TypeAlias = Literal["contributors", "replicas"]
+LrScaling: TypeAlias = Literal["none", "linear", "sqrt"]
+GradientRetention: TypeAlias = Literal["device", "host", "none"]
+Batch: TypeAlias = Literal["elastic", "constant"]
+StragglerPolicy: TypeAlias = Literal["ignore", "name", "ease", "replace"]
 
 
 class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -58,7 +66,7 @@ class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fruitless:    catch-up rounds without any progress before unreachable holders are given up
     """
 
-    mode: Literal["tap", "zeros"] = "tap"
+    mode: CatchUpMode = "tap"
     window: int = 64
     donors: int = 3
     ranges: int = 8
@@ -174,9 +182,9 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     samples_per_step: int = 8
     max_stream_lag: int = 512
     scalars: int = 1
-    divisor: Literal["contributors", "replicas"] = "contributors"
-    lr_scaling: Literal["none", "linear", "sqrt"] = "sqrt"
-    gradient_retention: Literal["device", "host", "none"] = "device"
+    divisor: Divisor = "contributors"
+    lr_scaling: LrScaling = "sqrt"
+    gradient_retention: GradientRetention = "device"
     checkpoint_every: int = 0
     checkpoints_kept: int = 3
     checksum_every: int = 0
@@ -188,9 +196,9 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ftar: Ftar = Ftar()
     catch_up: CatchUp = CatchUp()
     timeouts: Timeouts = Timeouts()
-    batch: Literal["elastic", "constant"] = "elastic"
+    batch: Batch = "elastic"
     microbatch: int = 1
-    stragglers: Literal["ignore", "name", "ease", "replace"] = "ignore"
+    stragglers: StragglerPolicy = "ignore"
     slow_factor: float = 1.12
     slow_seconds: float = 0.5
     recompute_every: int = 0
