@@ -47,7 +47,8 @@ SHARD = b"FTSHARD"  # begins a raw state; the number of the format follows, as a
 SHARD_FORMAT = 1
 NUMBER = "format.json"
 # Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
-FORMAT = 2
+# 3 adds the optimizers' own numbers to the plain values.
+FORMAT = 3
 
 
 class BadCheckpoint(ValueError):

@@ -159,15 +159,9 @@ def test_features_that_need_weights_are_refused_for_a_byte_source(middle, loss, 
     assert torch.autograd.backward is backward
 
 
-class Hiding(torch.optim.SGD):
-    def step(self, closure=None):
-        self.moments = [param.grad.clone() for param in self.param_groups[0]["params"]]
-
-
 @pytest.mark.parametrize(
     ("optimizer", "settings", "reason"),
     [
-        (lambda model: Hiding(model.parameters()), {}, "Hiding.step changes self.moments"),
         (lambda model: two_optimizers(network()), {}, "not in the model"),
         (lambda model: None, {}, "the optimizer is a NoneType"),
         (two_optimizers, {"lr": 0.1}, "lr is 0.1: it must be a function"),

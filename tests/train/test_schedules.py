@@ -54,13 +54,13 @@ def test_an_installed_scheduler_state_continues_bit_for_bit(scheduled):
     one, other = make(scheduled=scheduled), make(scheduled=scheduled)
     sums = sums_of(one)
     for _ in range(2):
-        one.apply(sums, plan(), norm_of(sums))
+        one.apply(sums, plan(step=1), norm_of(sums))
     for view, source in zip(other.state(), one.state(), strict=True):
         view[:] = source
     other.installed()
     for _ in range(4):
         for trainee in (one, other):
-            trainee.apply(sums, plan(), norm_of(sums))
+            trainee.apply(sums, plan(step=1), norm_of(sums))
         assert state_of(one) == state_of(other)
 
 
@@ -69,7 +69,7 @@ def test_a_scheduler_restored_from_json_continues_bit_for_bit(scheduled):
     """As checkpoints were before plain values were packed."""
     one, other = make(scheduled=scheduled), make(scheduled=scheduled)
     sums = sums_of(one)
-    one.apply(sums, plan(), norm_of(sums))
+    one.apply(sums, plan(step=1), norm_of(sums))
     for view, source in zip(other.state(), one.state(), strict=True):
         view[:] = source
     groups = [options(group) for group in one.optimizer.param_groups]
@@ -78,7 +78,7 @@ def test_a_scheduler_restored_from_json_continues_bit_for_bit(scheduled):
     other.installed()
     for _ in range(4):
         for trainee in (one, other):
-            trainee.apply(sums, plan(), norm_of(sums))
+            trainee.apply(sums, plan(step=1), norm_of(sums))
     assert state_of(one) == state_of(other)
 
 
@@ -94,20 +94,11 @@ def test_plain_values_are_restored_with_their_types(value):
     assert repr(unpack(pack(value, "it"))) == repr(value)
 
 
-class Counting(torch.optim.SGD):
-    """Keeps a number of its own."""
-
-    def step(self, closure=None):
-        for param in self.param_groups[0]["params"]:
-            self.state[param]["steps"] = 1
-
-
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
         ({"scheduled": schedules.ReduceLROnPlateau}, "ReduceLROnPlateau cannot be used: .* 'metrics'"),
         ({"optimizer": torch.optim.LBFGS, "scheduled": None}, "LBFGS cannot be used: .* 'closure'"),
-        ({"optimizer": Counting}, "Counting keeps steps as int"),
         ({"scheduled": lambda of: schedules.StepLR(of, range(3))}, r"^StepLR.step_size is a range"),
     ],
 )

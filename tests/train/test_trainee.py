@@ -42,11 +42,11 @@ def sums_of(trainee, seed=0):
     ]
 
 
-def plan(divisor=4, lr_factor=1.0):
+def plan(divisor=4, lr_factor=1.0, step=0):
     return SimpleNamespace(
         divisor=divisor,
         lr_factor=lr_factor,
-        base=SimpleNamespace(step=0),
+        base=SimpleNamespace(step=step),
         contributors=[SimpleNamespace(replica=0)],
     )
 
@@ -171,9 +171,6 @@ def test_an_unsupported_model_or_optimizer_is_refused_with_the_reason():
     ]:
         with pytest.raises(ConfigError, match=reason):
             TorchTrainee(model, optimizer(model.parameters(), lr=0.1))
-    model = torch.nn.Linear(2, 2)
-    with pytest.raises(ConfigError, match=r"a dampening of 0.5"):
-        TorchTrainee(model, optimizer(model.parameters(), lr=0.1, momentum=0.9, dampening=0.5))
 
 
 def test_the_environment_of_torchrun_is_understood():
@@ -202,7 +199,7 @@ def test_a_state_comparison_names_a_differing_rate_or_scheduler():
     other.apply(sums_of(other), plan(), (float("nan"),))
     pairs = zip(one.compared(), other.compared(), strict=True)
     differ = [name for (name, a), (_, b) in pairs if checksums([np.asarray(a)]) != checksums([np.asarray(b)])]
-    assert differ == ["lr of parameter group 0", "ExponentialLR"]
+    assert differ == ["lr of parameter group 0", "ExponentialLR", "the optimizer's numbers"]
 
 
 def test_every_part_of_the_state_has_a_recognizable_name():

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_leaves
 
 from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
@@ -31,7 +32,7 @@ class Names:
     def __init__(self, trainee: TorchTrainee) -> None:
         self._optimizers = trainee.optimizers
         self._names = trainee.content.param_names
-        self._parts = [part._replace(tensor=part.tensor.detach()) for part in trainee.content.parts]
+        self._parts = [part._replace(tensor=_without_memory(part.tensor)) for part in trainee.content.parts]
         self.values_bytes = len(trainee.content.values)
         # Called now, not during a save: state_dict() makes FSDP free what a forward pass has gathered (!).
         every = {WRAPPERS.sub("", name): value for name, value in trainee.model.state_dict().items()}
@@ -55,11 +56,13 @@ class Names:
         found = nested(self.parts(state), position)
         numbers = unpack_values(state[-self.values_bytes :])[0]
         found["optimizer"][self._groups_key] = [
-            {**group, **given, "params": self._names_in(group)}
+            {**_storable(group), **given, "params": self._names_in(group)}
             for group, given in zip(self._optimizers.param_groups, numbers, strict=True)
         ]
         model = found["model"]
-        found["model"] = self._constant | model | {name: model[to] for name, to in self._aliases.items()}
+        found["model"] = (
+            self._constant | model | {name: model[to] for name, to in self._aliases.items() if to in model}
+        )
         return found
 
     def _names_in(self, group: dict[str, Any]) -> list[str]:
@@ -81,6 +84,22 @@ def nested(parts: Iterable[Part], position: int) -> dict[str, Any]:
     return found
 
 
+def _without_memory(tensor: Tensor) -> Tensor:
+    """Return a tensor with only the type, strides and sharding of ``tensor``, which may be replaced later."""
+    shard = local(tensor)
+    meta = torch.empty_strided(shard.shape, shard.stride(), dtype=shard.dtype, device="meta")
+    return DTensor(meta, tensor._spec, requires_grad=False) if isinstance(tensor, DTensor) else meta
+
+
+def _storable(group: dict[str, Any]) -> dict[str, Any]:
+    """Return ``group`` without functions, and without tensors, which are stored with the state."""
+    return {
+        key: value
+        for key, value in group.items()
+        if not any(callable(leaf) or isinstance(leaf, Tensor) for leaf in tree_leaves(value))
+    }
+
+
 def _groups_key(params: list[str]) -> str:
     """Return the key under which this rank stores its parameter groups.
 
@@ -95,7 +114,9 @@ def _shaped(block: Bytes, like: Tensor, shard: Tensor) -> Tensor:
     """View the bytes ``block`` as a tensor with the type, shape and sharding of ``like``, whose local part is
     ``shard``."""
     tensor = torch.from_numpy(block).view(shard.dtype) if len(block) else torch.empty(0, dtype=shard.dtype)
-    tensor = tensor.view(shard.shape)
+    tensor = (
+        tensor.view(shard.shape) if shard.is_contiguous() else tensor.as_strided(shard.shape, shard.stride())
+    )
     if not isinstance(like, DTensor):
         return tensor
     mesh = host_mesh(like.device_mesh)

@@ -27,6 +27,7 @@ from ftruntime.train.model.bucket_groups import WRAPPERS, Group, device_of, loca
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
+from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight
 
@@ -247,4 +248,5 @@ def _broadcast_copies(model: nn.Module, layout: ReplicaLayout) -> None:
             placements = enumerate(param.placements)
             groups += [mesh.get_group(i) for i, p in placements if p.is_replicate() and mesh.size(i) > 1]
         for group in groups:
-            dist.broadcast(local(param), group=group, group_src=0)
+            for _, tensor in parameter_tensors(param):
+                dist.broadcast(bytes_of(tensor), group=group, group_src=0)

@@ -21,6 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS
+from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import Body
@@ -160,6 +161,9 @@ class Guards:
                     raise self._changed_gradient(param)
         self._norms = None
         self._grads.clear()
+        for tensor, name in self._trainee.outside.items():
+            if tensor.grad is not None:
+                raise not_in_the_model(name)
 
     def _changed_gradient(self, param: Any) -> ConfigError:
         return ConfigError(

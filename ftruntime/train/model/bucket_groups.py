@@ -13,12 +13,14 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
 
 from .fsdp import FsdpGroup, fsdp_groups
+from .tensor_memory import is_dense
+from .tensor_memory import local as local
 
 PLAIN_BYTES = 25 << 20
 TYPES = (torch.float32, torch.bfloat16)
@@ -61,15 +63,10 @@ def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:
     return nn.ModuleDict({f"_model_part_{index}": part for index, part in enumerate(model)})
 
 
-def local(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of ``tensor``, detached and sharing its memory."""
-    return (tensor._local_tensor if isinstance(tensor, DTensor) else tensor).detach()
-
-
 def device_of(model: nn.Module) -> torch.device:
     """Return the device of the model's parameters, or the CPU if it has none."""
     first = next(iter(model.parameters()), None)
-    return torch.device("cpu") if first is None else local(first).device
+    return torch.device("cpu") if first is None else first.device
 
 
 def groups_of(model: nn.Module) -> list[Group]:
@@ -123,17 +120,17 @@ def _check(model: nn.Module) -> None:
     """Raise ConfigError for a parameter whose device, type or memory layout is not supported."""
     device = device_of(model)
     for name, param in model.named_parameters():
+        if nn.parameter.is_lazy(param):
+            raise ConfigError(f"parameter {name} is lazy: run one forward pass before the Trainer is made")
         shard = local(param)
         if shard.device.type == "meta":
             raise ConfigError(f"parameter {name} is on meta, where it has no value: give it one")
         if shard.device != device:
             raise ConfigError(f"parameter {name} is on {shard.device}, not on {device}: put all on one")
-        if shard.dtype not in TYPES:
+        if param.requires_grad and shard.dtype not in TYPES:
             raise ConfigError(
                 f"parameter {name} is {shard.dtype}: replicas sum gradients in float32, which fits "
                 "float32 and bfloat16 parameters; FSDP's mixed precision policy may compute in another type"
             )
-        if not shard.is_contiguous():
-            raise ConfigError(
-                f"parameter {name} is not contiguous, as with channels_last: call .contiguous() on it"
-            )
+        if not is_dense(shard):
+            raise ConfigError(f"parameter {name} is a view with gaps in memory: call .contiguous() on it")

@@ -115,11 +115,7 @@ def state_like(value: Any, param: Tensor) -> Any:
 
 def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
     """Return, for each part of the training state, the parameter that it is or belongs to, or None."""
-    found: dict[int, Tensor] = {id(param): param for param in trainee.content.param_names}
-    found |= {
-        id(value): param for param, state in trainee.optimizers.state.items() for value in state.values()
-    }
-    return [found.get(id(part.tensor)) for part in trainee.content.parts]
+    return trainee.content.owners
 
 
 def parameters_of_views(trainee: TorchTrainee) -> list[Tensor | None]:

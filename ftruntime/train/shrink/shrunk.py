@@ -84,7 +84,8 @@ class ShrunkProcess(RankProcess):
         self._script.buffers.stand_for(whole.ranks, dict.fromkeys(rules, whole_tp / tp))
 
     def _sharded_tensors(self) -> list[Tensor]:
-        values = (value for state in self._script.optimizers.state.values() for value in state.values())
+        states = (state for table in self._script.optimizers.states for state in table.values())
+        values = (value for state in states for value in state.values())
         return [*self._masters.originals, *self._masters.slots, *(v for v in values if isinstance(v, Tensor))]
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:

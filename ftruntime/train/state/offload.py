@@ -1,14 +1,14 @@
-"""Optimizer state that lies apart from the parameters, and is there when a step needs it (docs/driver.md).
+"""Keeps an optimizer's state in host memory, and brings it to the device for each step (docs/driver.md).
 
-Between steps the optimizer's tensors are at *home*, in memory of the host, where donors and checkpoints read
-them. A step updates the parameters of one bucket after the other. Meanwhile a lane brings the state of the
-next one and takes that of the last one home: the device holds the state of three at most.
+Between steps each tensor is in its *home* on the host, where donors and checkpoints read it. A step updates
+one bucket after the other. Meanwhile a copy queue brings the state of the next bucket and takes that of the
+last one home, so the device holds the state of three buckets at most.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -18,63 +18,74 @@ from ftruntime.train.model.copy_lanes import Copied, CopyQueue, Pairs
 
 from .overlapped_step import give
 
-State = list[tuple[nn.Parameter, str, Tensor]]  # whose, under which key, and the tensor
+State = list[tuple[Tensor, str, Tensor]]  # a parameter, a key of its state, and the tensor
 
 
 class Offload:
-    """Steps ``optimizer`` bucket by bucket; ``buckets`` has the parameters of each.
+    """Steps ``optimizer`` bucket by bucket, with the same bits as one step of all parameters.
 
-    The optimizer must treat each parameter by itself, as those of torch.optim but LBFGS do, and must have its
-    state already. The bits are those of one step of all.
+    The optimizer must treat each parameter independently, as all of torch's do except LBFGS.
+
+    buckets:  the parameters of each bucket
+    homes:    host memory for each tensor that the optimizer has or will make; by default for those that it
+              has
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, buckets: Sequence[Sequence[nn.Parameter]], lane: CopyQueue
+        self,
+        optimizer: torch.optim.Optimizer,
+        buckets: Sequence[Sequence[nn.Parameter]],
+        queue: CopyQueue,
+        homes: Mapping[Tensor, Mapping[str, Tensor]] | None = None,
     ) -> None:
         self._optimizer = optimizer
         self._buckets = buckets
-        self._lane = lane
-        self._home = [
-            [(param, key, lane.home(value)) for param, key, value in self._state_of(params)]
-            for params in buckets
-        ]
-        for home in self._home:
-            self._use(home)
-        self._here: dict[int, tuple[State, Copied]] = {}  # what is on the device, or comes
-        self._leaving: deque[tuple[State, Copied]] = deque()  # what is on the device, and goes home
+        self._queue = queue
+        if homes is None:
+            homes = {
+                param: {
+                    k: queue.home(v)
+                    for k, v in state.items()
+                    if torch.is_tensor(v) and v.device == param.device
+                }
+                for param, state in optimizer.state.items()
+            }
+        self._homes = homes
+        for bucket in range(len(buckets)):
+            self._use(self._at_home(bucket))
+        self._here: dict[int, tuple[State, Copied]] = {}  # state that is on the device, or on its way there
+        self._leaving: deque[tuple[State, Copied]] = deque()  # state that is on its way home
 
-    def _state_of(self, params: Sequence[nn.Parameter]) -> State:
-        """What lies beside the parameters: optimizers keep some numbers of their own on the host."""
-        states = ((param, self._optimizer.state.get(param, {})) for param in params)
+    def _at_home(self, bucket: int) -> State:
+        """Return the homes of the tensors that the optimizer has by now for the parameters of ``bucket``."""
         return [
-            (param, key, value)
-            for param, state in states
-            for key, value in state.items()
-            if torch.is_tensor(value) and value.device == param.device
+            (param, key, home)
+            for param in self._buckets[bucket]
+            for key, home in self._homes.get(param, {}).items()
+            if torch.is_tensor(self._optimizer.state.get(param, {}).get(key))
         ]
 
     def prefetch(self, bucket: int = 0) -> None:
-        """Begin to bring the state of ``bucket``: of the first one while its gradients are still reduced."""
+        """Start copying the state of ``bucket`` to the device."""
         if bucket < len(self._buckets) and bucket not in self._here:
-            home = self._home[bucket]
+            home = self._at_home(bucket)
             here = [(p, key, torch.empty_like(value, device=p.device)) for p, key, value in home]
-            self._here[bucket] = here, self._lane.copy(_pairs(here, home))
+            self._here[bucket] = here, self._queue.copy(_pairs(here, home))
 
     def settle(self) -> None:
-        """Return when all state is at home: the host may read it, or replace it."""
+        """Wait until all state is at home, where the host may read or replace it."""
         for _, gone in tuple(self._leaving):
             gone.wait()
         self._leaving.clear()
 
     def forget(self) -> None:
-        """The state at home was replaced: what was brought is of no use."""
+        """Drop what was prefetched, because the state at home was replaced."""
         for _, arrived in self._here.values():
             arrived.before_next()
         self._here.clear()
 
     def step(self) -> None:
-        """One step of the optimizer on the gradients that the parameters have. No thread waits for a GPU;
-        ``settle`` does."""
+        """Take one step on the parameters' present gradients. Only ``settle`` waits for the device."""
         grads = [[param.grad for param in params] for params in self._buckets]
         for params in self._buckets:
             give(params, [None] * len(params))
@@ -91,13 +102,14 @@ class Offload:
         give(self._buckets[bucket], grads)
         self._use(here)
         self._optimizer.step()
-        new = self._state_of(self._buckets[bucket])
-        self._use(self._home[bucket])
+        home = self._at_home(bucket)
+        new = [(param, key, self._optimizer.state[param][key]) for param, key, _ in home]
+        self._use(home)
         give(self._buckets[bucket], [None] * len(grads))
-        self._leaving.append((new, self._lane.copy(_pairs(self._home[bucket], new))))
+        self._leaving.append((new, self._queue.copy(_pairs(home, new))))
 
     def _free_but_one(self) -> None:
-        """Memory that the lane still reads may be let go of when whatever gets it next comes after that."""
+        """Release the device memory of all but the last bucket, after making later work wait for its copy."""
         while len(self._leaving) > 1:
             self._leaving[0][1].before_next()
             self._leaving.popleft()

@@ -3,13 +3,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 
-from ftruntime.train.model.bucket_groups import local
+from .optimizers import is_torch_optimizer
 
 
 def by_parameter(optimizer: torch.optim.Optimizer) -> bool:
@@ -19,29 +18,13 @@ def by_parameter(optimizer: torch.optim.Optimizer) -> bool:
     Step hooks rule that out: they would run once for each bucket, and only at ranks that are copying (!).
     """
     hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return type(optimizer).__module__.startswith("torch.optim.") and not hooks
+    return is_torch_optimizer(optimizer) and not hooks
 
 
 def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None:
     """Set the gradient of each of ``params``. An optimizer skips parameters whose gradient is None."""
     for param, grad in zip(params, grads, strict=True):
         param.grad = grad
-
-
-def views_of(
-    tensors: Sequence[Tensor],
-    buckets: Sequence[Sequence[nn.Parameter]],
-    states: Mapping[Tensor, dict[str, Any]],
-) -> list[list[int]]:
-    """Where in ``tensors`` each bucket's parameters are, and the optimizer's tensors of them."""
-    places = {id(tensor): place for place, tensor in enumerate(tensors)}
-
-    def of(param: nn.Parameter) -> list[Tensor]:
-        state = states.get(param, {}).values()
-        return [it for it in (param, *state) if isinstance(it, Tensor)]
-
-    found = ([tensor for param in params for tensor in of(param)] for params in buckets)
-    return [[places[id(tensor)] for tensor in bucket if local(tensor).numel()] for bucket in found]
 
 
 class OverlappedStep:

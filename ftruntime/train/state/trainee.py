@@ -1,9 +1,9 @@
-"""A torch model and its optimizers as the driver sees them: bytes of a state, and an update of it."""
+"""Presents a torch model and its optimizers to the driver: the bytes of their state, and its update."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,8 +21,8 @@ from ftruntime.train.update import Update, UpdateHooks
 
 from .objects import Stateful
 from .offload import Offload
-from .optimizers import Optimizers, check_step, listed
-from .overlapped_step import OverlappedStep, by_parameter, views_of
+from .optimizers import Optimizers, check_step, listed, not_in_the_model, set_options
+from .overlapped_step import OverlappedStep, by_parameter
 from .seeds import seed_all
 from .totals import Totals, TotalsFormat
 from .training_state import State
@@ -31,14 +31,15 @@ ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
 
 
 class TorchTrainee:
-    """``model`` under ``optimizer``; ``scheduler`` steps after each update. See ``Trainer`` for the rest.
+    """Updates ``model`` with ``optimizer`` from summed gradients. ``Trainer`` documents the arguments.
 
-    buffers:         None: they are no part of the state, and the sums have no bucket of totals
-    params:          that are trained, in the order of the buckets
+    It knows nothing of the loop that computes the gradients. Raises ConfigError for what cannot be trained.
+
+    totals:          the format of the buckets that follow the gradients; without it buffers are no state
+    params:          the trained parameters, in the order of the buckets
     address:         replica and position of this rank
-    fixed_replicas:  the weight is scaled as if so many replicas had contributed; 0: it is not
-    square_norm:     this rank's share of the square norm of sums; by default that of all their bytes
-    Raises ConfigError for what cannot be trained, with the reason.
+    fixed_replicas:  if not 0, the weight is scaled as if this many replicas had contributed
+    square_norm:     returns this rank's share of the squared norm of the sums
     """
 
     dtype = "float32"
@@ -70,13 +71,12 @@ class TorchTrainee:
         self.place = place_of(self.device)
         self._buckets = [[piece.param for piece in group.pieces] for group in self.groups]
         self.params = [param for bucket in self._buckets for param in bucket]
-        _check_parameters(model, self.optimizers)
-        self.optimizers.make_state(self.params)
-        if buffers is not None:
-            buffers.restore()  # a hook of the optimizer may have changed them
-        self._offload = self._offloaded() if offload else None
+        self.outside = self.optimizers.outside(model, has_hook=self._hooks.before is not None)
         objects = _named([*others, *self.schedulers], state or {})
-        self.content = State(model, self.optimizers, self.params, buffers, objects, values_bytes)
+        self.content = State(
+            model, self.optimizers, self.params, self.outside, buffers, objects, values_bytes
+        )
+        self._offload = self._offloaded() if offload else None
         self._order_views()
         self.address = (0, 0)
         self.fixed_replicas = 0
@@ -88,14 +88,24 @@ class TorchTrainee:
     def _offloaded(self) -> Offload:
         if self.optimizers.single is None:
             raise ConfigError("offload=True needs a single optimizer: use parameter groups, or no offload")
-        return Offload(self.optimizers.single, self._buckets, copy_queue_of(self.device))
+        queue = copy_queue_of(self.device)
+        return Offload(
+            self.optimizers.single, self._buckets, queue, self.content.optimizer.move_to_host(queue.home)
+        )
 
     def _order_views(self) -> None:
-        parts = [part for part in self.content.parts if local(part.tensor).numel()]
-        self._views = views_of([part.tensor for part in parts], self._buckets, self.optimizers.state)
+        """Find the views of the state that each bucket's step changes, and the other changeable ones."""
+        pairs = zip(self.content.parts, self.content.owners, strict=True)
+        parts = [(part, owner) for part, owner in pairs if local(part.tensor).numel()]
+        of_owner: dict[Tensor | None, list[int]] = {}
+        for view, (_, owner) in enumerate(parts):
+            of_owner.setdefault(owner, []).append(view)
+        self._views = [
+            [view for param in params for view in of_owner.get(param, ())] for params in self._buckets
+        ]
         stepped = {view for views in self._views for view in views}
-        rest = (i for i, part in enumerate(parts) if part.tensor not in self.content.param_names)
-        self._other_views = [i for i in rest if i not in stepped]
+        rest = (view for view, (part, _) in enumerate(parts) if part.tensor not in self.content.param_names)
+        self._other_views = [view for view in rest if view not in stepped]
         self._values_view = len(parts)
 
     # -- the state -----------------------------------------------------------------------------
@@ -115,13 +125,13 @@ class TorchTrainee:
         return self.content.names()
 
     def compared(self) -> list[tuple[str, Any]]:
-        """The parts that replicas compare, with their names."""
+        """Return the parts of the state that replicas compare, with their names."""
         values = [(name, memoryview(bytearray(v))) for name, v in self.content.value_parts().items()]
         return [*zip(self.names()[:-1], self.state()[:-1], strict=True), *values]
 
     @record_function("fthsdp.install")
     def installed(self) -> None:
-        """Buffers, schedulers, learning rates and the like follow the bytes that were installed."""
+        """Load the installed bytes into optimizers, buffers, schedulers and the script's objects."""
         if self._offload is not None:
             self._offload.forget()
         self.content.installed()
@@ -130,18 +140,19 @@ class TorchTrainee:
 
     @record_function("fthsdp.apply")
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """One update from the sums. A norm that is not finite skips the optimizer, at every rank alike."""
-        self._update(sums, plan, scalars, (self._offload or self.optimizers).step, lambda view: None)
+        """Apply one update from ``sums``. If the norm is not finite, every rank skips the optimizer."""
+        self._update(sums, plan, scalars, (self._offload or self.optimizers).step, _nothing_is_copied)
 
     def turns(self) -> list[int]:
-        """The plain values are small and are copied first, although they are changed last."""
+        """Return the order in which to copy the views. The plain values change last, but are small and go
+        first."""
         return [self._values_view, *self._other_views, *(view for views in self._views for view in views)]
 
     @record_function("fthsdp.apply")
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        """As ``apply``, bucket by bucket, where the optimizer allows it."""
+        """Do what ``apply`` does, bucket by bucket if the optimizer allows that."""
         step = (self._offload or self.optimizers).step
         single = self.optimizers.single
         first = self.turns()
@@ -161,6 +172,8 @@ class TorchTrainee:
         free: Callable[[int], None],
     ) -> None:
         self.updating = True
+        if self.content.optimizer.begin_update(plan.base.step) and self._offload is not None:
+            self._offload.forget()
         totals = Totals(math.nan, plan.divisor, plan.divisor, 0)
         changes = None
         divisor = totals.weight
@@ -185,10 +198,12 @@ class TorchTrainee:
             self._hooks.before(update)
             update = self._describe(plan, totals, update.grad_norm)  # it may have set the rate
         if not update.skipped:
+            self._check_outside()
+            self.content.optimizer.release_placeholders(being_copied=free is not _nothing_is_copied)
             self._step(step, plan.lr_factor)
         for scheduler in self.schedulers:
             scheduler.step()
-        for param in self.params:
+        for param in (*self.params, *self.outside):
             param.grad = None
         self.last_update = update
         if self._hooks.after is not None:
@@ -198,8 +213,15 @@ class TorchTrainee:
         self.content.commit()
         self.updating = False
 
+    def _check_outside(self) -> None:
+        """Refuse an optimizer whose tensors are all outside the model and were given no gradients."""
+        if self.optimizers.all == self.optimizers.given:
+            unused = [name for tensor, name in self.outside.items() if tensor.grad is None]
+            if len(unused) == len(self.outside) and any(tensor.requires_grad for tensor in self.outside):
+                raise not_in_the_model(unused[0])
+
     def _shares(self, plan: Plan) -> float:
-        """The samples of ``plan`` in batches of a whole replica. A shrunk one trains a fraction."""
+        """Return the samples of ``plan``, counted in batches of a whole replica."""
         return sum(map(sample_count, plan.ranges)) / self.samples_per_step
 
     def _describe(self, plan: Plan, totals: Totals, norm: float) -> Update:
@@ -207,7 +229,7 @@ class TorchTrainee:
             step=plan.base.step + 1,
             loss=totals.loss / totals.weight if totals.weight else math.nan,
             grad_norm=norm,
-            lr=float(self.optimizers.param_groups[0]["lr"]) * plan.lr_factor,
+            lr=next(self._rates(), math.nan) * plan.lr_factor,
             weight=totals.weight,
             samples=round(totals.samples),
             damaged=round(totals.damaged),
@@ -216,8 +238,14 @@ class TorchTrainee:
             is_main=self.address == (plan.contributors[0].replica, 0),
         )
 
+    def _rates(self) -> Iterator[float]:
+        return (
+            math.nan if group["lr"] is None else float(group["lr"]) for group in self.optimizers.param_groups
+        )
+
     def gradients_are_there(self) -> None:
-        """An update is likely to follow: fetch the optimizer's state while the gradients are summed."""
+        """Start fetching offloaded state while the gradients are summed, since an update is likely to
+        follow."""
         if self._offload is not None:
             self._offload.prefetch()
 
@@ -225,7 +253,8 @@ class TorchTrainee:
         return min(1.0, self._max_norm / (norm + 1e-6)) if self._max_norm else 1.0
 
     def _set_gradients(self, sums: Sequence[Any], divisor: float, clip: float) -> None:
-        """Divided and then clipped, as torch does it, so that the bits are those of torch's own HSDP."""
+        """Give each parameter its sum, divided and then clipped. That order gives the bits of torch's own
+        HSDP."""
         for group, block in zip(self.groups, sums[: len(self.groups)], strict=True):
             flat = self.place.tensor(block).view(torch.float32)
             for param, start, numel in group.pieces:
@@ -237,19 +266,25 @@ class TorchTrainee:
                     grad.mul_(clip)
 
     def _step(self, step: Callable[[], None], lr_factor: float) -> None:
-        rates = [(group, group["lr"]) for group in self.optimizers.param_groups]
+        """Run ``step`` with the rates multiplied by ``lr_factor``."""
+        pairs = zip(self.optimizers.param_groups, self._rates(), strict=True) if lr_factor != 1 else ()
+        rates = [(group, rate) for group, rate in pairs if not math.isnan(rate)]
         for group, rate in rates:
-            group["lr"] = rate * lr_factor
+            set_options(group, {"lr": rate * lr_factor})
         step()
         for group, rate in rates:
-            group["lr"] = rate
+            set_options(group, {"lr": rate})
 
     def warm_up(self) -> None:
-        """Nothing is left to do: the optimizer and the body have both run before this process joined."""
+        """Do nothing, because the optimizer and the body have both run before this process joined."""
+
+
+def _nothing_is_copied(view: int) -> None:
+    """Stand for ``free`` in an update that no copy of the state accompanies."""
 
 
 def _same_layout(grad: torch.Tensor, param: torch.Tensor) -> bool:
-    """Tensor parallelism may leave a gradient replicated, or partial: the optimizer would sum that again."""
+    """Return whether ``grad`` can be reused. Tensor parallelism may leave it partial, and so summed again."""
     return not grad.is_sparse and getattr(grad, "placements", None) == getattr(param, "placements", None)
 
 
@@ -265,20 +300,9 @@ def _schedulers(given: Any, hooks: UpdateHooks) -> list[Any]:
 
 
 def _named(unnamed: Sequence[Any], named: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """Objects without a name get that of their class."""
+    """Return all objects with their names. An object without one gets the name of its class."""
     found: dict[str, Any] = {}
     for index, one in enumerate(unnamed):
         name = type(one).__name__
         found[f"{name}_{index}" if name in found or name in named else name] = one
     return [*found.items(), *sorted(named.items())]
-
-
-def _check_parameters(model: nn.Module, optimizers: Optimizers) -> None:
-    known = set(model.parameters())
-    for index, group in enumerate(optimizers.param_groups):
-        for param in group["params"]:
-            if param.requires_grad and param not in known:
-                raise ConfigError(
-                    f"parameter group {index} has a tensor of shape {list(param.shape)} that is not in the "
-                    "model: make the optimizer after fully_shard, and put all that it trains into one module"
-                )

@@ -1,12 +1,13 @@
-"""Everything that training changes at one rank, as bytes of a fixed size and order (design 3.1).
+"""Presents everything that training changes at one rank as bytes of a fixed size and order (design 3.1).
 
-In order: parameters, tensors of the optimizers, buffers, tensors of the script's objects, and one block of
-plain values. That block has the numbers of the parameter groups, and the rest of each object's state_dict.
+The order is: parameters, tensors of the optimizers, buffers, tensors of the script's objects, and one block
+of plain values. That block has the numbers of the parameter groups, the rest of each object's state_dict, and
+after the first update the optimizers' own numbers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -16,25 +17,29 @@ from torch import Tensor, nn
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
+from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 
 from .buffers import Buffers
 from .json_values import from_json, is_json
 from .objects import StateObject
-from .optimizers import Optimizers, options, set_options
+from .optimizer_state import VALUES_NAME, OptimizerState
+from .optimizers import Optimizers, options
 from .plain_values import pack, unpack
-from .state_tensor import Part
+from .state_tensor import PER_RANK, Part
 
 VALUES: Final = "numbers of optimizer and schedulers"
 VALUES_BYTES: Final = 64 << 10
 
 
 class State:
-    """Only ``commit`` and ``installed`` change it, so other threads may read it during a step's body.
+    """Holds the state of one rank. Raises ConfigError.
 
-    trained:       parameters, in the order of the buckets
-    objects:       names, with what ``StateObject`` takes
-    values_bytes:  room for plain values; 0: 64 KiB, or four times what they need at the start if that is more
-    Raises ConfigError.
+    Only ``commit`` and ``installed`` change it, so other threads may read it during a step's body.
+
+    trained:       the parameters that get gradients, in the order of the buckets
+    outside:       names of the tensors outside the model that the optimizers update
+    objects:       schedulers and the script's own objects, with their names
+    values_bytes:  room for plain values; by default 64 KiB, or four times their first size if that is more
     """
 
     def __init__(
@@ -42,20 +47,22 @@ class State:
         model: nn.Module,
         optimizers: Optimizers,
         trained: Sequence[nn.Parameter],
+        outside: Mapping[Tensor, str],
         buffers: Buffers | None,
         objects: Sequence[tuple[str, Any]],
         values_bytes: int = 0,
     ) -> None:
         self._optimizers = optimizers
-        self._trained = trained
         self._buffers = buffers
         self.param_names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
-        self._params = [Part(name, ("model", name), param) for param, name in self.param_names.items()]
+        self._params = [part for param, name in self.param_names.items() for part in _parts_of(name, param)]
+        self.optimizer = OptimizerState(optimizers, self.param_names, trained, outside)
+        if buffers is not None:
+            buffers.restore()  # a hook of the optimizer may have changed them in a trial step
         self._buffer_parts = [] if buffers is None else buffers.parts()
-        self._addresses = {local(param).data_ptr() for param in self.param_names}
-        self._moments = self._optimizer_parts()
+        self._addresses = {local(part.tensor).data_ptr() for part in self._params}
         self.objects = [StateObject(name, target) for name, target in objects]
-        needed = len(self._packed())
+        needed = len(self._packed()) + self.optimizer.expected_bytes
         room = values_bytes or (VALUES_BYTES if needed <= VALUES_BYTES else 4 << needed.bit_length())
         self.values = np.zeros(room, np.uint8)
         self._used = 0
@@ -64,47 +71,52 @@ class State:
     @property
     def parts(self) -> list[Part]:
         own = [part for one in self.objects for part in one.parts]
-        return [*self._params, *self._moments, *self._buffer_parts, *own]
+        return [*self._params, *self.optimizer.parts, *self._buffer_parts, *own]
 
-    def _optimizer_parts(self) -> list[Part]:
-        states = self._optimizers.state
-        named = ((self.param_names[param], states.get(param, {})) for param in self._trained)
-        return [
-            Part(f"{key} of {name}", ("optimizer", "state", name, key), state[key])
-            for name, state in named
-            for key in sorted(state)
-            if isinstance(state[key], Tensor)
-        ]
+    @property
+    def owners(self) -> list[Tensor | None]:
+        """For each of ``parts``, the parameter that it is or whose optimizer state it is, or None."""
+        params = [part.tensor if part.tensor in self.param_names else None for part in self._params]
+        found = [*params, *self.optimizer.owners]
+        return found + [None] * (len(self.parts) - len(found))
 
     def views(self) -> list[Any]:
-        """The bytes of each part that has any, and of the plain values. On the host they are memoryviews."""
-        shards = (local(part.tensor) for part in self.parts)
-        flat = [shard.view(-1).view(torch.uint8) for shard in shards if shard.numel()]
+        """Return the bytes of each part that has any, and of the plain values; on the host as memoryviews."""
+        flat = [bytes_of(part.tensor) for part in self.parts if local(part.tensor).numel()]
         return [
             *(part.numpy().data if part.device.type == "cpu" else part for part in flat),
             self.values.data,
         ]
 
     def names(self) -> list[str]:
-        """Of ``views``."""
+        """Return a name for each of ``views``."""
         return [part.name for part in self.parts if local(part.tensor).numel()] + [VALUES]
 
     def value_parts(self) -> dict[str, bytes]:
-        """The plain values in small parts, so that a comparison can name the one that differs."""
+        """Return the plain values in small parts, so that a comparison can name the one that differs."""
         found = {
             f"{key} of parameter group {index}": pack(value, key)
             for index, group in enumerate(self._numbers)
             for key, value in group.items()
         }
-        return found | {one.name: one.values for one in self.objects}
+        return (
+            found
+            | {one.name: one.values for one in self.objects}
+            | {VALUES_NAME: self.optimizer.values or b"\0"}
+        )
 
     def _packed(self) -> bytes:
         self._numbers = [options(group) for group in self._optimizers.param_groups]
-        content = pack([pack(self._numbers, "param_groups"), *(one.values for one in self.objects)], VALUES)
+        parts = [
+            pack(self._numbers, "param_groups"),
+            *(one.values for one in self.objects),
+            self.optimizer.values,
+        ]
+        content = pack(list(filter(None, parts)), VALUES)
         return len(content).to_bytes(4, "little") + content
 
     def commit(self) -> None:
-        """After an update: what the script's objects hold now is the state."""
+        """Take what the optimizers, buffers and objects hold now as the state. Call it after each update."""
         self._follow()
         packed = self._packed()
         if len(packed) > len(self.values):
@@ -117,18 +129,8 @@ class State:
         self._used = len(packed)
 
     def _follow(self) -> None:
-        """Optimizers and objects may replace a tensor instead of changing it."""
-        moments = self._optimizer_parts()
-        if _identities(moments) != _identities(self._moments):
-            then, now = (
-                {(p.name, p.tensor.shape, p.tensor.dtype) for p in x} for x in (self._moments, moments)
-            )
-            if then != now:
-                raise ConfigError(
-                    f"the optimizer's {min(name for name, *_ in then ^ now)} is not as its first step made "
-                    "it: have that step make all state, with its final shape and type"
-                )
-            self._moments = moments
+        """Look all tensors up again, since optimizers and objects may replace one instead of changing it."""
+        self.optimizer.commit()
         if self._buffers is not None:
             self._buffers.commit()
         seen = set(self._addresses)
@@ -137,8 +139,9 @@ class State:
         self._versions = [part.tensor._version for part in self._params]
 
     def installed(self) -> None:
-        """The bytes were replaced: give them to the script's objects."""
-        numbers, *states = unpack_values(self.values)
+        """Load the bytes of ``views``, which were overwritten, into optimizers, buffers and objects."""
+        numbers, *states = _unpacked(self.values)
+        of_optimizer = states.pop() if states and _is_of_optimizer(states[-1]) else None
         groups = self._optimizers.param_groups
         if (len(numbers), len(states)) != (len(groups), len(self.objects)):
             raise ConfigError(
@@ -148,8 +151,7 @@ class State:
             )
         for one, values in zip(self.objects, states, strict=True):
             one.load(values)
-        for group, given in zip(groups, numbers, strict=True):
-            set_options(group, given)
+        self.optimizer.load(of_optimizer, numbers)
         if self._buffers is not None:
             self._buffers.restore()
         self._follow()
@@ -157,7 +159,7 @@ class State:
         self._used = used_bytes(self.values)
 
     def changed(self) -> tuple[str, str] | None:
-        """What the script has changed outside an update, and what it should do instead."""
+        """Return what the script has changed outside an update and what it should do instead, or None."""
         groups = self._optimizers.param_groups
         if len(groups) != len(self._numbers):
             return "the number of parameter groups", "add all groups before the Trainer is made"
@@ -171,7 +173,7 @@ class State:
         for part, version in zip(self._params, self._versions, strict=True):
             if part.tensor._version != version:
                 return f"parameter {part.name}", remedy
-        if _identities(self._optimizer_parts()) != _identities(self._moments):
+        if self.optimizer.changed():
             return "the optimizer's state", remedy
         for one in self.objects:
             if name := one.changed():
@@ -180,16 +182,28 @@ class State:
         return None
 
 
-def _identities(parts: Sequence[Part]) -> list[int]:
-    return [id(part.tensor) for part in parts]
+def _parts_of(name: str, param: Tensor) -> list[Part]:
+    """Return the parts of a parameter. A quantised one has several, and each rank stores its own."""
+    return [
+        Part(name + suffix, (PER_RANK, "model", name + suffix) if suffix else ("model", name), tensor)
+        for suffix, tensor in parameter_tensors(param)
+    ]
 
 
 def used_bytes(values: Bytes) -> int:
-    """Of a block of plain values."""
+    """Return how many bytes of a block of plain values are in use."""
     return 4 + int.from_bytes(values[:4].tobytes(), "little")
 
 
 def unpack_values(values: Bytes) -> list[Any]:
-    """The numbers of all parameter groups, followed by the plain values of each object."""
+    """Return the numbers of all parameter groups, followed by the plain values of each object."""
+    return [entry for entry in _unpacked(values) if not _is_of_optimizer(entry)]
+
+
+def _is_of_optimizer(entry: Any) -> bool:
+    return type(entry) is dict and VALUES_NAME in entry
+
+
+def _unpacked(values: Bytes) -> list[Any]:
     content = values[4 : used_bytes(values)].tobytes()
     return from_json(content) if is_json(content) else [unpack(part) for part in unpack(content)]

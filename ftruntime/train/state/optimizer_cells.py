@@ -1,0 +1,130 @@
+"""Lists everything in which optimizers can keep state, as *cells* that can be read and replaced.
+
+A cell is one entry of an optimizer's ``state``, one entry of a parameter group, or one attribute. The numbers
+of a parameter group are no cells, because schedules set them and ``State`` stores them by name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from torch import Tensor
+
+from ftruntime.protocol.errors import ConfigError
+
+from .optimizers import Optimizers, is_torch_optimizer, options
+from .outlines import NoOutline, Outline, Outliner
+
+# Attributes that are covered otherwise, or that torch keeps for its hooks and warnings.
+NOT_CELLS: Final = ("state", "param_groups", "_opt_called", "_warned_capturable_if_run_uncaptured")
+
+
+class Cell(NamedTuple):
+    """Locates a cell in the same way in every process.
+
+    table:      the number of the dict that contains it
+    parameter:  the number of the parameter that is its key; -1 if ``key`` is
+    """
+
+    table: int
+    parameter: int
+    key: Any = None
+
+
+class Cells:
+    """Reads and writes the cells of ``optimizers``, as outlines.
+
+    names:   of all parameters, including tensors outside the model
+    frozen:  the parameters that are never updated, whose state is left alone
+    """
+
+    def __init__(
+        self, optimizers: Optimizers, names: Mapping[Tensor, str], frozen: Collection[Tensor]
+    ) -> None:
+        self._optimizers = optimizers
+        self.params = list(names)
+        self._numbers = {id(param): -1 if param in frozen else at for at, param in enumerate(names)}
+        self.outliner = Outliner()
+        for param, name in names.items():
+            self.outliner.add_parameter(param, name)
+        holders = {id(one): one for one in (*optimizers.all, *optimizers.given)}.values()
+        self.holders = [one for one in holders if not is_torch_optimizer(one)]
+        self.state_tables = len(optimizers.states)
+
+    def tables(self) -> list[dict[Any, Any]]:
+        """Return the dicts that contain cells: states, then attributes, then parameter groups."""
+        groups = (group for one in self.holders if one in self._optimizers.all for group in one.param_groups)
+        return [*self._optimizers.states, *map(vars, self.holders), *{id(g): g for g in groups}.values()]
+
+    def items(self) -> Iterator[tuple[Cell, Any]]:
+        """Yield each cell with its value. The empty state of a parameter counts as absent."""
+        for number, table in enumerate(self.tables()):
+            skipped = self._skipped(number, table)
+            for key, value in table.items():
+                if isinstance(key, Tensor):
+                    if (at := self._numbers.get(id(key), -1)) >= 0 and not (
+                        type(value) is dict and not value
+                    ):
+                        yield Cell(number, at), value
+                elif key not in skipped and not str(key).startswith("_optimizer_"):
+                    at = self._numbers.get(key, -1)
+                    yield Cell(number, -1, key) if at < 0 else Cell(number, at, "id"), value
+
+    def _skipped(self, number: int, table: dict[Any, Any]) -> Collection[str]:
+        if number < self.state_tables:
+            return ()
+        if number < self.state_tables + len(self.holders):
+            return NOT_CELLS
+        return ["params", *(options(table) if "lr" in table else ())]
+
+    def key(self, cell: Cell) -> Any:
+        if cell.parameter < 0:
+            return cell.key
+        return self.params[cell.parameter] if cell.key is None else id(self.params[cell.parameter])
+
+    def is_state(self, cell: Cell) -> bool:
+        return cell.table < self.state_tables
+
+    def label(self, cell: Cell) -> str:
+        """Return the name of the parameter that ``cell`` belongs to, or another name for it."""
+        name = self.outliner.label(self.key(cell))
+        return name if cell.parameter >= 0 else f"the optimizer's {name} ({cell.table})"
+
+    def read(self, number_of: Callable[[Cell, str, Tensor], int]) -> dict[Cell, Outline]:
+        """Return the outline of each cell. Raises ConfigError for a state that cannot be outlined.
+
+        An attribute with an object that was made later, such as a compiled function, is left out.
+        """
+        found = {}
+        for cell, value in self.items():
+            try:
+                found[cell] = self.outliner.outline(value, "", _of_cell(number_of, cell))
+            except NoOutline as error:
+                if self.is_state(cell):
+                    path, inner = error.args
+                    raise ConfigError(
+                        f"the optimizer keeps a {type(inner).__name__} in {path[1:] or 'the state'} of "
+                        f"{self.label(cell)}, which a returning replica cannot get: keep only tensors, "
+                        "numbers, and lists or dicts of them"
+                    ) from None
+        return found
+
+    def write(
+        self,
+        wanted: Mapping[Cell, Outline],
+        present: Mapping[Cell, Outline],
+        tensor_of: Callable[[int], Tensor],
+    ) -> None:
+        """Change the cells from the ``present`` outlines to the ``wanted`` ones. Equal cells are not
+        touched."""
+        tables = self.tables()
+        for cell in present.keys() - wanted.keys():
+            tables[cell.table].pop(self.key(cell), None)
+        for cell, outline in wanted.items():
+            if cell not in present or present[cell] != outline:
+                tables[cell.table][self.key(cell)] = self.outliner.value(outline, tensor_of)
+
+
+def _of_cell(number_of: Callable[[Cell, str, Tensor], int], cell: Cell) -> Callable[[str, Tensor], int]:
+    return lambda path, tensor: number_of(cell, path[1:], tensor)

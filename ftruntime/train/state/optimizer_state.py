@@ -1,0 +1,274 @@
+"""Keeps the whole state of a script's optimizers in tensors and plain values of a fixed size.
+
+Each tensor that an optimizer will ever have gets a *slot* (``optimizer_trial``). Until the optimizer has made
+the tensor, the slot holds a placeholder that the optimizer never sees. Everything else, such as step counts
+and which slots are in use, is in ``values``.
+
+``values`` only has the cells that differ from the usual ones, so it is a few bytes for torch's optimizers. It
+is empty in a job's initial state and in all states of earlier releases. Only the number of the next step
+tells these two apart, so ``begin_update`` decides.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.tensor_memory import inner_tensors
+
+from .optimizer_cells import Cell, Cells
+from .optimizer_trial import Trial, address_of, is_laid_out_like, slot_key
+from .optimizers import Optimizers, Options, options, set_options
+from .outlines import Outline
+from .plain_values import pack
+from .state_tensor import PER_RANK, Part
+
+VALUES_NAME = "the optimizer's numbers"
+
+
+class OptimizerState:
+    """Records what ``optimizers`` held after the last update. Raises ConfigError.
+
+    names:    of the model's parameters
+    trained:  those that get gradients, in the order of the buckets
+    outside:  names of the tensors outside the model that the optimizers update, such as master weights
+    parts:    all tensors; ``owners`` has the parameter that each belongs to, or None
+
+    ``expected_bytes`` is the room that ``values`` will need beyond a few bytes.
+    """
+
+    def __init__(
+        self,
+        optimizers: Optimizers,
+        names: Mapping[Tensor, str],
+        trained: Sequence[Tensor],
+        outside: Mapping[Tensor, str],
+    ) -> None:
+        self._optimizers = optimizers
+        self._outside = outside
+        self._cells = Cells(optimizers, {**names, **outside}, names.keys() - set(trained))
+        first: dict[str, int] = {}  # a shrunk replica has each name once for each of its positions
+        self._portable = [
+            first.setdefault(name, at) for at, name in enumerate([*names.values(), *outside.values()])
+        ]
+        self._group_keys = [set(group) for group in optimizers.param_groups]
+        trial = Trial(optimizers, self._cells, [*trained, *outside])
+        self._slots = trial.slots
+        self._numbers = trial.numbers
+        self._layouts = trial.layouts
+        self._has_own_counters = trial.has_own_counters
+        self._initial = self._outlines = trial.initial
+        self._usual = {c: o for c, o in trial.initial.items() if not self._cells.is_state(c)} | trial.usual
+        self._describe(trained, trial.only_tensors and not outside)
+        self._used: set[int] = set()
+        self._released: set[int] = set()
+        self._on_host = False
+        self._seen: list[Any] = []
+        self._undecided = all(self._usual.get(cell) == outline for cell, outline in trial.initial.items())
+        self.expected_bytes = (
+            0 if self._standard and not trial.has_own_counters else 2 * len(self._packed(trial.last))
+        )
+        self._adds_numbers = any(trial.added)
+        if self._undecided:
+            for group, added in zip(optimizers.param_groups, trial.added, strict=True):
+                set_options(group, added)
+        self._read()
+
+    def _describe(self, trained: Sequence[Tensor], standard: bool) -> None:
+        """Order and name the slots. A ``standard`` optimizer has the layout of torch's state_dicts."""
+        place = {param: at for at, param in enumerate([*trained, *self._outside])}
+        counts = Counter[tuple[Any, str]]()
+        described = []
+        for slot in self._slots:
+            in_state = slot.cell.parameter >= 0 and self._cells.is_state(slot.cell)
+            owner = self._cells.params[slot.cell.parameter] if in_state else None
+            key = slot.path or "value"
+            unique = (slot.cell.parameter if in_state else slot.cell, key)
+            counts[unique] += 1
+            if counts[unique] > 1:
+                key += f"_{slot.cell.table}" + "'" * (counts[unique] - 1 - bool(slot.cell.table))
+            described.append((len(place) if owner is None else place[owner], key, slot, owner))
+        self._described = [entry[1:] for entry in sorted(described, key=lambda entry: entry[:2])]
+        self._standard = standard and all(owner is not None for _, _, owner in self._described)
+
+    def _make_parts(self) -> None:
+        found: list[tuple[Part, Tensor | None]] = []
+        for key, slot, owner in self._described:
+            assert slot.tensor is not None
+            label = self._cells.label(slot.cell)
+            for suffix, tensor in inner_tensors(slot.tensor):
+                # A checkpoint keeps only one rank's copy of a plain tensor, unless the path names the rank.
+                shared = (
+                    self._standard and not suffix and not (isinstance(owner, DTensor) and tensor.numel() > 1)
+                )
+                path = _path(tensor, shared, "state", label, key + suffix)
+                found.append((Part(f"{key}{suffix} of {label}", path, tensor), owner))
+        found += [
+            (Part(name, _path(t, False, "outside", name), t), None) for t, name in self._outside.items()
+        ]
+        self.parts = [part for part, _ in found]
+        self.owners = [owner for _, owner in found]
+
+    # -- reading and loading -------------------------------------------------------------------
+
+    def _entries(self) -> list[Any]:
+        """Return the objects at the top of each parameter's state, which is quick."""
+        states = (state for table in self._optimizers.states for state in table.values())
+        return [value for state in states for value in (state.values() if type(state) is dict else [state])]
+
+    def changed(self) -> bool:
+        """Return whether an entry of the state was added, removed or replaced since the last update."""
+        now = self._entries()
+        return len(now) != len(self._seen) or any(a is not b for a, b in zip(now, self._seen, strict=True))
+
+    def commit(self) -> None:
+        """Record the optimizers after an update, in which they may have made or replaced tensors."""
+        if self._cells.holders or self._released or self.changed():
+            self._read()
+
+    def _read(self) -> None:
+        first: dict[tuple[Any, ...], int] = {}
+        moved: set[Cell] = set()
+
+        def number_of(cell: Cell, path: str, tensor: Tensor) -> int:
+            address = address_of(tensor)
+            if address not in first:
+                first[address] = self._take(cell, path, tensor)
+            if self._slots[first[address]].tensor is not tensor:
+                moved.add(cell)
+            return first[address]
+
+        found = self._cells.read(number_of)
+        present = {cell for cell, _ in self._cells.items()}
+        self._outlines = {c: o for c, o in self._outlines.items() if c in present} | found
+        self._cells.write({cell: found[cell] for cell in moved}, {}, self._tensor)
+        used = set(first.values())
+        for number in (self._used | self._released) - used:
+            if not self._on_host:
+                self._slots[number].tensor = self._slots[number].zeros()
+        self._used = used
+        self._released = set()
+        self._seen = self._entries()
+        self._make_parts()
+        self.values = b"" if self._undecided else self._packed(self._outlines)
+
+    def _take(self, cell: Cell, path: str, tensor: Tensor) -> int:
+        """Put ``tensor`` into its slot, or a copy if its bytes are in another order than the slot's."""
+        number = self._numbers.get(slot_key(cell, path, tensor))
+        if number is None:
+            raise ConfigError(
+                f"{self._optimizers.name} has made {path or 'a tensor'} of {self._cells.label(cell)} as "
+                f"{tensor.dtype} {list(tensor.shape)}, which it had not in its first steps: have it make all "
+                "tensors then, with their final shape and type"
+            )
+        slot = self._slots[number]
+        if slot.tensor is not tensor:
+            fits = is_laid_out_like(tensor, self._layouts[number])
+            slot.tensor = tensor if fits else slot.zeros().copy_(tensor.detach())
+        return number
+
+    def _tensor(self, number: int) -> Tensor:
+        tensor = self._slots[number].tensor
+        assert tensor is not None
+        return tensor
+
+    def _portable_cell(self, cell: Cell) -> Cell:
+        return cell if cell.parameter < 0 else cell._replace(parameter=self._portable[cell.parameter])
+
+    def _packed(self, outlines: Mapping[Cell, Outline]) -> bytes:
+        absent = {self._portable_cell(cell) for cell in self._usual.keys() - outlines.keys()}
+        unusual = [
+            [*cell, outline]
+            for cell, outline in outlines.items()
+            if cell not in self._usual or self._usual[cell] != outline
+        ]
+        content = [sorted(map(list, absent), key=repr), sorted(unusual, key=lambda entry: repr(entry[:3]))]
+        return pack({VALUES_NAME: content}, VALUES_NAME)
+
+    def load(self, values: Any, numbers: Sequence[Options]) -> None:
+        """Give the optimizers the slots, which an installed state has overwritten.
+
+        values:   the unpacked ``values`` of that state, or None if it has none
+        numbers:  of its parameter groups
+        """
+        absent, unusual = ([], []) if values is None else values[VALUES_NAME]
+        gone = {Cell(*cell) for cell in absent}
+        wanted = {c: o for c, o in self._usual.items() if self._portable_cell(c) not in gone}
+        self._undecided = values is None
+        self._write(wanted | {Cell(*cell): outline for *cell, outline in unusual}, numbers)
+
+    def _write(self, wanted: dict[Cell, Outline], numbers: Sequence[Options]) -> None:
+        self._cells.write(wanted, self._outlines, self._tensor)
+        for group, keys, given in zip(self._optimizers.param_groups, self._group_keys, numbers, strict=True):
+            if self._adds_numbers:
+                for key in options(group).keys() - keys - given.keys():
+                    del group[key]
+            set_options(group, given)
+        self._used = set()  # slots that fall out of use keep their bytes, as they do at the sender
+        self._read()
+
+    # -- an update -----------------------------------------------------------------------------
+
+    def begin_update(self, step: int) -> bool:
+        """Make the optimizers as new as the script made them, if ``step`` is a job's first.
+
+        Returns whether their tensors may have changed by that.
+        """
+        resets = self._undecided and step == 0
+        if self._undecided:
+            self._undecided = False
+            self.values = self._packed(self._outlines)
+        if resets:
+            groups = zip(self._optimizers.param_groups, self._group_keys, strict=True)
+            self._write(
+                self._initial, [{k: v for k, v in options(g).items() if k in keys} for g, keys in groups]
+            )
+        return resets
+
+    def release_placeholders(self, being_copied: bool) -> None:
+        """Free the placeholders of parameters that are about to get their first step, so that the device
+        never holds the state twice. If the state is ``being_copied``, they stay until ``commit``."""
+        if len(self._used) == len(self._slots) or self._on_host:
+            return
+        for number, slot in enumerate(self._slots):
+            new = slot.cell.parameter >= 0 and slot.cell not in self._outlines
+            if new and self._cells.params[slot.cell.parameter].grad is not None:
+                self._released.add(number)
+                if not being_copied:
+                    slot.tensor = None
+                    self.parts = []
+
+    def move_to_host(self, to_host: Callable[[Tensor], Tensor]) -> dict[Tensor, dict[str, Tensor]]:
+        """Replace the tensors that are on their parameter's device by ``to_host`` of them, and return
+        those."""
+        plain = all(next(inner_tensors(self._tensor(at)))[0] == "" for at in range(len(self._slots)))
+        nested = any("." in slot.path for slot in self._slots)
+        if (
+            not plain
+            or nested
+            or self._has_own_counters
+            or None in (owner for _, _, owner in self._described)
+        ):
+            raise ConfigError(
+                f"offload=True steps each bucket by itself, and {self._optimizers.name} keeps more than "
+                "plain tensors for each parameter: leave offload out"
+            )
+        homes: dict[Tensor, dict[str, Tensor]] = {}
+        for _, slot, owner in self._described:
+            assert owner is not None and slot.tensor is not None
+            if local(slot.tensor).device == local(owner).device:
+                slot.tensor = homes.setdefault(owner, {})[slot.path] = to_host(slot.tensor)
+        self._on_host = True
+        self._cells.write(self._outlines, {}, self._tensor)
+        self._read()
+        return homes
+
+
+def _path(tensor: Tensor, shared: bool, *keys: str) -> tuple[str, ...]:
+    return ("optimizer", *keys) if shared or isinstance(tensor, DTensor) else (PER_RANK, "optimizer", *keys)

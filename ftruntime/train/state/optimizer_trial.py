@@ -1,0 +1,303 @@
+"""Learns which tensors optimizers will create, from trial steps that are then undone.
+
+Replicas exchange a state of fixed size, so they must know it before the first update. Nothing that a trial
+computes is kept: the optimizers initialise themselves again in their first real step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn, optim
+from torch.utils._pytree import tree_leaves
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.tensor_memory import inner_tensors, is_dense, memory_order, zeros_maker
+
+from .objects import same
+from .optimizer_cells import Cell, Cells
+from .optimizers import Optimizers, Options, is_torch_optimizer, options, set_options
+from .outlines import DICT, IMMUTABLE, TENSOR, Outline
+from .plain_values import PLAIN
+from .seeds import random_state_kept, seed_all
+
+MORE_STEPS: Final = 8  # for optimizers outside torch; Lookahead makes its slow weights in the sixth
+
+
+class Slot:
+    """Room in the state for one tensor of an optimizer, found at ``path`` inside ``cell``.
+
+    tensor:  the optimizer's tensor, or a placeholder while the optimizer has none; None during a first step
+    """
+
+    def __init__(self, cell: Cell, path: str, like: Tensor) -> None:
+        self.cell = cell
+        self.path = path
+        self.zeros = zeros_maker(like)
+        self.tensor: Tensor | None = None
+
+
+def slot_key(cell: Cell, path: str, tensor: Tensor) -> tuple[Any, ...]:
+    """Return what identifies the slot of ``tensor``. Each shape at one path has a slot of its own."""
+    return cell, path, *((inner.shape, inner.dtype) for _, inner in inner_tensors(tensor))
+
+
+def address_of(tensor: Tensor) -> tuple[Any, ...]:
+    """Return a key that is equal for two names of one tensor."""
+    shard = local(next(inner_tensors(tensor))[1])
+    return shard.data_ptr() or id(tensor), shard.shape, shard.stride(), shard.dtype
+
+
+def is_laid_out_like(tensor: Tensor, other: Sequence[list[int]]) -> bool:
+    """Return whether the bytes of ``tensor`` are in the order that ``layout_of`` gave for another tensor."""
+    return all(is_dense(local(inner)) for _, inner in inner_tensors(tensor)) and layout_of(tensor) == other
+
+
+def layout_of(tensor: Tensor) -> list[list[int]]:
+    """Return the order in memory of the dimensions that matter, for each inner tensor."""
+    shards = [local(inner) for _, inner in inner_tensors(tensor)]
+    orders = [memory_order(s) if is_dense(s) else list(range(s.ndim)) for s in shards]
+    return [[dim for dim in order if s.shape[dim] > 1] for s, order in zip(shards, orders, strict=True)]
+
+
+class Trial:
+    """Steps ``optimizers`` on made-up gradients of ``updated``, and undoes it. Raises ConfigError.
+
+    slots:             for all tensors that the optimizers had or have made; ``numbers`` has each by
+                       ``slot_key``
+    layouts:           the ``layout_of`` each slot's tensor
+    initial:           the outlines of the cells as the script made them
+    last:              their outlines after the last trial step
+    usual:             the outline of each parameter's state that was always the same dict of tensors
+    only_tensors:      whether all state is of that kind
+    added:             for each parameter group, the numbers that the first step has added to it
+    has_own_counters:  whether a step changes something that belongs to no parameter
+    """
+
+    def __init__(self, optimizers: Optimizers, cells: Cells, updated: Sequence[Tensor]) -> None:
+        self._optimizers = optimizers
+        self._cells = cells
+        self._updated = updated
+        self.slots: list[Slot] = []
+        self.numbers: dict[tuple[Any, ...], int] = {}
+        self.layouts: list[list[list[int]]] = []
+        self._outlines: dict[Cell, list[Outline]] = {}
+        self._fills: dict[int, Tensor | float] = {}
+        self._remember()
+        device = local(updated[0]).device if updated else torch.device("cpu")
+        with random_state_kept(device):
+            seed_all(device, "trial")
+            self._step(torch.zeros_like, self._choose_fill)
+            groups = zip(optimizers.param_groups, self._group_numbers, strict=True)
+            self.added = [_added(options(group), before) for group, before in groups]
+            changed = [options(group) for group in optimizers.param_groups] != self._group_numbers
+            others = (o != self._before.get(c) for c, o in self.last.items() if c.parameter < 0)
+            self.has_own_counters = changed or any(others)
+            self._undo()
+            if cells.holders:
+                for _ in range(MORE_STEPS):
+                    self._step(_noise_like, lambda number, tensor: None)
+                self._undo()
+        self._finish()
+
+    def _remember(self) -> None:
+        """Copy all that a step may change. Everything that exists now counts as a constant at first."""
+        outliner = self._cells.outliner
+        self._first_constant = len(outliner.constants)
+        outliner.accepts = lambda value: True
+        self._before = self._cells.read(_no_number)
+        outliner.accepts = lambda value: isinstance(value, IMMUTABLE)
+        self._constants = list(outliner.constants)
+        existing = self._constants[self._first_constant :]
+        self._unchanged = [value for value in existing if isinstance(value, Tensor)]
+        self._copies = {
+            tensor: [local(inner).clone() for _, inner in inner_tensors(tensor)]
+            for tensor in (*self._updated, *self._unchanged)
+        }
+        self._versions = {tensor: tensor._version for tensor in self._unchanged}
+        self._helpers = [(value, _summary(value)) for value in existing if _is_helper(value)]
+        self._group_numbers = [options(group) for group in self._optimizers.param_groups]
+        loaded = tree_leaves([v for c, v in self._cells.items() if self._cells.is_state(c)])
+        self._make_variable({id(value) for value in loaded})
+
+    def _make_variable(self, ids: set[int]) -> None:
+        """Move tensors that existed before the trial from the constants into the state."""
+        for tensor in self._unchanged:
+            if id(tensor) in ids:
+                self._cells.outliner.forget(tensor)
+        self._unchanged = [tensor for tensor in self._unchanged if id(tensor) not in ids]
+
+    def _step(self, gradient: Callable[[Tensor], Tensor], seen: Callable[[int, Tensor], object]) -> None:
+        for tensor in self._updated:
+            tensor.grad = gradient(tensor)
+        try:
+            self._optimizers.step()
+        except Exception as error:
+            reason = next(iter(str(error).splitlines()), "") or type(error).__name__
+            raise ConfigError(
+                f"{self._optimizers.name} cannot take a trial step on dense gradients ({reason}): make it "
+                "ready to step before the Trainer is made, or use another optimizer"
+            ) from error
+        for tensor in self._updated:
+            tensor.grad = None
+        self._make_variable({id(tensor) for tensor in self._unchanged if self._has_changed(tensor)})
+        self._check_helpers()
+        self.last = self._read(seen)
+        for cell, outline in self.last.items():
+            self._outlines.setdefault(cell, []).append(outline)
+
+    def _has_changed(self, tensor: Tensor) -> bool:
+        pairs = zip(inner_tensors(tensor), self._copies[tensor], strict=True)
+        return tensor._version != self._versions[tensor] or not all(same(local(a), b) for (_, a), b in pairs)
+
+    def _check_helpers(self) -> None:
+        for helper, summary in self._helpers:
+            if _summary(helper) != summary:
+                raise ConfigError(
+                    f"a step of {self._optimizers.name} changes a {type(helper).__name__}, which a returning "
+                    "replica would not get: put that object into state=, and step it in after_update="
+                )
+
+    def _read(self, seen: Callable[[int, Tensor], object]) -> dict[Cell, Outline]:
+        """Outline the cells, and make a slot for each new tensor."""
+        first: dict[tuple[Any, ...], int] = {}
+        tensors = list(self._updated)
+
+        def number_of(cell: Cell, path: str, tensor: Tensor) -> int:
+            if tensor.layout != torch.strided:
+                raise ConfigError(
+                    f"the optimizer's {path} of {self._cells.label(cell)} must be a dense tensor"
+                )
+            key = slot_key(cell, path, tensor)
+            if key not in self.numbers:
+                self.numbers[key] = len(self.slots)
+                self.slots.append(Slot(cell, path, tensor))
+                self.layouts.append(layout_of(tensor))
+            seen(self.numbers[key], tensor)
+            if address_of(tensor) not in first:
+                tensors.append(tensor)
+            return first.setdefault(address_of(tensor), self.numbers[key])
+
+        found = self._cells.read(number_of)
+        if _overlap(tensors[len(self._updated) :], self._updated):
+            raise ConfigError(
+                f"{self._optimizers.name} keeps views of one tensor in its state, which a returning replica "
+                "would get as separate tensors: give each entry memory of its own"
+            )
+        return found
+
+    def _choose_fill(self, number: int, tensor: Tensor) -> None:
+        """Choose the content of a placeholder. No optimizer reads it, but it is part of the digest that names
+        a job, so it must stay what earlier releases began with."""
+        slot = self.slots[number]
+        if slot.cell.parameter < 0 or not self._cells.is_state(slot.cell):
+            return
+        param = self._cells.params[slot.cell.parameter]
+        table = self._optimizers.states[slot.cell.table]
+        one = next(one for one in self._optimizers.all if one.state is table)
+        if is_torch_optimizer(one):
+            self._fills[number] = _first_value(one, param, slot.path)
+        elif param in self._copies and next(inner_tensors(tensor))[1] is tensor:
+            before = self._copies[param][0]
+            if any(torch.equal(local(tensor).to(value), value) for value in (before, local(param))):
+                self._fills[number] = before
+
+    def _undo(self) -> None:
+        for tensor, copies in self._copies.items():
+            if tensor not in self._versions or self._has_changed(tensor):
+                for (_, inner), before in zip(inner_tensors(tensor), copies, strict=True):
+                    local(inner).copy_(before)
+        outliner = self._cells.outliner
+        now = outliner.constants
+        outliner.constants = self._constants
+        self._cells.write(self._before, self.last, self._constants.__getitem__)
+        outliner.constants = now
+        for group, before in zip(self._optimizers.param_groups, self._group_numbers, strict=True):
+            for key in options(group).keys() - before.keys():
+                del group[key]
+            set_options(group, before)
+
+    def _finish(self) -> None:
+        def keep(number: int, tensor: Tensor) -> None:
+            self.slots[number].tensor = tensor
+
+        self.initial = self._read(keep)
+        self._cells.outliner.accepts = lambda value: False
+        for number, slot in enumerate(self.slots):
+            if slot.tensor is None:
+                slot.tensor = slot.zeros()
+                fill = self._fills.get(number, 0.0)
+                if isinstance(fill, Tensor):
+                    local(slot.tensor).copy_(fill)
+                elif fill:
+                    local(slot.tensor).fill_(fill)
+        self.usual = {
+            cell: outlines[0]
+            for cell, outlines in self._outlines.items()
+            if self._cells.is_state(cell) and _always_the_same_tensors(outlines)
+        }
+        states = Counter(map(self._cells.is_state, self._outlines))
+        self.only_tensors = len(self.usual) == states[True]
+
+
+def _no_number(cell: Cell, path: str, tensor: Tensor) -> int:
+    raise AssertionError("every tensor is a constant before the trial")
+
+
+def _noise_like(tensor: Tensor) -> Tensor:
+    noise = torch.zeros_like(tensor)
+    local(noise).normal_(std=0.01)
+    return noise
+
+
+def _added(now: Options, before: Options) -> Options:
+    return {key: 0 if key == "step" else value for key, value in now.items() if key not in before}
+
+
+def _always_the_same_tensors(outlines: Sequence[Outline]) -> bool:
+    first = outlines[0]
+    if type(first) is not list or first[0] != DICT or any(other != first for other in outlines):
+        return False
+    return all(item is None or (type(item) is list and item[0] == TENSOR) for item in first[3::2])
+
+
+def _is_helper(value: object) -> bool:
+    return hasattr(value, "__dict__") and not isinstance(
+        value, (*IMMUTABLE, Tensor, nn.Module, optim.Optimizer)
+    )
+
+
+def _summary(helper: object) -> list[object]:
+    """Return something that changes when a number or a tensor among the attributes of ``helper`` does."""
+    leaves = tree_leaves(dict(vars(helper)))
+    numbers = [repr(leaf) for leaf in leaves if type(leaf) in PLAIN and type(leaf) is not bool]
+    tensors = (leaf for leaf in leaves if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter))
+    return [*numbers, *((id(tensor), tensor._version) for tensor in tensors)]
+
+
+def _overlap(tensors: Sequence[Tensor], params: Sequence[Tensor]) -> bool:
+    """Return whether one of ``tensors`` shares memory with another, or with one of ``params``."""
+    spans = {
+        (str(shard.device), shard.data_ptr(), shard.data_ptr() + shard.nbytes, id(tensor), in_state)
+        for in_state, group in ((True, tensors), (False, params))
+        for tensor in group
+        for shard in [local(next(inner_tensors(tensor))[1])]
+        if shard.numel() and shard.data_ptr() and is_dense(shard)
+    }
+    ordered = sorted(spans)
+    pairs = pairwise(ordered)
+    return any(a[0] == b[0] and b[1] < a[2] and (a[4] or b[4]) for a, b in pairs)
+
+
+def _first_value(optimizer: optim.Optimizer, param: Tensor, key: str) -> float:
+    """Return the value with which one of torch's optimizers initialises the tensor ``key`` of ``param``."""
+    if (type(optimizer), key) in ((optim.NAdam, "mu_product"), (optim.ASGD, "mu")):
+        return 1.0
+    if (type(optimizer), key) in ((optim.ASGD, "eta"), (optim.Rprop, "step_size")):
+        return float(next(g["lr"] for g in optimizer.param_groups if any(p is param for p in g["params"])))
+    return 0.0
