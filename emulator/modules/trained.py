@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from types import SimpleNamespace
-from typing import Any
 
 import torch
 from torch import nn
@@ -51,17 +49,8 @@ def _print_footprint_once(model: nn.Module, optimizer: torch.optim.Optimizer) ->
     if {os.environ.get(name, "0") for name in ("FTHSDP_REPLICA", "RANK")} != {"0"}:
         return
 
-    stepped: Any = SimpleNamespace(state={})
-
-    def remember_state(*unused: object) -> None:
-        # The optimizer has no state before its first update, except during the Trainer's trial step.
-        stepped.state = dict(optimizer.state)
-
-    of_step = optimizer.register_step_post_hook(remember_state)
-
     def print_footprint(*unused: object) -> None:
-        print(f"emulated: {footprint(model, stepped)}", file=sys.stderr, flush=True)
+        print(f"emulated: {footprint(model, optimizer)}", file=sys.stderr, flush=True)
         handle.remove()
-        of_step.remove()
 
     handle = model.register_forward_hook(print_footprint)

@@ -20,6 +20,8 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Final
 
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
@@ -56,7 +58,7 @@ from .peers.links import Links
 from .peers.operator import OPERATOR, attend
 from .peers.relay import CHILD
 from .watchdog import Watchdog
-from .worker import Trainee, Worker
+from .worker import Awaited, Trainee, Worker
 
 AGAIN: Final = 75  # exit status: this life is over, start the replica anew
 FOR_GOOD: Final = 76  # exit status: fenced, or the job stops
@@ -234,6 +236,15 @@ class Driver:
             self.handle(e.Pause(paused, final))
 
         self.loop.call(tell)
+
+    def wait_for_readers(self) -> None:
+        """Block the training thread until the copies and checksums of the state that have begun are
+        complete."""
+        if self._thread.is_alive():
+            readers: Future[Sequence[Awaited]] = Future()
+            self.loop.call(lambda: readers.set_result(self.device.state.readers()))
+            for reader in readers.result():
+                reader.result()
 
     def _drain(self, latest: float) -> None:
         if self.links.drained or self.loop.now() >= latest:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .loop.step import Step
     from .membership.process_group import replica_mesh
     from .model.accelerator import local_device
+    from .size import JobSize, job_size
     from .trainer import Trainer
     from .update import Update
 
@@ -21,6 +22,7 @@ _LAZY = {
     **dict.fromkeys(("Mixture", "RandomBatches", "SampleError", "Sharded", "TokenFile"), ".feeds"),
     "Config": ".arguments",
     "ConfigError": "ftruntime.protocol.errors",
+    **dict.fromkeys(("JobSize", "job_size"), ".size"),
     "Step": ".loop.step",
     "Update": ".update",
     "Trainer": ".trainer",
@@ -30,6 +32,7 @@ _LAZY = {
 __all__ = [
     "Config",
     "ConfigError",
+    "JobSize",
     "Mixture",
     "RandomBatches",
     "SampleError",
@@ -38,6 +41,7 @@ __all__ = [
     "TokenFile",
     "Trainer",
     "Update",
+    "job_size",
     "local_device",
     "replica_mesh",
 ]

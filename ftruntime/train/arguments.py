@@ -13,6 +13,7 @@ from ftruntime.protocol.config import CatchUp, Ftar, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 from .membership.environment import job_name
+from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .update import Schedule, UpdateHook
 
@@ -70,7 +71,7 @@ class Arguments:
     data: Any
     epochs: int | None
     max_damaged: int
-    accumulation: int | None
+    accumulation: int | Mapping[int, int] | None
     samples_per_step: int | None
     batch: str | None
     lr: Schedule | None
@@ -90,6 +91,8 @@ class Arguments:
     warm_up: bool
     offload: bool
     audit: bool
+    metrics: Sequence[str]
+    losses: Mapping[str, TrainedBy] | None
 
     def __post_init__(self) -> None:
         for name in ("lr", "before_update", "after_update"):
@@ -103,6 +106,22 @@ class Arguments:
         if not isinstance(self.config, Mapping | None):
             raise ConfigError(f"config is a {type(self.config).__name__}: give a dict of settings")
 
+        if not isinstance(self.losses, Mapping | None):
+            raise ConfigError(
+                f"losses is {self.losses!r}: give a dict of names and the modules that they train"
+            )
+        names = self.metric_names
+        distinct = all(isinstance(name, str) for name in names) and len({*names, "weight"}) > len(names)
+        if isinstance(self.metrics, str) or not distinct:
+            raise ConfigError(
+                f"metrics is {self.metrics!r}: give a list of distinct names, without 'weight' and the losses"
+            )
+
+    @property
+    def metric_names(self) -> list[str]:
+        """The names of the losses and the metrics, in an order that is the same in every process."""
+        return [*(self.losses or ()), *sorted(self.metrics, key=str)]
+
     def settings(self) -> dict[str, Any]:
         """Return the fields of ``JobConfig`` that the arguments and ``config`` set."""
         config = self.config or {}
@@ -115,7 +134,12 @@ class Arguments:
         for key, (argument, value) in explicit.items():
             if value is not None:
                 check_agrees(config, key, value, f"{argument}={value!r}")
-        batch = self.batch or "elastic"
+        ramps = isinstance(self.accumulation, Mapping)
+        batch = config.get("batch", self.batch or ("constant" if ramps else "elastic"))
+        if ramps and batch != "constant":
+            raise ConfigError(
+                f"a batch that ramps up needs batch='constant', not {batch!r}: leave batch= out"
+            )
         if self.save_last is not None:
             check_agrees(config, "save_last", self.save_last, f"save_last={self.save_last}")
             config = {**config, "save_last": self.save_last}

@@ -35,10 +35,12 @@ from .checkpoints.script_settings import ScriptSettings, update_settings
 from .configure import job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
+from .feeds.ramp import Ramp
 from .feeds.source import SourceFeed
 from .loop.body import Body
 from .loop.forms import LoopForm
 from .membership.environment import Environment
+from .membership.main_rank import is_last_to_leave, trained_last
 from .model.layout import ReplicaLayout
 from .state.buffers import Buffers
 from .state.norms import SquareNorm
@@ -60,6 +62,7 @@ class Script(NamedTuple):
     settings: dict[str, Any]
     samples_per_step: int | None
     accumulation: int | None
+    ramp: Ramp | None
     max_norm: float
     form: LoopForm
     warm_up: bool
@@ -99,7 +102,7 @@ class RankProcess:
         self.config = self._configured(samples, execution.resumes)
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
-        trainee.square_norm = SquareNorm(trainee.groups, trainee.place, self._layout)
+        trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
         self._execution = execution(me, trainee, self.config)
         self.audit |= self._execution.audit
         shelf = self._name_initial_state(script.settings)
@@ -142,8 +145,7 @@ class RankProcess:
         if me.checkpoints is None and script.settings.get("save_last"):
             raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
         settings = {"samples_per_step": samples, "save_last": None if me.checkpoints is None else True}
-        totals = script.form.totals.bucket_bytes if script.form.totals else []
-        config = job_config(me, trainee, totals, settings | script.settings)
+        config = job_config(me, trainee, trainee.more_bucket_bytes, settings | script.settings)
         more = {"max_norm": float(script.max_norm or 0), "epochs": script.epochs}
         if config.batch == "constant" or config.recompute_every:
             more["the microbatch"] = self._feed.batch
@@ -161,6 +163,8 @@ class RankProcess:
         config = self.config
         trainee.address = (me.replica, me.position)
         trainee.samples_per_step = config.samples_per_step
+        if (ramp := self._script.ramp) is not None:
+            trainee.samples_at = lambda step: ramp.at(step) * ramp.microbatch
         trainee.fixed_replicas = me.replicas * (config.divisor == "replicas" and config.batch == "elastic")
 
     def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
@@ -283,7 +287,17 @@ class RankProcess:
 
     def is_main(self) -> bool:
         """See ``Trainer.is_main``."""
-        leader = self.drivers[0].rank.leader
-        head = None if leader is None else leader.session.client.head
-        trained_last = () if head is None else head.end.contributors
-        return leader is not None and self._me.replica == (trained_last[0].replica if trained_last else 0)
+        return trained_last(self.drivers[0])
+
+    def is_main_after_break(self) -> bool:
+        """Return ``is_main`` for a script that has left its loop before the job's end. This may wait."""
+        return is_last_to_leave(self.drivers[0], self.config.timeouts.round)
+
+    def freeze_state(self) -> bool:
+        """Make the drivers read a copy of the state from now on. Returns whether a copy was made."""
+        if self.trainee.is_frozen or self._execution.state_digest:
+            return False
+        self.trainee.freeze()
+        for driver in self.drivers:
+            driver.wait_for_readers()
+        return True

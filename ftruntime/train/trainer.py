@@ -1,6 +1,6 @@
-"""What a training script uses: a loop that hides quorum, catch-up, vote and retry (docs/train.md).
+"""Offers a training script a loop that hides quorum, catch-up, vote and retry (docs/train.md).
 
-    job = Trainer(model, optimizer, data=loader, lr=get_lr, max_norm=1.0)
+    job = Trainer(model, optimizer, loader, lr=get_lr, max_norm=1.0)
     for step in job.steps(until=1000):
         for x, y in step:
             step.backward(model(x, y), weight=y.numel())
@@ -14,11 +14,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property
 from typing import Any, ClassVar
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.profiler import record_function
 
@@ -29,20 +30,23 @@ from .arguments import Arguments, Config
 from .audit import audit_facts
 from .execution import Execution
 from .feeds import feed_of
+from .feeds.ramp import Ramp
 from .loop.forms import DataForm, SourceForm
 from .loop.guards import Guards, refuse_ddp
-from .loop.step import Step
+from .loop.step import Step, check_metrics
 from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport
 from .membership.life_numbers import counted
 from .membership.process_group import replica_mesh
 from .membership.standalone import TIMEOUTS, Standalone, launched
-from .model.bucket_groups import device_of, one_module
+from .membership.stop_order import order_stop
+from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
 from .model.stand_in import trained
 from .process import RankProcess, Script
 from .shrink import RecordingProcess, ShrunkProcess
 from .state.buffers import Buffers
+from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .state.optimizers import Optimizers
 from .state.seeds import random_state_kept
@@ -51,34 +55,50 @@ from .update import Schedule, Update, UpdateHook, UpdateHooks
 
 
 class Trainer:
-    """Trains ``model`` (or a list of its pipeline stages) as one rank of one replica of a job.
+    """Trains a model as one rank of one replica of a job. Raises ConfigError for what cannot work.
 
-    optimizer:         one, a list, or a container of them
-    data:              a DataLoader, a dataset or a feed (docs/data.md), with ``epochs`` and ``max_damaged``
-    source:            instead of ``data``: bytes by number. The body calls backward on a sum over samples
-    accumulation:      microbatches of a rank in a step
-    samples_per_step:  or else: samples of a replica in a step, all of its ranks together
-    batch:             while a replica is away the global batch shrinks (``elastic``) or stays ``constant``
-    lr:                the rate for a step's number, or a list with one for each parameter group
-    scheduler:         instead of ``lr``: one or several, stepped after each update
-    max_norm:          gradients are clipped to this norm over all ranks and replicas; 0: never
-    state, others:     more of the state, with and without names: dicts, or objects with a ``state_dict``
-    values_bytes:      room for what they hold besides tensors, if that grows beyond 64 KiB
-    buffers:           patterns of names, each with ``mean``, ``sum``, ``constant`` or ``local``
-    before_update:     called with the ``Update`` when parameters have their summed, clipped gradients
-    after_update:      called after optimizer and scheduler. Both may change the state, at all replicas alike
-    save_last:         False: do not save the last step, which a job with a folder of checkpoints does
-    save_every:        steps between checkpoints
-    mesh:              all ranks of the replica, with named dimensions
-    config:            more of ``JobConfig``, which all replicas must share: ``timeouts``, ``lr_scaling`` ...
-    warm_up:           run the body once before this process joins, so that nobody waits while it compiles
-    offload:           keep the optimizer's state in host memory
-    audit:             write digests and sums for ``fthsdp check``; for small models
-    Raises ConfigError, in one line, for anything that cannot work.
+    model:             A module, or a list of this rank's pipeline stages.
+    optimizer:         One optimizer, a list of them, or a container with a ``step`` method.
+    source:            The data, if it is given by position. An object with a ``tokens`` method selects the
+                       first release's loop, whose body calls ``backward`` on a sum over samples.
+    data:              A DataLoader, a dataset or a feed (docs/data.md).
+    epochs:            The job ends when every sample was trained this often.
+    max_damaged:       How many unreadable samples a process may skip.
+    accumulation:      The microbatches of a rank in a step. A dict such as ``{0: 1, 1000: 4}`` gives them
+                       from each of its steps on.
+    samples_per_step:  The samples of a replica in a step, as an alternative to ``accumulation``.
+    batch:             While a replica is away, the global batch shrinks (``elastic``, the default) or stays
+                       ``constant``.
+    lr:                A function of ``step.number`` that returns one rate, or one for each parameter group.
+    scheduler:         One or several schedulers in place of ``lr``. They are stepped after each update.
+    max_norm:          Gradients are clipped to this norm over all ranks and replicas, unless it is 0.
+    state:             More state by name: dicts, or objects with a ``state_dict``.
+    others:            More such objects, without names.
+    values_bytes:      The room for what the state holds besides tensors, if that grows beyond 64 KiB.
+    buffers:           Patterns of buffer names, each with ``mean``, ``sum``, ``constant`` or ``local``.
+    before_update:     Is called with the ``Update`` when the parameters have their summed, clipped gradients.
+    after_update:      Is called after optimizer and scheduler. Both hooks may change the state, alike
+                       everywhere.
+    save_every:        The number of steps between checkpoints.
+    save_last:         Whether the last step is saved. By default it is, if the job has a folder of
+                       checkpoints.
+    mesh:              The mesh of all ranks of the replica, with named dimensions.
+    job:               The name of the job, unless the launcher sets one.
+    config:            More settings, which all replicas must share (``Config``).
+    warm_up:           Whether the body runs once before this process joins, so that nobody waits while it
+                       compiles.
+    offload:           Whether the optimizer's state is kept in host memory.
+    audit:             Whether to write digests and sums for ``fthsdp check``. This suits only small models.
+    metrics:           The names for ``step.log`` and ``job.share``.
+    losses:            The names for ``step.backward(name=)``, each with the module or parameters that it
+                       trains.
     """
 
     execution: ClassVar[type[Execution]] = Execution
     _work: Work | None = None  # while the body runs
+    _guards: Guards | None = None  # once the loop has begun
+    _left_early = _ended = False
+    _has_joined: ClassVar[set[tuple[str, int]]] = set()  # the stores and replicas of this process's loops
 
     def __init__(
         self,
@@ -89,7 +109,7 @@ class Trainer:
         data: Any = None,
         epochs: int | None = None,
         max_damaged: int = 0,
-        accumulation: int | None = None,
+        accumulation: int | Mapping[int, int] | None = None,
         samples_per_step: int | None = None,
         batch: str | None = None,
         lr: Schedule | None = None,
@@ -109,6 +129,8 @@ class Trainer:
         warm_up: bool = True,
         offload: bool = False,
         audit: bool = False,
+        metrics: Sequence[str] = (),
+        losses: Mapping[str, TrainedBy] | None = None,
     ) -> None:
         given = Arguments(**{name: value for name, value in locals().items() if name != "self"})
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
@@ -117,11 +139,18 @@ class Trainer:
         self._feed = feed_of(source if data is None else data, epochs=epochs, max_damaged=max_damaged)
         self._ends = epochs is not None
         self._started = False
+        self._metrics = given.metric_names
         settings = given.settings()
         self.me = self._find_job(settings)
+        if self._standalone is None and self._membership in Trainer._has_joined:
+            raise ConfigError(
+                "the script makes a second Trainer, and a launch runs one job: choose the phase by "
+                "step.number in one loop, or launch the script once for each phase (docs/train.md)"
+            )
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
         script = self._script(given, settings)
         self.layout = script.layout
+        self._buffers = script.buffers
         self._process = _process_of(self.me, script)
         self.trainee = self._trainee(given, script)
         self._process.prepare(self.trainee, self.execution)
@@ -140,6 +169,14 @@ class Trainer:
         model = trained(model, optimizers.single or optimizers)
         layout = ReplicaLayout(model, given.mesh, self.me.position, self.me.ranks)
         layout.check_short_batches(given.epochs is not None or given.max_damaged > 0)
+        if layout.stages == 1:
+            check_distinct_names(model)
+        ramp = None
+        accumulation = given.accumulation
+        if isinstance(accumulation, Mapping):
+            ramp = Ramp(accumulation)
+            accumulation = ramp.most
+            self._feed.set_ramp(ramp)
         buffers = Buffers(model, given.buffers or {}, device_of(model))
         form = SourceForm if callable(getattr(given.source, "tokens", None)) else DataForm
         return Script(
@@ -152,9 +189,10 @@ class Trainer:
             hooks=UpdateHooks(given.lr, given.before_update, given.after_update),
             settings=settings,
             samples_per_step=given.samples_per_step,
-            accumulation=given.accumulation,
+            accumulation=accumulation,
+            ramp=ramp,
             max_norm=given.max_norm,
-            form=form(layout, buffers, device_of(model)),
+            form=form(layout, buffers, device_of(model), given.metric_names),
             warm_up=given.warm_up,
             offload=given.offload,
             audit=given.audit,
@@ -174,6 +212,7 @@ class Trainer:
             totals=script.form.totals,
             hooks=self._process.hooks,
             values_bytes=given.values_bytes,
+            losses=given.losses,
         )
 
     def _find_job(self, settings: dict[str, Any]) -> Environment:
@@ -186,23 +225,31 @@ class Trainer:
 
     @property
     def step(self) -> int:
-        """Updates that the state contains."""
+        """The number of updates that the state contains."""
         return self.driver.device.state.step
 
     @property
     def last_update(self) -> Update | None:
-        """The newest one that this process has applied."""
+        """The newest update that this process has applied, or None if it has applied none."""
         return self.trainee.last_update
 
     @property
     def is_main(self) -> bool:
-        """After the loop: true at one rank of the job, for example to export the model."""
-        return self._process.is_main()
+        """Whether this is the one rank of the job that should export the model after the loop.
+
+        After a ``break`` it is false if other replicas train on, and finding that out takes up to a step.
+        """
+        return self._is_main_after_break if self._left_early else self._process.is_main()
+
+    @cached_property
+    def _is_main_after_break(self) -> bool:
+        with self.pause():
+            return self._process.is_main_after_break()
 
     def steps(self, until: int | None = None) -> Iterator[Step]:
-        """Attempts at steps, until the state has ``until`` updates or all ``epochs`` are trained.
+        """Yield attempts at steps, until the state has ``until`` updates or all ``epochs`` are trained.
 
-        Ends when all replicas have the last state, or ``timeouts.linger`` has passed.
+        The loop ends when all replicas have the last state, or when ``timeouts.linger`` has passed.
         """
         if until is None and not self._ends:
             raise ConfigError("the job has no end: give steps(until=), or give the Trainer epochs=")
@@ -211,15 +258,22 @@ class Trainer:
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
         self._started = True
+        Trainer._has_joined.add(self._membership)
         self._feed.until = until or 0
         self._process.pause_watchdogs(self._standalone is not None)
         alone = self.me.replicas == self.me.ranks == 1
         with closing(Guards(self.trainee, self._body, alone)) as guards:
+            self._guards = guards
             for work in self._process.works(until or 0):
                 yield from self._attempt(work, guards)
         self._process.stop()
+        self._ended = True
         self._failures.finished(self._name, self.step)
         self._close()
+
+    @property
+    def _membership(self) -> tuple[str, int]:
+        return str(self.me.store), self.me.replica
 
     @property
     def _name(self) -> str:
@@ -236,23 +290,61 @@ class Trainer:
                     yield step
                 except GeneratorExit:  # a break, or an exception in the body
                     if work.plan is not None:
-                        self._process.pause(True, final=True)
+                        self._leave_early()
                     raise
                 finally:
                     self._work = None
             self._body.complete(work, step)
+
+    def _leave_early(self) -> None:
+        """Stop training at this replica. It serves its state until it exits, while the script goes on."""
+        self._left_early = True
+        self._process.pause(True, final=True)
+        with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
+            self._process.freeze_state()
 
     def _close(self) -> None:
         self._feed.close()
         if self._standalone is not None:
             self._standalone.close()
 
+    def stop(self) -> None:
+        """End the whole job after the step that it is training now. All ranks of a replica must call it.
+
+        One replica is enough, and the call may be in the loop's body or in a hook. The loop then ends at all
+        replicas as it does at ``until``, with one state and one main rank. A warm-up's call has no effect.
+        """
+        if self._guards is None or self._left_early:
+            raise ConfigError(
+                "job.stop() is called outside the loop: call it in the body or in a hook, without break"
+            )
+        if not (self._ended or self._in_warm_up) and self.me.position == 0:
+            order_stop(self.driver)
+
+    @property
+    def _in_warm_up(self) -> bool:
+        return self._work is not None and (self._work.plan is None or self._work.discarded)
+
+    def share(self, **values: Tensor | float) -> None:
+        """Give values that only this replica knows, such as a validation loss, to all replicas.
+
+        They appear in ``update.metrics`` of the next update that this replica contributes to, averaged over
+        the ranks that have shared them. The Trainer must have their names in ``metrics``.
+        """
+        if self.trainee.updating:
+            raise ConfigError("job.share() is called in an update: call it in the loop's body")
+        check_metrics(values, self._metrics, self.trainee.losses)
+        if not self._in_warm_up:
+            self._body.shared.add({name: float(value) for name, value in values.items()})
+
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Around long work in the loop, such as an evaluation, at all ranks of the replica.
+        """Suspend this replica for long work, such as an evaluation. All ranks of the replica must enter it.
 
-        The other replicas train on, nothing times out, and the model stays as it is. Random numbers that
-        are drawn inside do not affect the training. Afterwards this replica catches up.
+        The other replicas train on, nothing times out, and afterwards this replica catches up. Returning
+        replicas and checkpoints get a copy of the state from before the pause. The script may swap weights
+        inside, but must put them back. Random numbers and changes of buffers inside do not affect the
+        training.
         """
         if self.trainee.updating:
             raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
@@ -264,13 +356,35 @@ class Trainer:
         if in_round:
             self._process.pause(True)
         try:
-            with random_state_kept(self.trainee.device):
+            with random_state_kept(self.trainee.device), self._state_protected():
                 yield
         finally:
             self._process.pause_watchdogs(already)
             if work is not None and in_round:
                 work.began_s += time.monotonic() - began_s  # it has not computed slowly
                 self._process.pause(False)
+
+    @contextmanager
+    def _state_protected(self) -> Iterator[None]:
+        """Hide the state from the driver during the block, and restore it afterwards. Raises ConfigError."""
+        if self._guards is None or self._ended or self._left_early or self.trainee.is_frozen:
+            yield
+            return
+        self._guards.check_state()
+        self._body.gradients.reshard()
+        buffers = self._buffers.snapshot()
+        frozen = self._process.freeze_state()
+        try:
+            yield
+        finally:
+            self._buffers.revert(buffers)
+            changed = self.trainee.thaw() if frozen else ""
+        self._body.after_pause()
+        if changed:
+            raise ConfigError(
+                f"the script changed {changed} in job.pause() and did not put it back: restore it before the "
+                "pause ends, or change it in after_update="
+            )
 
 
 def _process_of(me: Environment, script: Script) -> RankProcess:

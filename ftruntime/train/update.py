@@ -2,24 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 
-class Update(NamedTuple):
-    """One update, over all replicas. Every rank gets the same values, except for ``is_main``.
-
-    step:       updates that the state contains afterwards
-    loss:       weighted mean of the losses; NaN for a ``source``, which reports none
-    grad_norm:  before clipping
-    lr:         of the first parameter group, as applied
-    weight:     sum of the losses' weights, for example tokens
-    damaged:    samples that could not be read and were left out
-    replicas:   that contributed gradients
-    skipped:    the optimizer does not run: the gradient is not finite, or the weight is 0
-    is_main:    true at one rank of the whole job, for logging. It moves when a replica leaves
-    """
-
+class _UpdateFields(NamedTuple):
     step: int
     loss: float
     grad_norm: float
@@ -30,6 +18,30 @@ class Update(NamedTuple):
     replicas: int
     skipped: bool
     is_main: bool
+
+
+class Update(_UpdateFields):
+    """Describes one update over all replicas. Every rank gets the same values, except for ``is_main``.
+
+    step:       The number of updates that the state contains afterwards.
+    loss:       The weighted mean of the losses, or the sum of the named losses' means. It is NaN for a
+                ``source``.
+    grad_norm:  The norm of the gradient before clipping.
+    lr:         The rate of the first parameter group, as it is applied.
+    weight:     The sum of the losses' weights, for example tokens.
+    samples:    The number of samples that were trained.
+    damaged:    The number of samples that could not be read and were left out.
+    replicas:   The number of replicas that contributed gradients.
+    skipped:    Whether the optimizer is skipped, because the gradient is not finite or the weight is 0.
+    is_main:    True at one rank of the whole job, for logging. Another rank takes over when its replica
+                leaves.
+    metrics:    The weighted mean of each metric and named loss that got a value in this step.
+    sums:       The sum of value x weight for each of them.
+    """
+
+    # These are no fields of the tuple, so that scripts which unpack it keep working.
+    metrics: Mapping[str, float] = MappingProxyType({})
+    sums: Mapping[str, float] = MappingProxyType({})
 
 
 UpdateHook = Callable[[Update], object]

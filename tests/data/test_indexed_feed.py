@@ -227,7 +227,8 @@ def test_drawn_batches_differ_between_ranks_and_repeat_in_a_retry():
 
 
 class ByLength(td.SequentialSampler):
-    pass
+    def __iter__(self):
+        return iter(np.random.default_rng().permutation(len(self)).tolist())
 
 
 @pytest.mark.parametrize(
@@ -241,7 +242,7 @@ class ByLength(td.SequentialSampler):
         (lambda: feed_of([]), "no samples"),
         (lambda: feed_of(ALL, epochs=0.5), "epochs is 0.5"),
         (lambda: feed_of(ToldSource(), epochs=1), "known end"),
-        (lambda: feed_of(DataLoader(ALL, sampler=ByLength(ALL))), "ByLength"),
+        (lambda: feed_of(DataLoader(ALL, sampler=ByLength(ALL))), "ByLength gives another order each time"),
         (lambda: feed_of(DataLoader(ALL, sampler=td.WeightedRandomSampler([0, 0], 2))), "weights"),
         (lambda: FedJob(lambda: DataLoader(ALL, 3)), "multiple of 3"),
         (lambda: FedJob(lambda: RandomBatches(np.random.default_rng(0).random, 1)), "one seed"),

@@ -11,20 +11,9 @@ from torch.testing import assert_close  # noqa: E402
 
 from fthsdp import ConfigError, Trainer  # noqa: E402
 
+from .early_stopping import Attach  # noqa: E402
 from .scripts import loader, loss_of, network  # noqa: E402
 from .test_guards import mesh  # noqa: E402, F401
-
-
-class Attach(torch.autograd.Function):
-    """Gives ``extra`` a gradient of one, as mixture-of-experts layers do with their balancing loss."""
-
-    @staticmethod
-    def forward(ctx, hidden, extra):
-        return hidden.clone()
-
-    @staticmethod
-    def backward(ctx, grad):
-        return grad, torch.ones(())
 
 
 def nonlinear_loss(model, x, y):

@@ -158,8 +158,9 @@ def with_channels_last_and_frozen_integers(until):
 @pytest.mark.parametrize("script", [with_master_weights, with_channels_last_and_frozen_integers])
 def test_a_job_that_begins_with_a_checkpoint_equals_one_that_never_stopped(script, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    whole = script(4)
+    script(2)
     (half,) = tmp_path.glob("checkpoints-*/*/step-2-*")
+    whole = script(4)
     monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(newest(half)))
     assert_close(script(4), whole, rtol=0, atol=0)
 

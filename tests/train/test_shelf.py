@@ -62,6 +62,7 @@ def test_plain_torch_reads_model_and_optimizer_under_their_names(kept):
     set_state_dict(
         other.model, other.optimizer, model_state_dict=found["model"], optim_state_dict=found["optimizer"]
     )
+    other.content.commit()
     assert all(torch.equal(x, y) for x, y in zip(other.tensors, trainee.tensors, strict=True))
     assert [g["lr"] for g in other.optimizer.param_groups] == [0.1 * 0.5**3]
 

@@ -85,6 +85,10 @@ class RankState:
         self._copies = [copy for copy in self._copies if not copy.over]
         return tuple(self._copies)
 
+    def readers(self) -> tuple[Awaited, ...]:
+        """Return the checksums and copies that may still read the current state."""
+        return (*self._checksums, *self.unfinished_copies())
+
     def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
         """Call ``done`` on the loop with the checksums and the names of the current state's parts.
 

@@ -19,6 +19,7 @@ from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
 
 from .content import fingerprint
+from .ramp import Ramp
 
 
 class Batch(NamedTuple):
@@ -101,6 +102,14 @@ class Feed(ABC):
         prefetch; it is None in the warm-up, whose batches are not trained on. The global random generators
         are left unchanged. Raises SampleError if a sample cannot be read.
         """
+
+    def set_ramp(self, ramp: Ramp) -> None:
+        """Leave microbatches out of the steps in which ``ramp`` has fewer. Call it before ``configure``."""
+        raise ConfigError("a batch that ramps up needs a map-style dataset: give accumulation= one number")
+
+    def is_trained(self, stream: int, index: int) -> bool:
+        """Return whether a ramp leaves a sample at this position of the ledger."""
+        return True
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:
         """Return a 64-bit hash of all samples in ``ranges`` for audits, or 0 if a rank can read only its own

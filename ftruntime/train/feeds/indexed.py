@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +21,12 @@ from ftruntime.protocol.plan import Plan
 
 from .agreement import Agreement
 from .content import fingerprint, seeded
+from .custom_sampler import ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .mixture import Mixture
 from .prefetch import Prefetcher
+from .ramp import Ramp
 from .samplers import Order, order_of
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
@@ -41,10 +43,12 @@ class IndexedFeed(Feed):
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
         self._loader = loader
-        self.batch = batch
         self._limit = DamageLimit(max_damaged)
         self._order = order_of(loader)
-        self._total = (epochs or 0) * self._order.size  # 0: no end
+        self.batch = batch = 1 if self._order.of_batches else batch
+        self.epoch_size = self._order.size
+        self._ramp: Ramp | None = None
+        self._total = self._order.total(epochs or 0)  # 0: no end
         if not self._order.size:
             raise ConfigError(f"the data ({type(loader.dataset).__name__}) has no samples: give at least one")
         if epochs and getattr(loader.batch_sampler, "drop_last", False):
@@ -54,6 +58,12 @@ class IndexedFeed(Feed):
         self.state = FeedState("block", "order", "total")
         self._prefetcher: Prefetcher | None = None
 
+    def set_ramp(self, ramp: Ramp) -> None:
+        self._ramp = ramp
+
+    def is_trained(self, stream: int, index: int) -> bool:
+        return self._ramp is None or self._ramp.is_filled(self._striping.number(stream, index))
+
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Set the striping of samples over streams and the end of the data. A job that starts from a
         checkpoint keeps the checkpoint's striping, whatever its own batch size."""
@@ -62,19 +72,27 @@ class IndexedFeed(Feed):
         saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
         identity = f"{order.size} samples (content {content}, {order.name}, seed {order.seed})"
+        slots = self._total
+        if self._ramp is not None:
+            self._ramp.replicas = config.replicas
+            self._ramp.microbatch = self.batch * ranks
+            slots = self._ramp.slots_for(self._total)
+            identity += f", ramp {self._ramp.stages} of {config.replicas} x {self._ramp.microbatch}"
         order_id = int(fingerprint(identity)[:12], 16)
         self._striping = Striping(config.stream_count, saved["block"] or config.samples_per_step)
+        if self._ramp is not None and self._striping.block != config.samples_per_step:
+            raise ConfigError("the checkpoint was trained with another batch: give the ramp that its job had")
         if config.origin.ledger and saved["order"] != order_id:
             self._check_other_data(config, identity)
-        elif saved["total"] and (not self._total or self._total > saved["total"]):
+        elif saved["total"] and (not self._total or slots > saved["total"]):
             ends = zip(config.origin.ledger, self._striping.ends(saved["total"]), strict=False)
             if passed := sum(max(cursor - end, 0) for cursor, end in ends):
                 say(
                     f"fthsdp: the checkpoint is {passed} samples past its last epoch: the next one lacks them"
                 )
-        saved.update(block=self._striping.block, order=order_id, total=self._total)
+        saved.update(block=self._striping.block, order=order_id, total=slots)
         if self._total:
-            config = replace(config, stream_ends=self._striping.ends(self._total))
+            config = replace(config, stream_ends=self._striping.ends(slots))
         return with_identity(config, identity)
 
     def _check_other_data(self, config: JobConfig, identity: str) -> None:
@@ -102,7 +120,10 @@ class IndexedFeed(Feed):
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
         needed, and not when it is prefetched."""
         assert self._prefetcher is not None, "the feed is not open"
-        results = self._prefetcher.get(list(self._numbers(ranges)), self._numbers(self._upcoming(plan)))
+        wanted = list(self._numbers(ranges)) or [()] * (
+            self._ramp is not None
+        )  # a filler, if all slots are empty
+        results = self._prefetcher.get(wanted, self._numbers(self._upcoming(plan)))
         for batch, damages in results:
             self._limit.skip(damages)
             if batch is None:
@@ -128,7 +149,9 @@ class IndexedFeed(Feed):
     def _numbers(self, ranges: Iterable[SampleRange]) -> Iterator[Numbers]:
         for stream, start in self._microbatches(ranges):
             numbers = (self._striping.number(stream, index) for index in range(start, start + self.batch))
-            yield tuple(number for number in numbers if not self._total or number < self._total)
+            if self.is_trained(stream, start):
+                filled = numbers if self._ramp is None else map(self._ramp.samples_before, numbers)
+                yield tuple(number for number in filled if not self._total or number < self._total)
 
 
 class _Reader(Dataset[Any]):
@@ -136,7 +159,13 @@ class _Reader(Dataset[Any]):
     ranks read the same batch."""
 
     def __init__(
-        self, loader: DataLoader[Any], order: Order, batch: int, max_damaged: int, total: int, shared: bool
+        self,
+        loader: DataLoader[Any],
+        order: Order | ReplayedOrder,
+        batch: int,
+        max_damaged: int,
+        total: int,
+        shared: bool,
     ) -> None:
         self._dataset: Any = loader.dataset
         self._collate = loader.collate_fn
@@ -168,7 +197,7 @@ class _Reader(Dataset[Any]):
             if not samples:
                 return None, damages
             content = self._collate(samples if self._batched else samples[0])
-        epoch = (numbers[0] if numbers else self._total - 1) // self._order.size
+        epoch = self._order.epoch_of(numbers[0] if numbers else max(self._total - 1, 0))
         return Batch(content, len(readable), epoch, tuple(damage.sample for damage in damages)), damages
 
     def _read(self, numbers: Numbers) -> Iterator[Any]:
@@ -176,7 +205,8 @@ class _Reader(Dataset[Any]):
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch
-            yield from self._fetch([index for _, index in located])
+            indices: list[Any] = [index for _, index in located]
+            yield from self._fetch(list(chain(*indices)) if self._order.of_batches else indices)
 
     def _fetch(self, indices: list[int]) -> list[Any]:
         failed = False
@@ -209,7 +239,7 @@ class _Reader(Dataset[Any]):
         samples: list[Any] = []
         for number in range(self._batch + self._max_damaged):
             samples += [result for result in self._read((number,)) if not isinstance(result, Damage)]
-            if len(samples) == self._batch:
+            if len(samples) >= self._batch:
                 break
         return samples
 

@@ -13,6 +13,7 @@ from ftruntime.data.order import random_bits, shuffled
 from ftruntime.protocol.errors import ConfigError
 
 from .content import fingerprint
+from .custom_sampler import ReplayedOrder
 
 _LIBRARIES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
 
@@ -26,20 +27,31 @@ class Order(NamedTuple):
     seed: int
     index_at: Callable[[int, int], int]
 
+    @property
+    def of_batches(self) -> bool:
+        return False
+
+    def total(self, epochs: int) -> int:
+        return epochs * self.size
+
+    def epoch_of(self, number: int) -> int:
+        return number // self.size
+
     def locate(self, number: int) -> tuple[int, int]:
         """Return the epoch and the dataset index of the job's sample ``number``."""
         epoch, place = divmod(number, self.size)
         return epoch, int(self.index_at(random_bits(self.seed, epoch), place))
 
 
-def order_of(loader: Any) -> Order:
+def order_of(loader: Any) -> Order | ReplayedOrder:
     """Return the sample order that the sampler of ``loader`` defines for the whole job. Raises ConfigError
-    for an unknown kind of sampler."""
+    for a sampler that cannot be replayed."""
     sampler = loader.sampler
     batches = loader.batch_sampler
     if batches is not None:
         if _library_class(batches) != "BatchSampler":
-            raise _unknown(batches)
+            seed = loader.generator.initial_seed() if loader.generator else 0
+            return ReplayedOrder(batches, loader.dataset, seed, of_batches=True)
         sampler = batches.sampler
     # torchdata's samplers make themselves an unseeded generator.
     own = None if type(sampler).__module__.startswith("torchdata") else getattr(sampler, "generator", None)
@@ -61,20 +73,13 @@ def order_of(loader: Any) -> Order:
             return Order(name, len(sampler), seed, _Weighted(sampler))
     if isinstance(sampler, list | tuple | range):
         return _listed(sampler, seed, shuffle=False)
-    raise _unknown(sampler)
+    return ReplayedOrder(sampler, loader.dataset, seed, of_batches=False)
 
 
 def _library_class(sampler: object) -> str:
     """Return the class name of a sampler from torch or torchdata, and "" for any other. A user's subclass
     counts as unknown, because it may order samples in any way."""
     return type(sampler).__name__ if type(sampler).__module__.startswith(_LIBRARIES) else ""
-
-
-def _unknown(sampler: object) -> ConfigError:
-    return ConfigError(
-        f"the order of sampler {type(sampler).__name__} cannot be continued by another replica: use one of "
-        "torch's samplers, or give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
-    )
 
 
 def _listed(indices: Sequence[int], seed: int, shuffle: bool) -> Order:

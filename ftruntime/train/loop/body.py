@@ -18,6 +18,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .forms import Attempt, LoopForm
 from .gather_waits import GatherWaits
 from .gradients import Gradients
+from .shared_values import SharedValues
 from .step import Step
 
 
@@ -30,9 +31,11 @@ class Body:
         self._feed = feed
         self._form = form
         self.model, self.groups = self._computed()
-        self.gradients = Gradients(self.model, self.groups, trainee.place, layout)
+        self.gradients = Gradients(self.model, self.groups, trainee.place, layout, trainee.losses)
         self._waits: GatherWaits | None = None
         self._for_second_pass: list[Batch] | None = None
+        self.shared = SharedValues()
+        trainee.on_contributed = self.shared.committed
         self._attempted = -1  # the step that the body last ran for
 
     def _computed(self) -> tuple[nn.Module, list[Group]]:
@@ -41,6 +44,7 @@ class Body:
 
     def begin(self, work: Work, config: JobConfig) -> Step:
         """Read the samples of ``work`` and return its step. Raises SampleError or ConfigError."""
+        self._config = config
         self.gradients.begin(work)
         self._time_waits(work, config)
         attempt = Attempt(
@@ -51,7 +55,7 @@ class Body:
             warm_up=work.plan is None or work.discarded,
             first=self._attempted < 0,
             seed_keys=self._seed_keys(work.ranges),
-            accumulation=max(1, self._accumulation(config)),
+            accumulation=max(1, self._accumulation(work, config)),
         )
         step = self._form.begin(attempt)
         if work.plan is not None and not attempt.warm_up:
@@ -90,11 +94,20 @@ class Body:
         """Return the key from which each of this rank's microbatches is seeded."""
         size = self._feed.batch * self._layout.batch_ranks
         offset = self._layout.seed_offset
-        return [(offset, r.stream, r.start + at) for r in ranges for at in range(0, r.count, size)]
+        return [
+            (offset, r.stream, r.start + at)
+            for r in ranges
+            for at in range(0, r.count, size)
+            if self._feed.is_trained(r.stream, r.start + at)
+        ]
 
-    def _accumulation(self, config: JobConfig) -> int:
+    def _accumulation(self, work: Work, config: JobConfig) -> int:
         """Return how many microbatches a rank of a whole replica has in a step without failures."""
-        return config.samples_per_step // (self._feed.batch * self._layout.batch_ranks)
+        return self._trainee.samples_at(work.step) // (self._feed.batch * self._layout.batch_ranks)
+
+    def after_pause(self) -> None:
+        """Drop parameters that FSDP has gathered during a pause, since they may have been swapped."""
+        self.gradients.reshard()
 
     def complete(self, work: Work, step: Step) -> None:
         """Check what the body has done, and hand the remaining buckets to the driver. Raises ConfigError."""
@@ -103,8 +116,9 @@ class Body:
         if self._waits is not None:
             self._waits.end()
         self.gradients.complete(work)
-        totals = range(len(self.groups), len(work.grads))
-        self._form.write_totals(step, [place.tensor(work.grads[bucket]) for bucket in totals])
+        totals = range(self.gradients.buckets, len(work.grads))
+        shared = self.shared.for_attempt(work, self._config)
+        self._form.write_totals(step, [place.tensor(work.grads[bucket]) for bucket in totals], shared)
         for bucket in totals:
             work.ready(bucket, place.mark())
         self._trainee.gradients_are_there()

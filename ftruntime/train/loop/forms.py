@@ -12,7 +12,7 @@ jobs can continue.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import torch
@@ -28,7 +28,7 @@ from ftruntime.train.state.seeds import seed_all, seed_torch
 from ftruntime.train.state.totals import TotalsFormat
 
 from .gradients import Gradients
-from .step import Microbatches, Step, WeightedStep
+from .step import Microbatches, Step, WeightedStep, needs_data
 
 
 class Attempt(NamedTuple):
@@ -66,7 +66,7 @@ class LoopForm(Protocol):
     def check(self, step: Step) -> None:
         """Raise ConfigError if the body has left something out or changed a buffer that it must not."""
 
-    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+    def write_totals(self, step: Step, blocks: Sequence[Tensor], shared: Mapping[str, float]) -> None:
         """Fill the buckets that follow the gradients. All ranks of the replica call it together."""
 
 
@@ -75,11 +75,13 @@ class DataForm:
 
     adopts_state = True
 
-    def __init__(self, layout: ReplicaLayout, buffers: Buffers, device: torch.device) -> None:
+    def __init__(
+        self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]
+    ) -> None:
         self._layout = layout
         self._buffers = buffers
         self._device = device
-        self._totals = TotalsFormat(buffers)
+        self._totals = TotalsFormat(buffers, names)
         self.totals: TotalsFormat | None = self._totals
 
     def begin(self, attempt: Attempt) -> Step:
@@ -95,14 +97,19 @@ class DataForm:
         microbatches = Microbatches(attempt.batches, self._device, seed, attempt.accumulation)
         step = WeightedStep(number, microbatches, attempt.gradients, self._buffers, attempt.warm_up)
         step.checks_division = attempt.first
+        step.metric_names = self._totals.names
         return step
 
     def check(self, step: Step) -> None:
         step.finish()
         self._buffers.check()
 
-    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+    def write_totals(self, step: Step, blocks: Sequence[Tensor], shared: Mapping[str, float]) -> None:
         assert isinstance(step, WeightedStep)
+        if not self._layout.counts_loss:  # its 'tp' neighbour has logged the same
+            step.tally.metrics.clear()
+        for name, value in shared.items():
+            step.tally.add_metric(name, value, 1.0)
         self._totals.write(blocks, step.tally, self._layout)
 
 
@@ -112,7 +119,11 @@ class SourceForm:
     totals: TotalsFormat | None = None
     adopts_state = False
 
-    def __init__(self, layout: ReplicaLayout, buffers: Buffers, device: torch.device) -> None:
+    def __init__(
+        self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]
+    ) -> None:
+        if names:
+            raise needs_data("metrics= or losses=")
         self._layout = layout
         self._buffers = buffers
         self._device = device
@@ -140,5 +151,5 @@ class SourceForm:
                 f'write step.backward(loss), or give buffers={{"{name}": "local"}} if it is a cache'
             )
 
-    def write_totals(self, step: Step, blocks: Sequence[Tensor]) -> None:
+    def write_totals(self, step: Step, blocks: Sequence[Tensor], shared: Mapping[str, float]) -> None:
         assert not blocks, "this form has no totals"

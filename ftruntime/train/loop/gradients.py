@@ -28,6 +28,7 @@ from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
 from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
+from ftruntime.train.state.named_losses import Loss, NamedLosses
 
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight
 
@@ -38,12 +39,23 @@ class Gradients:
     Call ``begin`` before the body of a step and ``complete`` after it. The constructor checks ``model``
     against ``layout`` (ConfigError), and makes the copies of each parameter equal.
 
+    losses:       the named losses, if the script has any. Their gradients are collected after each pass
+    buckets:      how many buckets hold gradients
     in_backward:  whether ``backward`` is running, as opposed to a pass that the script has started itself
     """
 
     def __init__(
-        self, model: nn.Module, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout
+        self,
+        model: nn.Module,
+        groups: Sequence[Group],
+        place: ComputeMemory,
+        layout: ReplicaLayout,
+        losses: NamedLosses | None = None,
     ) -> None:
+        if losses is not None and layout.stages > 1:
+            raise ConfigError(
+                "losses= does not work in a pipeline, whose schedule runs backward: add them up"
+            )
         check_model(model, groups, layout)
         _broadcast_copies(model, layout)
         self._model = model
@@ -57,6 +69,9 @@ class Gradients:
         self._unit: Number = 1.0
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
         self.in_backward = False
+        self.losses = losses
+        self.buckets = len(groups) + (len(losses.bucket_bytes) if losses else 0)
+        self._loss: Loss | None = None  # the named loss whose pass is running
         self._work: Work | None = None
         self._last = True
         self._first_step = True
@@ -83,6 +98,8 @@ class Gradients:
         self._weight = 0.0
         for _, param, _ in self._params:
             param.grad = None
+        for bucket in range(self.buckets if self.losses else 0):
+            self._floats(work, bucket).zero_()
         self.reshard()
 
     def reshard(self) -> None:
@@ -94,7 +111,17 @@ class Gradients:
         """Say whether the next backward pass is the step's last, which sends each bucket when it is full."""
         self._last = last
 
-    def backward(self, loss: Tensor, weight: Number, accumulation: int, first: bool, last: bool) -> None:
+    def backward(
+        self,
+        loss: Tensor,
+        weight: Number,
+        accumulation: int,
+        *,
+        first: bool,
+        last: bool,
+        name: str | None = None,
+        retain_graph: bool = False,
+    ) -> None:
         """Run the backward pass of ``loss``, a mean over ``weight`` items, at the scale of a plain loop.
 
         first:  whether this is the first loss of its microbatch. Ranks outside FSDP may have different
@@ -108,13 +135,30 @@ class Gradients:
             mean = mean_weight(weight, self._layout, self._device)
             self._change_unit(mean * accumulation)
             self._weight = self._weight + mean
+        self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
         self.in_backward = True
         try:
-            torch.autograd.backward(loss.float() * (weight / self._unit))
+            torch.autograd.backward(loss.float() * (weight / self._unit), retain_graph=retain_graph)
         finally:
             self.in_backward = False
-        if last and self._layout.stages == 1:
+        if self._loss is not None:
+            self._collect_named(self._loss)
+        elif last and self._layout.stages == 1:
             self._change_unit(self._weight)
+
+    def _collect_named(self, loss: Loss) -> None:
+        """Move the gradients that a pass of ``loss`` has left into its buckets, and drop all others."""
+        assert self._work is not None
+        if any(sharded.unreduced() for sharded in self._sharded):
+            raise ConfigError(
+                "losses= needs FSDP to reduce after each pass: remove set_requires_gradient_sync"
+            )
+        for bucket, group in enumerate(self._groups):
+            flat = self._floats(self._work, loss.first_bucket + bucket)
+            for param, start, numel in group.pieces:
+                if group.module is None and param.grad is not None and param in loss.params:
+                    add_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
+                param.grad = None
 
     def before_own_backward(self) -> None:
         """Prepare for a backward pass that the script runs itself, on a sum."""
@@ -143,6 +187,13 @@ class Gradients:
         if work is None:
             return 1
         divisor = self._layout.data_ranks if self.in_backward else 1
+        if self._loss is not None:
+            total = self._floats(work, self._loss.first_bucket + bucket)
+            for param, start, numel in self._groups[bucket].pieces:
+                if param in self._loss.params:
+                    add_scaled(total[start : start + numel], flat[start : start + numel], self._unit)
+            self._being_read[bucket] = flat
+            return divisor
         if bucket in self._sent:
             raise ConfigError(
                 f"bucket {bucket} gets gradients while replicas sum it: call backward once in a step, or "
@@ -189,10 +240,13 @@ class Gradients:
             check_schedules(self._model, self._layout)  # the body may have made one
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
                 self._expected = self._reductions
-        for bucket, group in enumerate(self._groups):
+        for bucket in range(self.buckets):
+            group = self._groups[bucket % len(self._groups)]
             if group.module is None:
-                self._gather(group, self._floats(work, bucket))
-            elif bucket not in self._being_read:
+                if self.losses is None:
+                    self._gather(group, self._floats(work, bucket))
+                self._sum_over_ranks(group, self._floats(work, bucket))
+            elif bucket not in self._being_read and self.losses is None:
                 self._floats(work, bucket).zero_()
             if bucket not in self._sent:
                 self._send(work, bucket)
@@ -211,26 +265,34 @@ class Gradients:
                 "before its last backward pass"
             )
         missing = [param.grad is None for _, param, trained in self._params if trained]
-        if missing and all(missing) and not self._being_read:
+        if missing and all(missing) and not self._being_read and self.losses is None:
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _gather(self, group: Group, flat: Tensor) -> None:
-        """Fill a bucket outside FSDP with its gradients, summed over the ranks that had other data."""
+        """Fill a bucket outside FSDP with the gradients of its parameters."""
         flat[sum(piece.numel for piece in group.pieces) :].zero_()
         for param, start, numel in group.pieces:
-            grad = param.grad
-            if grad is None:
+            if param.grad is None:
                 flat[start : start + numel].zero_()
-                continue
-            if isinstance(grad, DTensor) and isinstance(param, DTensor):  # partial, with sequence parallelism
-                grad = grad.redistribute(placements=param.placements)
-            copy_scaled(flat[start : start + numel], local(grad).to_dense().reshape(-1), self._unit)
+            else:
+                copy_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
+
+    def _sum_over_ranks(self, group: Group, flat: Tensor) -> None:
+        """Sum a bucket outside FSDP over the ranks that had other data."""
         for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):
             pieces = list(run)
             span = flat[pieces[0].start : pieces[-1].start + pieces[-1].numel]
             for dim in dims:
                 if dim.name != "tp":
                     dist.all_reduce(span, group=self._layout.group(dim))
+
+
+def _flat_gradient(param: Tensor) -> Tensor:
+    grad = param.grad
+    assert grad is not None
+    if isinstance(grad, DTensor) and isinstance(param, DTensor):  # partial, with sequence parallelism
+        grad = grad.redistribute(placements=param.placements)
+    return local(grad).to_dense().reshape(-1)
 
 
 def elements_of(gradient: Tensor) -> Tensor:

@@ -60,8 +60,12 @@ class Guards:
         self._collected = {p.param for g in groups if g.module is not None for p in g.pieces}
         self._compares_norms = bool(self._collected) or not alone
         self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
+        tables = enumerate(one.param_groups for one in trainee.optimizers.all)
+        self._optimizer_of = {p: at for at, table in tables for group in table for p in group["params"]}
+        self._reached: set[int | None] = set()  # the optimizers whose parameters the present pass has reached
+        self._reached_first: set[int | None] = set()  # by the first loss of the microbatch
         self._find_helpers()
-        self._check_state()
+        self.check_state()
         trained: list[Any] = [piece.param for group in groups for piece in group.pieces]
         self._handles = [param.register_post_accumulate_grad_hook(self._arrived) for param in trained]
 
@@ -89,9 +93,24 @@ class Guards:
                     "the loop starts a backward pass of its own after step.backward: start it with "
                     "loss.backward() and call step.record, or use step.backward for all losses"
                 )
+            if self._gradients.losses is not None:
+                return  # the gradient is collected and dropped when the pass ends
+            self._reached.add(self._optimizer_of.get(param))
             self._norms = None
             self._check_accumulated(param)
             self._grads[param] = param.grad, param.grad._version
+
+    def _check_second_loss(self, first: bool) -> None:
+        """Refuse a further loss of a microbatch that reaches other optimizers, since it is no chunk of the
+        first."""
+        if first:
+            self._reached_first = self._reached
+        elif self._reached and self._reached_first and self._reached != self._reached_first:
+            raise ConfigError(
+                "two losses of a microbatch train different optimizers, and would be averaged as one: give "
+                'the Trainer losses={"critic": critic, ...}, and write step.backward(loss, name="critic")'
+            )
+        self._reached = set()
 
     def _check_accumulated(self, param: Any) -> None:
         """Refuse a gradient that was reset between backward passes. FSDP's gradients are exempt, because they
@@ -109,6 +128,7 @@ class Guards:
     def watching(self, step: Step) -> Iterator[None]:
         """Watch the block, which is the body of ``step``, and run the remaining checks when it ends."""
         self._step = step
+        step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms
         with ExitStack() as stack:
             for optimizer in self._trainee.optimizers.all:
@@ -127,7 +147,7 @@ class Guards:
         self._first = False
         self._check_helpers()
         self._check_gradients()
-        self._check_state()
+        self.check_state()
 
     def _check_helpers(self) -> None:
         if any(scaler._scale is not None for scaler in self._scalers):
@@ -171,7 +191,8 @@ class Guards:
             "by max_norm=, and do the rest in before_update="
         )
 
-    def _check_state(self) -> None:
+    def check_state(self) -> None:
+        """Refuse a change of the state since the last update."""
         if found := self._trainee.content.changed():
             what, remedy = found
             raise ConfigError(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from numbers import Real
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +14,7 @@ from torch.utils._pytree import tree_map
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.feeds import Batch
 from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.state.totals import Tally
 
 from .gradients import Gradients
@@ -23,10 +25,11 @@ class Step:
     """One attempt at step ``number``, counted from 0. Iterating gives this rank's microbatches, on its
     device.
 
-    warm_up:        whether the gradients of this attempt are thrown away
-    epoch:          the epoch of the step's first sample
-    batch_samples:  samples in the present microbatch; 0 for a filler that keeps the replica's ranks in step
-    samples:        this rank's samples as bytes, if the Trainer has a ``source``
+    number:         The number of updates that the state contains before this step.
+    warm_up:        Whether the gradients of this attempt are thrown away.
+    epoch:          The epoch of the step's first sample.
+    batch_samples:  The samples in the present microbatch. It is 0 for a filler, which keeps ranks in step.
+    samples:        This rank's samples as bytes, if the Trainer has a ``source``.
     """
 
     def __init__(
@@ -40,7 +43,9 @@ class Step:
         self.batch_samples = len(samples)
         self._filler = False  # whether ``samples`` only keep this rank in step
         self.first_attempt = self.main_replica = not warm_up
-        self.after_last_loss: Callable[[], object] = lambda: None  # the guards set this
+        # The guards set these. The argument says whether the loss is the first of its microbatch.
+        self.after_loss: Callable[[bool], object] = lambda first: None
+        self.after_last_loss: Callable[[], object] = lambda: None
 
     @property
     def samples(self) -> list[bytes]:
@@ -67,17 +72,34 @@ class Step:
             raise ConfigError(f"step.due(every={every}): it must be at least 1")
         return self.number % every == 0 and self.first_attempt and (all_replicas or self.main_replica)
 
-    def backward(self, loss: Tensor, weight: Tensor | float | None = None) -> None:
+    def backward(
+        self,
+        loss: Tensor,
+        weight: Tensor | float | None = None,
+        *,
+        name: str | None = None,
+        retain_graph: bool = False,
+    ) -> None:
         """Run the backward pass of ``loss``, a mean over ``weight`` items, or by default over the samples.
 
         Gradients have the scale of a plain loop's ``(loss / accumulation).backward()``, so do not divide by
         the number of microbatches. The update follows the weighted mean over all microbatches and replicas.
+        If the Trainer has ``losses``, ``name`` says which one this is. ``retain_graph`` keeps the graph for
+        another loss, as in torch.
         """
-        raise _needs_data("step.backward()")
+        raise needs_data("step.backward()")
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
         """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
-        raise _needs_data("step.record()")
+        raise needs_data("step.record()")
+
+    def log(self, weight: Tensor | float | None = None, **values: Tensor | float) -> None:
+        """Report metrics that are means over ``weight`` items, or by default over the microbatch's samples.
+
+        The Trainer must have their names in ``metrics``. The update then has their weighted means over all
+        replicas in ``metrics``, and their weighted sums in ``sums``.
+        """
+        raise needs_data("step.log()")
 
     def gradient_arrived(self) -> None:
         """Note that a backward pass has reached a parameter. Only the runtime calls this."""
@@ -104,9 +126,11 @@ class WeightedStep(Step):
 
     tally:            the sums of what the body has reported
     checks_division:  whether a loss that is divided by the number of microbatches is refused
+    metric_names:     the names of the metrics and losses that the Trainer was given
     """
 
     checks_division = False
+    metric_names: Sequence[str] = ()
 
     def __init__(
         self, number: int, microbatches: Microbatches, gradients: Gradients, buffers: Buffers, warm_up: bool
@@ -119,6 +143,7 @@ class WeightedStep(Step):
         self.tally = Tally(sum(b.samples for b in self._batches), sum(len(b.damaged) for b in self._batches))
         self._taken = self._reported = 0  # microbatches
         self._unreported = self._split = False
+        self._named: set[str] = set()  # the named losses that the present microbatch has had
         self._before_filler: list[Tensor] | None = None
         self._report(0)
 
@@ -149,22 +174,81 @@ class WeightedStep(Step):
             self.batch_samples = batch.samples
             self._set_last(self._taken == len(self._batches))
             self._seed(index)
+            self._named.clear()
+            # With named losses, only the end of the iteration shows that a filler is through.
+            buffers = self._buffers.snapshot() if self._gradients.losses and not batch.samples else None
             yield batch.content if self._device.type == "cpu" else tree_map(self._moved, batch.content)
+            if buffers is not None:
+                self._buffers.revert(buffers)
 
     def _moved(self, value: Any) -> Any:
         if isinstance(value, Tensor):
             return value.to(self._device, non_blocking=True)
         return value.to(self._device) if hasattr(value, "to") else value
 
-    def backward(self, loss: Tensor, weight: Tensor | float | None = None) -> None:
+    def backward(
+        self,
+        loss: Tensor,
+        weight: Tensor | float | None = None,
+        *,
+        name: str | None = None,
+        retain_graph: bool = False,
+    ) -> None:
         """See ``Step.backward``."""
         self._check_loss(loss)
+        if name is not None or self._gradients.losses is not None:
+            self._backward_named(loss, weight, self._checked_name(name), retain_graph)
+            return
         covered = self._pending()[:1]  # the oldest, since a script may take microbatches ahead
         weight = self._weight(weight, covered) if all(covered or [self.batch_samples]) else 0.0
         reported = min(self._reported + 1, self._taken)
-        self._gradients.backward(loss, weight, self._accumulation, bool(covered), last=reported == len(self))
+        self._gradients.backward(
+            loss,
+            weight,
+            self._accumulation,
+            first=bool(covered),
+            last=reported == len(self),
+            retain_graph=retain_graph,
+        )
         self._add(_scalar(loss) * weight, weight)
+        self.after_loss(bool(covered))
         self._report(reported)
+
+    def _checked_name(self, name: str | None) -> str:
+        losses = self._gradients.losses
+        if losses is None:
+            raise ConfigError(
+                f"the loss {name!r} is not declared: give the Trainer losses={{{name!r}: model}}"
+            )
+        if name is None or name not in losses.by_name:
+            raise ConfigError(f"the loss has name={name!r}: give step.backward one of {list(losses.by_name)}")
+        if self._taken > self._reported + 1:
+            raise ConfigError(
+                "a microbatch was taken and has no loss: with losses=, train each before the next"
+            )
+        return name
+
+    def _backward_named(
+        self, loss: Tensor, weight: Tensor | float | None, name: str, retain_graph: bool
+    ) -> None:
+        first = name not in self._named
+        weight = self._weight(weight, [self.batch_samples] * first) if self.batch_samples else 0.0
+        self._gradients.backward(
+            loss, weight, self._accumulation, first=first, last=False, name=name, retain_graph=retain_graph
+        )
+        self._named.add(name)
+        self._add(0.0, weight)
+        self.tally.add_metric(name, _unless_empty(_scalar(loss) * weight, weight), weight)
+        self._reported = self._taken
+
+    def log(self, weight: Tensor | float | None = None, **values: Tensor | float) -> None:
+        """See ``Step.log``."""
+        check_metrics(values, self.metric_names, self._gradients.losses)
+        filler = self._taken and not self.batch_samples
+        weight = 0.0 if filler else self._weight(weight, [self.batch_samples or self.tally.samples])
+        for name, value in values.items():
+            mean = _scalar(value) if isinstance(value, Tensor) else float(value)
+            self.tally.add_metric(name, _unless_empty(mean * weight, weight), weight)
 
     def _check_loss(self, loss: Tensor) -> None:
         if not isinstance(loss, Tensor) or loss.numel() != 1:
@@ -179,6 +263,8 @@ class WeightedStep(Step):
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
         """See ``Step.record``. It covers all microbatches that were taken since the last report."""
+        if self._gradients.losses is not None:
+            raise ConfigError("step.record does not work with losses=: write step.backward(loss, name=...)")
         covered = self._pending()
         weight = self._weight(weight, covered)
         if is_mean(getattr(loss_sum, "grad_fn", None)) and weight != 1:
@@ -207,14 +293,15 @@ class WeightedStep(Step):
         self._reported = count
         if count == len(self):
             self.after_last_loss()
-        filler_follows = count < len(self) and not self._batches[count].samples
+        filler_follows = count < len(self) and not (self._batches[count].samples or self._gradients.losses)
         self._before_filler = self._buffers.snapshot() if filler_follows else None
 
     def _weight(self, weight: Tensor | float | None, covered: list[int]) -> Tensor | float:
         if weight is None and not covered:
             raise ConfigError(
-                "a microbatch has a second loss, so its samples would count twice: add the losses first, or "
-                "give each its weight= if they are over different items"
+                "a microbatch has a second loss: add losses that train the same parameters on the same "
+                "items; declare others, as in a GAN, in Trainer(losses=); give each chunk of one "
+                "loss its weight="
             )
         if isinstance(weight, Tensor):
             weight = _scalar(weight)
@@ -227,11 +314,7 @@ class WeightedStep(Step):
 
     def _add(self, total: Tensor | float, weight: Tensor | float) -> None:
         total = _scalar(total) if isinstance(total, Tensor) else total
-        # A mean over no items is NaN.
-        if isinstance(weight, Tensor):
-            self.tally.loss = self.tally.loss + torch.where(weight == 0, 0.0, total)
-        elif weight:
-            self.tally.loss = self.tally.loss + total
+        self.tally.loss = self.tally.loss + _unless_empty(total, weight)
         self.tally.weight = self.tally.weight + weight
 
     def gradient_arrived(self) -> None:
@@ -251,7 +334,23 @@ class WeightedStep(Step):
             )
 
 
-def _needs_data(call: str) -> ConfigError:
+def check_metrics(values: Mapping[str, Any], names: Sequence[str], losses: NamedLosses | None) -> None:
+    """Raise ConfigError unless each of ``values`` is one number, and its name is that of a metric."""
+    for name, value in values.items():
+        if name not in names or (losses is not None and name in losses.by_name):
+            raise ConfigError(f"{name!r} is not a metric of the job: give the Trainer metrics=[{name!r}]")
+        if not (value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, Real)):
+            raise ConfigError(f"the metric {name!r} is a {type(value).__name__}: give it one number")
+
+
+def _unless_empty(total: Tensor | float, weight: Tensor | float) -> Tensor | float:
+    """Return ``total``, or 0 if its weight is 0, because a mean over no items is NaN."""
+    if isinstance(weight, Tensor):
+        return torch.where(weight == 0, 0.0, total)
+    return total if weight else 0.0
+
+
+def needs_data(call: str) -> ConfigError:
     return ConfigError(
         f"{call} does not work with Trainer(model, optimizer, source): write Trainer(model, optimizer, "
         "data=source)"

@@ -8,6 +8,7 @@ finishes them. Their sizes may differ between the ranks of a replica, since each
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -61,6 +62,17 @@ def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:
     if isinstance(model, nn.Module):
         return model
     return nn.ModuleDict({f"_model_part_{index}": part for index, part in enumerate(model)})
+
+
+def check_distinct_names(model: nn.Module) -> None:
+    """Raise ConfigError if two modules of a list that ``one_module`` has wrapped use the same parameter
+    name."""
+    for name, count in Counter(WRAPPERS.sub("", name) for name, _ in model.named_parameters()).items():
+        if count > 1:
+            raise ConfigError(
+                f"{count} modules of the list have a parameter {name}, and a list is for pipeline stages: "
+                'give separate models as nn.ModuleDict({"generator": generator, ...})'
+            )
 
 
 def device_of(model: nn.Module) -> torch.device:

@@ -39,8 +39,7 @@ class ShrunkBody(Body):
         self._whole = link.masters.whole
         super().__init__(trainee, script.layout, script.feed, script.form)
         self._params = named_parameters(self.model)
-        totals = script.form.totals.bucket_bytes if script.form.totals else []
-        self._sizes = [*(4 * group.elements for group in self.groups), *totals]
+        self._sizes = [*(4 * group.elements for group in self.groups), *trainee.more_bucket_bytes]
 
     def _computed(self) -> tuple[nn.Module, list[Group]]:
         return self._script.model, groups_of(self._script.model)
@@ -51,6 +50,13 @@ class ShrunkBody(Body):
         work.grads = [self._trainee.place.take(size) for size in self._sizes]
         return super().begin(work, config)
 
+    def after_pause(self) -> None:
+        """Give the model the master shards again, whatever the script has done to it."""
+        super().after_pause()
+        self._link.masters_changed(frozen_too=True)
+        self._link.refresh_model()
+        self._versions = [param._version for param in self._params.values()]
+
     def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
         """Return this rank's batches, with a filler at the end if no batch is left for it in the last
         pass."""
@@ -60,7 +66,7 @@ class ShrunkBody(Body):
             batches.append(Batch(copy.deepcopy(batches[-1].content), 0, batches[-1].epoch))
         return batches
 
-    def _accumulation(self, config: JobConfig) -> int:
+    def _accumulation(self, work: Work, config: JobConfig) -> int:
         return config.samples_per_step // (self._feed.batch * self._whole.batch_ranks)
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:

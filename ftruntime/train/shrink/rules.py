@@ -55,6 +55,10 @@ def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Itera
             yield f"{type(one).__name__} has step hooks, which would see other shards: remove them"
     if type(script.feed) not in (IndexedFeed, RandomBatches, SourceFeed):
         yield "iterable data is split among a fixed number of ranks: use a map-style dataset"
+    if trainee.losses is not None:
+        yield "losses= keeps gradients in further buckets: add the losses up instead"
+    if script.ramp is not None:
+        yield "the batch ramps up: give accumulation= one number"
     if script.offload:
         yield "offload is True: leave it out"
     if config.recompute_every:

@@ -189,7 +189,7 @@ class Buffers:
         for block, flat in zip(self._blocks, snapshot, strict=True):
             shards = [buffer.shard() for buffer in block.buffers]
             for shard, piece in zip(shards, flat.split_with_sizes([s.numel() for s in shards]), strict=True):
-                shard.copy_(piece.view(shard.shape))
+                shard.data.copy_(piece.view(shard.shape))  # a pending backward pass may check its version
 
     def take_changes(self, changes: Tensor) -> None:
         """Write the body's changes into the zeroed vector ``changes``, and undo them in the model."""

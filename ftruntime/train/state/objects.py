@@ -81,12 +81,12 @@ class StateObject:
         self._read = {key: (tensor, tensor._version) for key, tensor in tensors.items()}
         self.parts = [_part(key, tensors[key], seen) for key in self._shapes]
 
-    def changed(self) -> str:
+    def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
         values, tensors = self._split()
         if values != self.values:
             return self.name
-        for key, (tensor, version) in self._read.items():
+        for key, (tensor, version) in self._read.items() if tensors_too else ():
             then = local(tensor)
             now = local(tensors[key])
             if tensor._version != version or (then.data_ptr() != now.data_ptr() and not same(then, now)):

@@ -1,8 +1,8 @@
 """Keeps the whole state of a script's optimizers in tensors and plain values of a fixed size.
 
 Each tensor that an optimizer will ever have gets a *slot* (``optimizer_trial``). Until the optimizer has made
-the tensor, the slot holds a placeholder that the optimizer never sees. Everything else, such as step counts
-and which slots are in use, is in ``values``.
+the tensor, the slot holds a placeholder from which the optimizer never steps. Everything else, such as step
+counts and which slots are in use, is in ``values``.
 
 ``values`` only has the cells that differ from the usual ones, so it is a few bytes for torch's optimizers. It
 is empty in a job's initial state and in all states of earlier releases. Only the number of the next step
@@ -76,9 +76,10 @@ class OptimizerState:
         )
         self._adds_numbers = any(trial.added)
         if self._undecided:
-            for group, added in zip(optimizers.param_groups, trial.added, strict=True):
-                set_options(group, added)
-        self._read()
+            groups = zip(optimizers.param_groups, trial.added, strict=True)
+            self._write(self._usual, [options(group) | added for group, added in groups])
+        else:
+            self._read()
 
     def _describe(self, trained: Sequence[Tensor], standard: bool) -> None:
         """Order and name the slots. A ``standard`` optimizer has the layout of torch's state_dicts."""

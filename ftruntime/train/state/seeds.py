@@ -32,9 +32,13 @@ def random_state_kept(device: torch.device) -> Iterator[None]:
     """Restore the global random generators when the block ends."""
     of_python = random.getstate()
     of_numpy = np.random.get_state()
-    with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-        try:
-            yield
-        finally:
-            random.setstate(of_python)
-            np.random.set_state(of_numpy)
+    of_host = torch.get_rng_state()
+    of_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
+    try:
+        yield
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
+        torch.set_rng_state(of_host)
+        if of_device is not None:
+            torch.get_device_module(device).set_rng_state(of_device, device)

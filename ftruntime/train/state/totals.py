@@ -6,7 +6,7 @@ same weight and sees the same loss.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import torch
@@ -14,11 +14,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ftruntime.ftar.device.flags import EXACT_BYTES
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.layout import ReplicaLayout
 
 from .buffers import Buffers
 
-HEAD: Final = 4  # float32 elements before the changes of buffers
+HEAD: Final = 4  # float32 elements before the metrics, which have two each, and the changes of buffers
 
 
 class Totals(NamedTuple):
@@ -28,6 +29,8 @@ class Totals(NamedTuple):
     weight: float
     samples: float
     damaged: float
+    sums: Mapping[str, float] = {}  # of value x weight, for each metric
+    weights: Mapping[str, float] = {}
 
 
 class Tally:
@@ -39,22 +42,33 @@ class Tally:
         self.damaged = damaged
         self.loss: Tensor | float = 0.0
         self.weight: Tensor | float = 0.0
+        self.metrics: dict[str, tuple[Tensor | float, Tensor | float]] = {}  # the sum and its weight
+
+    def add_metric(self, name: str, total: Tensor | float, weight: Tensor | float) -> None:
+        total_before, weight_before = self.metrics.get(name, (0.0, 0.0))
+        self.metrics[name] = (total_before + total, weight_before + weight)
 
 
 class TotalsFormat:
-    """Writes and reads the totals of a model with ``buffers``.
+    """Writes and reads the totals of a model with ``buffers``, and of the metrics and losses with ``names``.
 
     ``bucket_bytes`` has one bucket, or two if a single one would be so large that the wire may round it.
     """
 
-    def __init__(self, buffers: Buffers) -> None:
+    def __init__(self, buffers: Buffers, names: Sequence[str] = ()) -> None:
         self.buffers = buffers
-        sizes = [4 * HEAD, 4 * buffers.elements]
+        self.names = names
+        self._head = HEAD + 2 * len(names)
+        if 4 * self._head > EXACT_BYTES:
+            raise ConfigError(
+                f"there are {len(names)} metrics: give at most {(EXACT_BYTES // 4 - HEAD) // 2}"
+            )
+        sizes = [4 * self._head, 4 * buffers.elements]
         self.bucket_bytes = sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
 
     def write(self, blocks: Sequence[Tensor], tally: Tally, layout: ReplicaLayout) -> None:
         """Fill ``blocks`` with the sums over the replica. All of its ranks call this together."""
-        bucket = blocks[0].new_zeros(HEAD + self.buffers.elements, dtype=torch.float32)
+        bucket = blocks[0].new_zeros(self._head + self.buffers.elements, dtype=torch.float32)
         if layout.counts_loss:
             bucket[0] = tally.loss
         bucket[1] = tally.weight
@@ -65,7 +79,10 @@ class TotalsFormat:
         if layout.counts_samples:
             bucket[2] = tally.samples
             bucket[3] = tally.damaged
-        self.buffers.take_changes(bucket[HEAD:])
+        for name, pair in tally.metrics.items():
+            at = HEAD + 2 * self.names.index(name)
+            bucket[at], bucket[at + 1] = pair
+        self.buffers.take_changes(bucket[self._head :])
         if layout.ranks > 1:
             dist.all_reduce(bucket)
         torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
@@ -73,4 +90,7 @@ class TotalsFormat:
     def read(self, blocks: Sequence[Tensor]) -> tuple[Totals, Tensor]:
         """Return the totals and the changes of buffers from the summed buckets."""
         bucket = torch.cat(list(blocks)).view(torch.float32)
-        return Totals(*bucket[:HEAD].tolist()), bucket[HEAD:]
+        loss, weight, samples, damaged, *pairs = bucket[: self._head].tolist()
+        sums = dict(zip(self.names, pairs[::2], strict=True))
+        weights = dict(zip(self.names, pairs[1::2], strict=True))
+        return Totals(loss, weight, samples, damaged, sums, weights), bucket[self._head :]

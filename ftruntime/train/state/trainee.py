@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -19,6 +19,8 @@ from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, loc
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.update import Update, UpdateHooks
 
+from .frozen_state import FrozenState
+from .named_losses import NamedLosses, TrainedBy
 from .objects import Stateful
 from .offload import Offload
 from .optimizers import Optimizers, check_step, listed, not_in_the_model, set_options
@@ -39,7 +41,9 @@ class TorchTrainee:
     params:          the trained parameters, in the order of the buckets
     address:         replica and position of this rank
     fixed_replicas:  if not 0, the weight is scaled as if this many replicas had contributed
-    square_norm:     returns this rank's share of the squared norm of the sums
+    norm_of_buckets: returns this rank's share of the squared norm of the model's buckets
+    on_contributed:  called with a step that has this replica's gradients, and the metrics that it has values
+                     for
     """
 
     dtype = "float32"
@@ -57,6 +61,7 @@ class TorchTrainee:
         totals: TotalsFormat | None = None,
         hooks: UpdateHooks | None = None,
         values_bytes: int = 0,
+        losses: Mapping[str, TrainedBy] | None = None,
     ) -> None:
         self.model = model
         self.optimizer = optimizer
@@ -71,6 +76,8 @@ class TorchTrainee:
         self.place = place_of(self.device)
         self._buckets = [[piece.param for piece in group.pieces] for group in self.groups]
         self.params = [param for bucket in self._buckets for param in bucket]
+        self.losses = NamedLosses(losses, self.groups) if losses else None
+        self._frozen: FrozenState | None = None
         self.outside = self.optimizers.outside(model, has_hook=self._hooks.before is not None)
         objects = _named([*others, *self.schedulers], state or {})
         self.content = State(
@@ -81,9 +88,15 @@ class TorchTrainee:
         self.address = (0, 0)
         self.fixed_replicas = 0
         self.samples_per_step = 1
-        self.square_norm: Callable[[Sequence[Any]], float] = lambda sums: self.place.norm(sums, self.dtype)
+        self.samples_at: Callable[[int], int] = lambda step: (
+            self.samples_per_step
+        )  # fewer while a batch ramps up
+        self.norm_of_buckets: Callable[[Sequence[Any]], float] = lambda sums: self.place.norm(
+            sums, self.dtype
+        )
         self.last_update: Update | None = None
         self.updating = False
+        self.on_contributed: Callable[[int, Collection[str]], object] = lambda step, names: None
 
     def _offloaded(self) -> Offload:
         if self.optimizers.single is None:
@@ -116,10 +129,56 @@ class TorchTrainee:
         return [local(part.tensor) for part in self.content.parts]
 
     def state(self) -> list[Any]:
-        """See ``State.views``."""
+        """Return the views of the state (``State.views``), or of its copy while it is frozen."""
+        if (frozen := self._frozen) is not None:
+            return frozen.views
         if self._offload is not None:
             self._offload.settle()
         return self.content.views()
+
+    @property
+    def is_frozen(self) -> bool:
+        return self._frozen is not None
+
+    def freeze(self) -> None:
+        """Give all later readers a copy of the state, so that the script may change the original."""
+        self._frozen = FrozenState(self.state(), self.place)
+
+    def thaw(self) -> str:
+        """Restore the state from its frozen copy. Returns what the script had not put back, or ""."""
+        assert self._frozen is not None, "the state is frozen"
+        if found := self.content.changed(tensors_too=False):
+            return found[0]  # the copy stays in use until the process has ended
+        self.content.accept_writes()
+        changed = self._frozen.restore(self.content.parts)
+        self.content.accept_writes()
+        self._frozen = None
+        return changed
+
+    @property
+    def more_bucket_bytes(self) -> list[int]:
+        """The sizes of the buckets that follow the model's: those of further losses, then the totals."""
+        return [
+            *(self.losses.bucket_bytes if self.losses else ()),
+            *(self._totals.bucket_bytes if self._totals else ()),
+        ]
+
+    def square_norm(self, sums: Sequence[Any]) -> float:
+        """Return this rank's share of the squared norm of the gradient in ``sums``."""
+        return self.norm_of_buckets(self._combined(sums))
+
+    def _read_totals(self, sums: Sequence[Any]) -> tuple[Totals, Tensor]:
+        assert self._totals is not None
+        return self._totals.read(
+            [self.place.tensor(block) for block in sums[-len(self._totals.bucket_bytes) :]]
+        )
+
+    def _combined(self, sums: Sequence[Any]) -> Sequence[Any]:
+        """Return the model's buckets. Named losses are each divided by their weight, and added up."""
+        if self.losses is None:
+            return sums
+        buckets = self.losses.combine(list(map(self.place.tensor, sums)), self._read_totals(sums)[0].weights)
+        return [bucket.numpy() for bucket in buckets] if self.place.on_cpu else buckets
 
     def names(self) -> list[str]:
         return self.content.names()
@@ -178,10 +237,14 @@ class TorchTrainee:
         changes = None
         divisor = totals.weight
         if self._totals is not None:
-            totals, changes = self._totals.read(
-                [self.place.tensor(block) for block in sums[len(self.groups) :]]
+            totals, changes = self._read_totals(sums)
+            divisor = (1.0 if self.losses else totals.weight) * (
+                self.fixed_replicas / self._shares(plan) or 1
             )
-            divisor = totals.weight * (self.fixed_replicas / self._shares(plan) or 1)
+            if totals.weights and any(member.replica == self.address[0] for member in plan.contributors):
+                self.on_contributed(
+                    plan.base.step, [name for name, weight in totals.weights.items() if weight]
+                )
             seed_all(self.device, "update", plan.base.step)  # for stochastic rounding, and for hooks
         if self._hooks.lr is not None:
             self.optimizers.set_rates(self._hooks.lr(plan.base.step))
@@ -189,9 +252,12 @@ class TorchTrainee:
         if update.is_main and not update.weight and (self.last_update is None or self.last_update.weight):
             say(f"the losses of step {plan.base.step} have weight 0: updates are skipped while that lasts")
         if not update.skipped:
-            self._set_gradients(sums, divisor, self._clip(update.grad_norm))
+            self._set_gradients(self._combined(sums), divisor, self._clip(update.grad_norm))
+            if self.losses is not None:  # optimizers pass over parameters whose losses have no weight
+                for param in set(self.params) - self.losses.trained(totals.weights):
+                    param.grad = None
             if self._buffers is not None and changes is not None:
-                with_samples = max(1, math.ceil(totals.samples / self.samples_per_step))
+                with_samples = max(1, math.ceil(totals.samples / self.samples_at(plan.base.step)))
                 self._buffers.apply(changes, min(with_samples, self._shares(plan)))
         if self._hooks.before is not None:
             free(ALL_VIEWS)
@@ -225,9 +291,14 @@ class TorchTrainee:
         return sum(map(sample_count, plan.ranges)) / self.samples_per_step
 
     def _describe(self, plan: Plan, totals: Totals, norm: float) -> Update:
-        return Update(
+        sums = {name: total for name, total in totals.sums.items() if totals.weights[name]}
+        metrics = {name: total / totals.weights[name] for name, total in sums.items()}
+        loss = totals.loss / totals.weight if totals.weight else math.nan
+        if self.losses is not None and totals.weight:
+            loss = sum(metrics.get(name, 0.0) for name in self.losses.by_name)
+        update = Update(
             step=plan.base.step + 1,
-            loss=totals.loss / totals.weight if totals.weight else math.nan,
+            loss=loss,
             grad_norm=norm,
             lr=next(self._rates(), math.nan) * plan.lr_factor,
             weight=totals.weight,
@@ -237,6 +308,9 @@ class TorchTrainee:
             skipped=not (math.isfinite(norm) and totals.weight > 0),
             is_main=self.address == (plan.contributors[0].replica, 0),
         )
+        update.metrics = metrics
+        update.sums = sums
+        return update
 
     def _rates(self) -> Iterator[float]:
         return (

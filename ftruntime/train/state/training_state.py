@@ -133,6 +133,9 @@ class State:
         self.optimizer.commit()
         if self._buffers is not None:
             self._buffers.commit()
+        self._follow_objects()
+
+    def _follow_objects(self) -> None:
         seen = set(self._addresses)
         for one in self.objects:
             one.commit(seen)
@@ -158,7 +161,11 @@ class State:
         self._numbers = [options(group) for group in groups]
         self._used = used_bytes(self.values)
 
-    def changed(self) -> tuple[str, str] | None:
+    def accept_writes(self) -> None:
+        """Forget that tensors were written to. The caller verifies that their content is as it was."""
+        self._follow_objects()
+
+    def changed(self, tensors_too: bool = True) -> tuple[str, str] | None:
         """Return what the script has changed outside an update and what it should do instead, or None."""
         groups = self._optimizers.param_groups
         if len(groups) != len(self._numbers):
@@ -171,12 +178,12 @@ class State:
                     return what, f"remove that line and give the Trainer {remedy}"
         remedy = "do that in after_update=, or before the Trainer is made"
         for part, version in zip(self._params, self._versions, strict=True):
-            if part.tensor._version != version:
+            if tensors_too and part.tensor._version != version:
                 return f"parameter {part.name}", remedy
         if self.optimizer.changed():
             return "the optimizer's state", remedy
         for one in self.objects:
-            if name := one.changed():
+            if name := one.changed(tensors_too):
                 scheduler = isinstance(one.target, torch.optim.lr_scheduler.LRScheduler)
                 return name, "remove scheduler.step() from the loop" if scheduler else remedy
         return None

@@ -1,0 +1,99 @@
+"""Replays a script's own sampler or batch sampler, so that every process can enter its order anywhere."""
+
+from __future__ import annotations
+
+import copy
+from bisect import bisect_right
+from collections.abc import Sized
+from typing import Any
+
+from ftruntime.protocol.errors import ConfigError
+
+from .content import fingerprint, seeded
+
+_KEPT = 2  # epochs; streams that lag are still in the one before
+
+
+class ReplayedOrder:
+    """Lists one epoch of ``sampler`` at a time, with seeded global generators. Raises ConfigError.
+
+    The script's sampler is never iterated, only copies of it are. Epochs may differ in length.
+
+    of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts those lists as its
+                 samples
+    size:        the length of the first epoch
+    """
+
+    def __init__(self, sampler: Any, dataset: Any, seed: int, of_batches: bool) -> None:
+        self._original = sampler
+        self._dataset = dataset
+        self.seed = seed
+        self.of_batches = of_batches
+        self._ends: list[int] = []  # of the epochs that were listed, as numbers of the job's sequence
+        self._epochs: dict[int, list[Any]] = {}
+        if not _has_length(sampler):
+            raise self._refusal("has no length")
+        self._rewind()
+        first = fingerprint(self._epoch(0))
+        self._rewind()
+        if fingerprint(self._epoch(0)) != first:
+            raise self._refusal("gives another order each time, although the global generators are seeded")
+        self.size = self._ends[0]
+        self.name = f"{type(sampler).__name__} {first}"
+
+    def _refusal(self, reason: str) -> ConfigError:
+        return ConfigError(
+            f"the sampler {type(self._original).__name__} {reason}, so another replica cannot continue it: "
+            "change that, or give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
+        )
+
+    def _rewind(self) -> None:
+        try:
+            self._sampler = copy.deepcopy(self._original, {id(self._dataset): self._dataset})
+        except TypeError:
+            raise self._refusal("cannot be copied") from None
+        self._next = 0
+        self._epochs.clear()
+
+    def _epoch(self, epoch: int) -> list[Any]:
+        """Return what the sampler yields in ``epoch``. It runs through all earlier ones, since it may have
+        state."""
+        if epoch < self._next and epoch not in self._epochs:
+            self._rewind()
+        while self._next <= epoch:
+            for sampler in (self._sampler, getattr(self._sampler, "sampler", None)):
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(self._next)
+            with seeded(self.seed, self._next):
+                items = [list(map(int, item)) if self.of_batches else item for item in self._sampler]
+            if not items:
+                raise self._refusal(f"is empty in epoch {self._next}")
+            if self._next == len(self._ends):
+                self._ends.append(self.total(self._next) + len(items))
+            self._epochs[self._next] = items
+            self._epochs.pop(self._next - _KEPT, None)
+            self._next += 1
+        return self._epochs[epoch]
+
+    def total(self, epochs: int) -> int:
+        """Return the length of the first ``epochs`` epochs."""
+        if epochs > len(self._ends):
+            self._epoch(epochs - 1)
+        return self._ends[epochs - 1] if epochs else 0
+
+    def epoch_of(self, number: int) -> int:
+        while number >= self._ends[-1]:
+            self._epoch(len(self._ends))
+        return bisect_right(self._ends, number)
+
+    def locate(self, number: int) -> tuple[int, Any]:
+        """Return the epoch of the job's sample ``number``, and the index or the list of indices there."""
+        epoch = self.epoch_of(number)
+        return epoch, self._epoch(epoch)[number - self.total(epoch)]
+
+
+def _has_length(sampler: Any) -> bool:
+    try:
+        return isinstance(sampler, Sized) and len(sampler) >= 0
+    except TypeError:  # a batch sampler around an endless sampler
+        return False

@@ -1,0 +1,42 @@
+"""Holds the values of ``job.share`` until an update has brought them to all replicas."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping
+
+from ftruntime.driver import Work
+from ftruntime.protocol.config import JobConfig
+
+
+class SharedValues:
+    """Queues values by name. The oldest of each rides in the totals of every attempt until one commits.
+
+    A value is usually the result of a pause, during which the other replicas have trained on. The attempt in
+    which it was found is then thrown away, and a later one must carry it.
+    """
+
+    def __init__(self) -> None:
+        self._queues: dict[str, deque[float]] = {}
+        self._sent: dict[str, float] = {}
+        self._sent_at = -1  # the step of the attempt that carried them
+
+    def add(self, values: Mapping[str, float]) -> None:
+        for name, value in values.items():
+            self._queues.setdefault(name, deque()).append(value)
+
+    def for_attempt(self, work: Work, config: JobConfig) -> dict[str, float]:
+        """Return the values for the totals of ``work``. Passes that are compared must get equal ones."""
+        if work.plan is None or (work.discarded and not work.repeated):
+            return {}
+        if work.repeated or not config.duplicates(work.step):
+            self._sent = {name: queue[0] for name, queue in self._queues.items() if queue}
+            self._sent_at = work.step
+        return self._sent
+
+    def committed(self, step: int, names: Collection[str]) -> None:
+        """Note that this replica has contributed to ``step``, whose totals had values for ``names``."""
+        if step == self._sent_at:
+            for name in self._sent.keys() & names:
+                self._queues[name].popleft()
+            self._sent = {}

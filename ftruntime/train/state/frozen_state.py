@@ -1,0 +1,49 @@
+"""Keeps a copy of the state for donors and checkpoints while the script may change the original."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.train.model.accelerator import as_tensor
+from ftruntime.train.model.tensor_memory import bytes_of, local
+
+from .state_tensor import Part
+
+# A round trip, such as eval() and train() of a schedule-free optimizer, may be off by so many roundings.
+ROUNDINGS: Final = 8
+
+
+class FrozenState:
+    """A copy, in host memory, of the ``views`` of a state. Raises MemoryError."""
+
+    def __init__(self, views: Sequence[Any], memory: ComputeMemory) -> None:
+        self.views: list[Any] = []
+        for view in views:
+            fetched = memory.fetch(view)
+            self.views.append((fetched if isinstance(view, Tensor) else fetched.copy()).data)
+
+    def restore(self, parts: Sequence[Part]) -> str:
+        """Copy the frozen bytes back into ``parts``. Returns the name of the first part that differed by more
+        than rounding, or "" if none did."""
+        changed = ""
+        for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):
+            now = bytes_of(part.tensor)
+            then = as_tensor(view).to(now.device)
+            if now.shape != then.shape:
+                return changed or part.name
+            if not torch.equal(now, then):
+                if not _is_rounded(now.view(part.tensor.dtype), then.view(part.tensor.dtype)):
+                    changed = changed or part.name
+                now.copy_(then)
+        return changed
+
+
+def _is_rounded(now: Tensor, then: Tensor) -> bool:
+    if not then.is_floating_point() or then.element_size() < 2:
+        return False
+    return bool((now - then).abs().max() <= ROUNDINGS * torch.finfo(then.dtype).eps * then.abs().max())

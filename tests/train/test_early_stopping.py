@@ -1,0 +1,36 @@
+"""A job of two replicas that stops early has one main rank."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
+
+
+def results_of(how, ranks, folder):
+    launch = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--ranks", str(ranks), "--"]
+    script = Path(__file__).with_name("early_stopping.py")
+    subprocess.run([*launch, str(script), how], cwd=folder, check=True, timeout=200)
+    return [json.loads(path.read_text()) for path in sorted(folder.glob("result-*.json"))]
+
+
+def test_a_shared_validation_loss_stops_all_replicas_at_one_step(tmp_path):
+    results = results_of("stop", 2, tmp_path)
+    assert len(results) == 4 and sum(result["is_main"] for result in results) == 1
+    (last,) = {result["step"] for result in results}
+    assert last < 1000
+    # Samples 1 to 4 with their values as weights, which differ between the ranks of each replica.
+    weight, bias, metrics = results[0]["updates"][0]
+    assert (weight, bias, metrics["sample"]) == pytest.approx((30 / 10, 2, 10 / 4))
+
+
+def test_after_breaks_at_different_steps_only_the_last_replica_is_main(tmp_path):
+    first, second = results_of("break", 1, tmp_path)
+    assert first["step"] < second["step"]
+    assert (first["is_main"], second["is_main"]) == (False, True)

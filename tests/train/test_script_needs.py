@@ -1,0 +1,278 @@
+"""Pauses, named losses, metrics, ramps and custom samplers train what a plain loop trains."""
+
+from __future__ import annotations
+
+import copy
+import random
+import threading
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+from torch.distributed.checkpoint.state_dict import get_state_dict  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
+from torch.testing import assert_close  # noqa: E402
+from torch.utils.data import DataLoader  # noqa: E402
+
+from fthsdp import ConfigError, JobSize, Trainer, job_size  # noqa: E402
+from ftruntime.train.feeds.ramp import Ramp  # noqa: E402
+
+from .scripts import loader, loss_of, network, train, two_optimizers  # noqa: E402
+from .test_gradient_scale import whole  # noqa: E402
+from .test_guards import mesh  # noqa: E402, F401
+from .test_trainee import ENVIRONMENT, state_of  # noqa: E402
+
+
+def parameters(model):
+    return [whole(param.detach()) for param in model.parameters()]
+
+
+def with_pause(model, inside):
+    job = Trainer(model, torch.optim.AdamW(model.parameters()), loader())
+    for step in job.steps(3):
+        if step.due(every=1):
+            with job.pause():
+                inside(job)
+        for x, y in step:
+            step.backward(loss_of(model, x, y))
+    return parameters(model), dict(model.named_buffers())
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_weights_that_are_swapped_in_a_pause_reach_no_reader_and_no_step(mesh, sharded):  # noqa: F811
+    def made():
+        model = network(nn.BatchNorm1d(8))
+        return fully_shard(model, mesh=mesh) if sharded else model
+
+    def swap(job):
+        before = state_of(job.trainee)
+        params = list(job.trainee.model.parameters())
+        stored = [param.detach().clone() for param in params]
+        with torch.no_grad():
+            for param in params:
+                param.fill_(7)
+            job.trainee.model(torch.randn(4, 4))
+            assert state_of(job.trainee) == before
+            for param, value in zip(params, stored, strict=True):
+                param.copy_(value * 3 / 3)  # back, but for rounding
+
+    assert_close(with_pause(made(), swap), with_pause(made(), lambda job: None), rtol=0, atol=0)
+
+
+def test_torch_can_export_the_optimizer_in_a_pause_before_its_first_update():
+    exported = with_pause(network(), lambda job: get_state_dict(job.trainee.model, job.trainee.optimizer))
+    assert_close(exported, with_pause(network(), lambda job: None), rtol=0, atol=0)
+
+
+def test_a_pause_begins_only_when_running_copies_are_complete():
+    copied = threading.Event()
+
+    def start_copy(job):
+        copy = job.driver.device.state.begin_copy()
+        threading.Timer(0.05, lambda: (copied.set(), copy.make())).start()
+
+    model = network()
+    job = Trainer(model, two_optimizers(model), loader(), warm_up=False)
+    for step in job.steps(1):
+        if step.first_attempt:
+            start_copy(job)
+            with job.pause():
+                assert copied.is_set()
+        for x, y in step:
+            step.backward(loss_of(model, x, y))
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda job: job.trainee.model[0].bias.data.add_(0.01), "0.bias"),
+        (lambda job: job.trainee.optimizer.param_groups[0].update(lr=1.0), "lr of parameter group 0"),
+    ],
+)
+def test_a_state_that_is_not_put_back_is_refused_when_the_pause_ends(change, name):
+    with pytest.raises(ConfigError, match=rf"changed {name}.* in job.pause\(\)"):
+        with_pause(network(), change)
+
+
+def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
+    model = network()
+    job = Trainer(model, two_optimizers(model), loader(), warm_up=False)
+    for _ in job.steps(1):
+        before = state_of(job.trainee)
+        break
+    model[0].bias.data.zero_()
+    assert state_of(job.trainee) == before
+    assert job.is_main
+
+
+def gan():
+    torch.manual_seed(0)
+    return nn.ModuleDict({"generator": nn.Linear(4, 4), "critic": nn.Linear(4, 1)})
+
+
+def gan_loss(model, name, x):
+    fake = model["generator"](x.flip(0))
+    if name == "generator":
+        return nn.functional.softplus(-model["critic"](fake)).mean()
+    return (model["critic"](fake.detach()).exp() + model["critic"](x).square()).mean()
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("schedule", [[("critic", "generator")] * 3, [("critic",), ("generator",)] * 2])
+def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule):  # noqa: F811
+    model = gan()
+    for part in model.values() if sharded else ():
+        fully_shard(part, mesh=mesh)
+    optimizers = [torch.optim.Adam(part.parameters(), 0.1) for part in model.values()]
+    for step in Trainer(model, optimizers, loader(), losses=dict(model)).steps(len(schedule)):
+        for x, _ in step:
+            for name in schedule[step.number]:
+                step.backward(gan_loss(model, name, x), name=name)
+    plain = gan()
+    optimizer = torch.optim.Adam(plain.parameters(), 0.1)
+    for names, (x, _) in zip(schedule, loader(), strict=False):
+        for name in names:
+            gan_loss(plain, name, x).backward(inputs=list(plain[name].parameters()))
+        optimizer.step()
+        optimizer.zero_grad()
+    assert_close(parameters(model), parameters(plain))
+
+
+def test_a_gan_without_named_losses_is_refused_with_that_remedy():
+    model = gan()
+    optimizers = [torch.optim.Adam(part.parameters()) for part in model.values()]
+    with pytest.raises(ConfigError, match="losses="):
+        for step in Trainer(model, optimizers, loader()).steps(1):
+            for x, _ in step:
+                for name in ("critic", "generator"):
+                    step.backward(gan_loss(model, name, x), weight=4)
+
+
+def test_losses_of_the_same_parameters_have_their_own_denominators():
+    model = network()
+    losses = {"some": model, "all": model}
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    job = Trainer(model, optimizer, loader(), accumulation=2, losses=losses, max_norm=0.1)
+    for step in job.steps(1):
+        for (x, y), used in zip(step, (1, 3), strict=True):
+            errors = model(x) - y
+            step.backward(errors[:used].square().mean(), weight=used, name="some", retain_graph=True)
+            step.backward(errors.abs().mean(), name="all")
+    plain = network()
+    x, y = next(iter(loader(batch=8)))
+    errors = plain(x) - y
+    loss = errors[[0, 4, 5, 6]].square().mean() + errors.abs().mean()
+    loss.backward()
+    norm = nn.utils.clip_grad_norm_(plain.parameters(), 0.1)
+    assert_close(parameters(model), [param - param.grad for param in plain.parameters()])
+    assert (job.last_update.loss, job.last_update.grad_norm) == pytest.approx((loss.item(), norm.item()))
+
+
+def test_metrics_are_weighted_means_and_a_shared_value_arrives_once():
+    model = network()
+    updates = []
+    metrics = ["accuracy", "validation"]
+    job = Trainer(
+        model, two_optimizers(model), loader(), accumulation=2, metrics=metrics, before_update=updates.append
+    )
+    for step in job.steps(3):
+        if step.number == 1 and step.due(every=1):
+            with job.pause():
+                job.share(validation=torch.tensor(0.25))
+        for (x, y), value, weight in zip(step, (1.0, 0.5), (1, 3), strict=True):
+            step.backward(loss_of(model, x, y))
+            step.log(accuracy=value, weight=weight)
+    assert [update.metrics.get("validation") for update in updates] == [None, 0.25, None]
+    assert (updates[0].metrics, updates[0].sums) == ({"accuracy": 0.625}, {"accuracy": 2.5})
+
+
+@pytest.mark.parametrize("in_hook", [False, True])
+def test_stop_ends_the_job_after_the_step_that_it_is_training(in_hook):
+    model = network()
+    hook = lambda update: in_hook and update.step >= 2 and job.stop()  # noqa: E731
+    job = Trainer(model, two_optimizers(model), loader(), after_update=hook)
+    for step in job.steps(100):
+        if not in_hook and (step.warm_up or step.number == 2):
+            job.stop()
+        for x, y in step:
+            step.backward(loss_of(model, x, y))
+    assert (job.step, job.is_main) == (3, True)
+
+
+def indices_trained(data, until=None, **settings):
+    """Return the indices in each microbatch of each step."""
+    model = nn.Linear(1, 1)
+    steps = {}
+    for step in Trainer(model, torch.optim.SGD(model.parameters(), 0.0), data, **settings).steps(until):
+        steps[step.number] = []
+        for x in step:
+            step.backward(model(x.float()[:, None]).mean())
+            steps[step.number] += [x.tolist()] if step.batch_samples else []
+    return list(steps.values())
+
+
+def test_a_batch_ramps_up_and_every_sample_is_trained_once():
+    steps = indices_trained(DataLoader(range(23), 2), epochs=1, accumulation={0: 1, 2: 2, 3: 4})
+    assert list(map(len, steps)) == [1, 1, 2, 4, 4]
+    assert [index for step in steps for batch in step for index in batch] == list(range(23))
+
+
+def test_the_filled_slots_of_a_ramp_number_the_samples_of_all_replicas_in_order():
+    ramp = Ramp({0: 1, 2: 3, 4: 2})
+    ramp.replicas = 3
+    ramp.microbatch = 2
+    filled = [slot for slot in range(ramp.slots_for(100)) if ramp.is_filled(slot)]
+    assert [ramp.samples_before(slot) for slot in filled] == list(range(100))
+    assert [sum(slot // 18 == step for slot in filled) for step in range(6)] == [6, 6, 18, 18, 12, 12]
+
+
+class Buckets:
+    """A batch sampler with a generator of its own, whose epochs have different numbers of batches."""
+
+    def __init__(self):
+        self.random = random.Random(1)
+
+    def __len__(self):
+        return 4
+
+    def __iter__(self):
+        indices = self.random.sample(range(10), 10)
+        while indices:
+            size = self.random.randint(1, 4)
+            yield indices[:size]
+            indices = indices[size:]
+
+
+def test_a_custom_batch_sampler_gives_the_batches_of_a_plain_loop():
+    data = DataLoader(range(10), batch_sampler=Buckets())
+    plain = copy.deepcopy(data)
+    expected = [batch.tolist() for _ in range(3) for batch in plain]
+    assert [batch for step in indices_trained(data, epochs=3, accumulation=2) for batch in step] == expected
+
+
+def test_the_size_of_the_job_is_known_before_the_trainer(monkeypatch):
+    assert job_size(loader(64, 4)) == JobSize(1, 1, 4, 16)
+    for name, value in {**ENVIRONMENT, "RANK": "0", "WORLD_SIZE": "2"}.items():
+        monkeypatch.setenv(name, value)
+    assert job_size(loader(100, 4), accumulation=2) == JobSize(3, 6, 48, 3)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"batch": "elastic", "config": {"batch": "constant"}}, "contradicts batch='elastic'"),
+        ({"save_every": 5, "config": {"checkpoint_every": 7}}, "contradicts save_every=5"),
+        ({"accumulation": 2, "config": {"samples_per_step": 4}}, "contradicts accumulation=2"),
+        ({"config": {"replicas": 4}}, "contradicts the launcher's 1 replicas"),
+        ({"accumulation": {5: 2}}, "from step 0 on"),
+        ({"metrics": "accuracy"}, "a list of distinct names"),
+        ({"losses": {"a": network()}}, "not in the model"),
+        ({"line": lambda step: step.log(accuracy=1.0)}, r"metrics=\['accuracy'\]"),
+    ],
+)
+def test_arguments_that_contradict_each_other_are_refused(settings, reason):
+    model = network()
+    with pytest.raises(ConfigError, match=reason):
+        train(model, two_optimizers(model), **settings)
