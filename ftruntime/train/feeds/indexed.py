@@ -137,7 +137,8 @@ class IndexedFeed(Feed):
         """Hash samples at even distances in the first epoch, or all samples of a small dataset."""
         found = {}
         for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
-            _, index = self._order.locate(number)
+            located: Any = self._order.locate(number)[1]
+            index = located[0] if self._order.of_batches else located
             with suppress(Exception), seeded(self._order.seed, number):
                 found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
         return found
