@@ -19,7 +19,6 @@ from ftruntime.protocol import config
 ROW = re.compile(r"([a-z_]+(?:, [a-z_]+)*): {2,}(\S.*)")  # "name, name:  text" in a docstring
 FIRST = ("Trainer", "Step", "Update", "replica_mesh", "local_device")  # the other names follow by alphabet
 WITH_METHODS = ("Trainer", "Step")
-MADE_BY_THE_TRAINER = ("Step", "Update", "SampleError")  # their constructors are not shown
 FOR_THE_RUNTIME = ("gradient_arrived", "finish")  # methods that scripts do not call
 
 
@@ -93,8 +92,9 @@ def python_interface() -> str:
     for name in [*FIRST, *sorted(set(fthsdp.__all__) - set(FIRST))]:
         value = getattr(fthsdp, name)
         parts.append(f"## {name}")
-        if name not in MADE_BY_THE_TRAINER:
-            parts.append(_signature(name, value.__init__ if isinstance(value, type) else value))
+        call = value.__init__ if isinstance(value, type) else value
+        if inspect.isfunction(call) and name != "Step":  # only the Trainer makes steps
+            parts.append(_signature(name, call))
         parts += _markdown(inspect.getdoc(value) or "")
         if name in WITH_METHODS:
             parts += _members(name, value)
