@@ -199,8 +199,8 @@ class Trial:
             return
         param = self._cells.params[slot.cell.parameter]
         table = self._optimizers.states[slot.cell.table]
-        one = next(one for one in self._optimizers.all if one.state is table)
-        if is_torch_optimizer(one):
+        one = next((one for one in self._optimizers.all if one.state is table), None)
+        if one is not None and is_torch_optimizer(one):
             self._fills[number] = _first_value(one, param, slot.path)
         elif param in self._copies and next(inner_tensors(tensor))[1] is tensor:
             before = self._copies[param][0]
