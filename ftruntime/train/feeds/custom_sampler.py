@@ -62,7 +62,7 @@ class ReplayedOrder:
             self._rewind()
         while self._next <= epoch:
             for sampler in (self._sampler, getattr(self._sampler, "sampler", None)):
-                if hasattr(sampler, "set_epoch"):
+                if sampler is not None and hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._next)
             with seeded(self.seed, self._next):
                 items = [list(map(int, item)) if self.of_batches else item for item in self._sampler]

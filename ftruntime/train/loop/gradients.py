@@ -178,7 +178,7 @@ class Gradients:
         held = [param.grad for param in self._plain if param.grad is not None]
         held += [gradient for sharded in self._sharded for gradient in sharded.unreduced_gradients()]
         if held:  # through ``.data``, since the guards take a new version for a change by the script
-            torch._foreach_mul_([elements_of(gradient).data for gradient in held], factor)  # type: ignore[arg-type]
+            torch._foreach_mul_([elements_of(gradient).data for gradient in held], factor)
 
     def _reduced(self, bucket: int, flat: Tensor) -> int:
         """Add ``flat``, a gradient summed over the replica, to its bucket. FSDP calls this on its all-reduce

@@ -18,7 +18,7 @@ def local(tensor: Tensor) -> Tensor:
 def memory_order(tensor: Tensor) -> list[int]:
     """Return the dimensions of ``tensor`` from the outermost in memory to the innermost."""
     dims = list(range(tensor.ndim))
-    return dims if tensor.is_contiguous() else sorted(dims, key=lambda dim: -tensor.stride(dim))
+    return dims if tensor.is_contiguous() else sorted(dims, key=lambda dim: -tensor.stride()[dim])
 
 
 def is_dense(tensor: Tensor) -> bool:

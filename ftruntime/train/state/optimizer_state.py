@@ -46,7 +46,7 @@ class OptimizerState:
     def __init__(
         self,
         optimizers: Optimizers,
-        names: Mapping[Tensor, str],
+        names: Mapping[Any, str],
         trained: Sequence[Tensor],
         outside: Mapping[Tensor, str],
     ) -> None:

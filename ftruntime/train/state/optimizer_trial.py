@@ -217,10 +217,10 @@ class Trial:
         outliner.constants = self._constants
         self._cells.write(self._before, self.last, self._constants.__getitem__)
         outliner.constants = now
-        for group, before in zip(self._optimizers.param_groups, self._group_numbers, strict=True):
-            for key in options(group).keys() - before.keys():
+        for group, numbers in zip(self._optimizers.param_groups, self._group_numbers, strict=True):
+            for key in options(group).keys() - numbers.keys():
                 del group[key]
-            set_options(group, before)
+            set_options(group, numbers)
 
     def _finish(self) -> None:
         def keep(number: int, tensor: Tensor) -> None:

@@ -269,8 +269,8 @@ class TorchTrainee:
             self._step(step, plan.lr_factor)
         for scheduler in self.schedulers:
             scheduler.step()
-        for param in (*self.params, *self.outside):
-            param.grad = None
+        for tensor in (*self.params, *self.outside):
+            tensor.grad = None
         self.last_update = update
         if self._hooks.after is not None:
             free(ALL_VIEWS)
