@@ -30,7 +30,10 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "The interface, network or address at which the rank listens.",
         ),
         "FTHSDP_LIFE": ("the store is asked", "How often this replica was started before."),
-        "FTHSDP_CHECKPOINTS": ("", "The shared folder for checkpoints and for the positions of loaders."),
+        "FTHSDP_CHECKPOINTS": (
+            "",
+            "The shared folder for checkpoints and loaders' positions, or a URL.",
+        ),
         "FTHSDP_BEGIN_WITH": ("", "A checkpoint of another job, from which this job starts."),
         "FTHSDP_JOURNALS": ("", "The folder for the event logs that `fthsdp check` reads."),
     },

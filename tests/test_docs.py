@@ -258,7 +258,7 @@ def test_the_schedule_of_the_example_fits_its_job():
 def test_the_settings_file_of_the_page_can_be_read(tmp_path):
     from emulator.config.settings_file import make_settings
 
-    page = _text(ROOT / "docs/operate.md")
+    page = _text(ROOT / "docs/timeouts.md")
     path = tmp_path / "job.toml"
     path.write_text(next(body for kind, body in FENCE.findall(page) if kind == "toml"), encoding="utf-8")
     settings = make_settings({}, path)

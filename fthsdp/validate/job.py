@@ -90,7 +90,7 @@ class Layout(Section, frozen=True, kw_only=True):
 
 
 class Runtime(Section, frozen=True, kw_only=True):
-    """This section has the settings of the [runtime](operate.md).
+    """This section has the settings of the [runtime](timeouts.md).
 
     catch_up:            A returning replica is sent the others' sums (`tap`), or joins with zero gradients.
     gradient_retention:  Gradients wait in this memory for a retry of their step.

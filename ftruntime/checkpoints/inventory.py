@@ -10,7 +10,7 @@ from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
 from .catalogue import RECORDED, UPLOAD, WITHDRAWN, durable, files_of
-from .object_path import location
+from .object_path import is_url, location
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 
@@ -46,7 +46,7 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
         place = checkpoints_of(folder)
         if not (folder / ELSEWHERE).exists():
             place.mkdir(parents=True, exist_ok=True)
-        return place.resolve()
+        return place.resolve() if is_url(place) else place.absolute()
     place = location(given).resolve()
     try:
         durable(place / "written-by-fthsdp")

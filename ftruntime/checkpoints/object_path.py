@@ -20,7 +20,7 @@ from ftruntime.protocol.errors import ConfigError
 
 # The package that serves each scheme. Other schemes of fsspec are read-only, or do not outlast the process.
 SCHEMES: Final = {"s3": "s3fs", "gs": "gcsfs", "az": "adlfs", "abfs": "adlfs"}
-OPTIONS: Final = {"use_listings_cache": False}  # other processes write too
+OPTIONS: Final[dict[str, Any]] = {"use_listings_cache": False}  # other processes write too
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)(::|:/+)(.*)", re.DOTALL)  # a Path keeps one slash of two
 
 
@@ -129,8 +129,13 @@ class ObjectPath:
     def write_bytes(self, content: bytes, exclusive: bool = False) -> None:
         """Store the object, which appears whole or not at all. If ``exclusive``, raise FileExistsError
         instead of replacing one."""
-        with self._store() as store:
-            store.pipe_file(self.url, content, mode="create" if exclusive else "overwrite")
+        try:
+            with self._store() as store:
+                store.pipe_file(self.url, content, mode="create" if exclusive else "overwrite")
+        except OSError:
+            if exclusive and self.exists():  # back ends differ in how they report that
+                raise FileExistsError(self.url) from None
+            raise
 
     def unlink(self, missing_ok: bool = True) -> None:
         with contextlib.suppress(FileNotFoundError), self._store() as store:

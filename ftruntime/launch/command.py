@@ -38,6 +38,7 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
     type=click.Path(path_type=Path),
     help="A checkpoint of another job, or a folder of them. Replicas and ranks may differ from that job.",
 )
+@click.option("--checkpoints", default="", help="Keep checkpoints in this folder, or at s3://BUCKET/PREFIX.")
 @job_option
 @click.option("--store", default="", help=f"Use this store instead of serving one: {FORMS}.")
 @click.option(

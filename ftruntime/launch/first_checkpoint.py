@@ -7,6 +7,7 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.runs import last_saved
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -25,7 +26,7 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     it only until the job has stored its own initial state. Raises ConfigError and OSError.
     """
     chosen = _text(folder / CHOSEN)
-    repeated = given is None or _is_repeated(given, _text(folder / GIVEN), Path(chosen))
+    repeated = given is None or _is_repeated(given, _text(folder / GIVEN), location(chosen))
     has_begun = (folder / "journals" / "job.json").exists()
     if has_begun and not repeated:
         began = f"with {chosen}" if chosen else f"without {given}"
@@ -34,7 +35,7 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
             f"--begin-with out and run `fthsdp tell {folder} go-back STEP`"
         )
     # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
-    chooses_again = not has_begun and checkpoints.resolve() in Path(chosen).parents
+    chooses_again = not has_begun and checkpoints.resolve() in location(chosen).parents
     if repeated and (folder / "lives").exists() and not chooses_again:
         return chosen
     try:

@@ -17,9 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ftruntime.checkpoints.inventory import choose_checkpoints
+from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
 from ftruntime.observe import say
+from ftruntime.observe.disk import full_disk
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
@@ -64,6 +67,7 @@ class Options:
     interface: str = ""
     port: int = 29650
     on_gpu_loss: str = "restart"
+    checkpoints: str = ""
 
 
 class Job:
@@ -92,7 +96,7 @@ class Job:
         self._reserved_port: socket.socket | None = None
         self._store_port = 0 if external else self._choose_store_port()
         store = external or Where((Endpoint(self._address, self._store_port),))
-        self._spec = _job_spec(options, store, begin_with)
+        self._spec = _job_spec(options, store, begin_with, self._checkpoints)
         self._loop = Loop()
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
@@ -137,9 +141,10 @@ class Job:
             on_error.callback(self._claim.close)
             if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
                 forget_lost_store(folder)
-            for name in ("journals", "checkpoints"):
-                (folder / name).mkdir(exist_ok=True)
-            begin_with = first_checkpoint(folder, folder / "checkpoints", options.begin_with)
+            (folder / "journals").mkdir(exist_ok=True)
+            self._checkpoints = choose_checkpoints(folder, options.checkpoints)
+            given = None if options.begin_with is None else location(options.begin_with)
+            begin_with = first_checkpoint(folder, self._checkpoints, given)
             on_error.pop_all()
         return begin_with
 
@@ -198,7 +203,7 @@ class Job:
             self._loop,
             self._start_store,
             self._options.tries,
-            lambda: self._errors.last("store"),
+            lambda: full_disk(self._options.folder) or self._errors.last("store"),
             self._store_failed,
         )
 
@@ -338,7 +343,7 @@ class Job:
         return [line]
 
 
-def _job_spec(options: Options, store: Where, begin_with: str) -> JobSpec:
+def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:
     return JobSpec(
         name=options.job,
         replicas=options.replicas,
@@ -347,12 +352,16 @@ def _job_spec(options: Options, store: Where, begin_with: str) -> JobSpec:
         store=str(store),
         folder=str(options.folder.absolute()),
         begin_with=begin_with,
+        checkpoints=str(checkpoints),
         history=options.history,
         shrinks=options.on_gpu_loss == "shrink",
     )
 
 
 def _check(options: Options) -> None:
+    if is_url(options.folder):
+        url = str(options.folder).replace(":/", "://", 1)  # a Path has dropped one slash
+        raise ConfigError(f"--folder {url} is a URL: name a folder, and give the URL as --checkpoints")
     if options.on_gpu_loss == "shrink" and options.ranks == 1:
         raise ConfigError("a replica of --ranks 1 cannot shrink: leave --on-gpu-loss out")
     if not options.ranks_per_node:

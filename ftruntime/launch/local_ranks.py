@@ -43,6 +43,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     begin_with: str
     history: bool
     shrinks: bool = False
+    checkpoints: str = ""  # a folder or a URL; by default they are in ``folder``
 
 
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
@@ -118,7 +119,7 @@ class LocalRanks:
             "FTHSDP_TOKEN": self._token,
             "FTHSDP_INTERFACE": self._address,
             "FTHSDP_JOURNALS": str(folder / "journals"),
-            "FTHSDP_CHECKPOINTS": str(folder / "checkpoints"),
+            "FTHSDP_CHECKPOINTS": job.checkpoints or str(folder / "checkpoints"),
             "FTHSDP_FAILURE_FILE": str(failure_file),
             "FTHSDP_BEGIN_WITH": job.begin_with,
             "FTHSDP_LAYOUTS": str(folder / LAYOUTS) if job.shrinks else "",

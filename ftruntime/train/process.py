@@ -16,6 +16,7 @@ from torch.profiler import record_function
 
 from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.observe import say
@@ -197,7 +198,9 @@ class RankProcess:
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
-        self._feed.open(config, share, self._me.checkpoints)
+        # Loaders keep their positions out of an object store, whose outage would stall them.
+        folder = self._me.journals if is_url(self._me.checkpoints) else self._me.checkpoints
+        self._feed.open(config, share, folder)
 
     def _settings(self, config: JobConfig, position: int) -> Settings:
         me = self._me

@@ -7,6 +7,7 @@ other tools ignore those.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 from collections.abc import Sequence
@@ -18,21 +19,28 @@ import numpy as np
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
+    METADATA,
     NUMBER,
+    PART,
+    POINTER,
+    UPLOAD,
     check_format,
     checksum,
     delete,
     durable,
     flush,
+    publish_upload,
     settle,
     sums_of,
     write_format,
 )
+from ftruntime.checkpoints.object_path import OPTIONS, ObjectPath
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
@@ -55,6 +63,7 @@ class TorchShelf:
 
     def __init__(self, folder: Path, trainee: TorchTrainee, position: int, ranks: int, writer: str) -> None:
         self.folder = folder
+        self._uploads = isinstance(folder, ObjectPath)
         self._position = position
         self._ranks = ranks
         self._writer = writer
@@ -62,17 +71,20 @@ class TorchShelf:
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         _refuse_newer(folder)
         if position == 0:
-            for left in folder.glob(f"*.part-{writer.split('-')[0]}-*"):  # left unfinished by an earlier life
+            for left in folder.glob(f"*{PART}{writer.split('-')[0]}-*"):  # left unfinished by an earlier life
                 delete(left)
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
         OSError."""
         final = self.folder / name
-        part = self.folder / f"{name}.part-{self._writer}"
         if EXISTS in self._agree(self._status(final, state, why)):
             return  # equal names are equal states, whoever wrote them
         assert state is not None, "a rank without a copy refuses"
+        if self._uploads:
+            self._upload(final, state)
+            return
+        part = self.folder / f"{name}{PART}{self._writer}"
         try:
             self._save(part, state)
             if self._position == 0:
@@ -81,19 +93,41 @@ class TorchShelf:
             if self._position == 0:  # every rank has finished with it, successfully or not
                 delete(part)
 
+    def _upload(self, final: Path, state: Bytes) -> None:
+        """Write ``final`` to an object store. An upload that may have been published is never deleted (!).
+
+        What an outage leaves behind is deleted with the checkpoints of its time.
+        """
+        upload = final.with_name(f"{final.name}{UPLOAD}{self._writer}")
+        unused = True
+        try:
+            self._save(upload, state)
+            unused = False
+            unused = self._position == 0 and not publish_upload(upload, final)
+        finally:
+            if unused and self._position == 0:
+                with contextlib.suppress(OSError):
+                    delete(upload)
+
     def _status(self, final: Path, state: Bytes | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
 
         It never raises, whatever the disk does, because the other ranks wait for this rank's status (!).
         """
         try:
-            return EXISTS if final.exists() else self._refusal(state, why)
+            if self._uploads:  # some servers show the prefix of an object that was never stored
+                exists = self._position == 0 and ((final / POINTER).exists() or (final / METADATA).exists())
+            else:
+                exists = final.exists()
+            return EXISTS if exists else self._refusal(state, why)
         except OSError as error:
             return str(error)
 
     def _refusal(self, state: Bytes | None, why: str) -> str:
         if state is None:
             return why or NO_COPY
+        if self._uploads:
+            return ""
         self.folder.mkdir(parents=True, exist_ok=True)
         needed = len(state) * self._ranks
         free = shutil.disk_usage(self.folder).free
@@ -117,11 +151,16 @@ class TorchShelf:
 
     def _save(self, folder: Path, state: Bytes) -> None:
         content = self._content(state)
+        # The tensors are on the host. Copying ahead would create a context on GPU 0.
+        writer = (
+            FsspecWriter(str(folder), sync_files=False, per_thread_copy_ahead=0, **OPTIONS)
+            if self._uploads
+            else FileSystemWriter(folder, per_thread_copy_ahead=0)
+        )
         try:
             dcp.save(
                 content,
-                # The tensors are on the host. Copying ahead would create a context on GPU 0.
-                storage_writer=FileSystemWriter(folder, per_thread_copy_ahead=0),
+                storage_writer=writer,
                 process_group=self._group,
                 no_dist=self._group is None,
             )
@@ -133,10 +172,10 @@ class TorchShelf:
         """Write the checksums of this rank's files, and wait until every rank has written its own."""
         reason = ""
         try:
-            files = list(folder.glob(f"__{self._position}_*"))
+            files = [folder / f"__{self._position}_0.distcp"]  # torch writes one file for each rank
             if self._position == 0:
                 write_format(folder)
-                files += [folder / ".metadata", folder / NUMBER]
+                files += [folder / METADATA, folder / NUMBER]
             sums = {file.name: checksum(file) for file in files}
             durable(folder / sums_of(self._position), msgspec.json.encode(sums))
         except OSError as error:
@@ -168,7 +207,7 @@ def _refuse_newer(folder: Path) -> None:
     try:
         for path in folder.glob(f"*/{NUMBER}"):
             check_format(path.parent)
-    except BadCheckpoint as error:
+    except (BadCheckpoint, OSError) as error:
         raise ConfigError(str(error)) from None
 
 

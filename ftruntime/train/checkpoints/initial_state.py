@@ -13,16 +13,15 @@ states.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import os
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.catalogue import delete, durable
+from ftruntime.checkpoints.catalogue import create_once, delete, durable
+from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say
@@ -61,7 +60,7 @@ def adopt_initial_state(trainee: TorchTrainee, me: Environment, config: JobConfi
     run = (config.job, me.token, me.replicas, me.ranks, shapes, *origin)
     key = hashlib.blake2b(repr(run).encode(), digest_size=8)
     try:
-        file = Path(
+        file = location(
             at_first_rank(me.position, lambda: str(_mark_start(checkpoints / "starts" / key.hexdigest(), me)))
         )
         content = at_first_rank(me.position, lambda: file.read_text() if file.exists() else "")
@@ -108,13 +107,8 @@ def _mark_start(starts: Path, me: Environment) -> Path:
 
 
 def _claim(file: Path, own: Claim) -> str:
-    """Try to write the claim ``own``, and return the content of the claim that won. A hard link fails if its
-    name exists, so the first writer wins."""
-    offer = file.with_name(f"offer-{own.replica}")
-    durable(offer, msgspec.json.encode(own))
-    with contextlib.suppress(FileExistsError):
-        os.link(offer, file)
-    offer.unlink()
+    """Try to write the claim ``own``, and return the content of the claim that was written first."""
+    create_once(file, msgspec.json.encode(own))
     return file.read_text()
 
 

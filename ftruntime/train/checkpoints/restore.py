@@ -10,13 +10,15 @@ from typing import Any
 import msgspec
 import numpy as np
 import torch
+from torch.distributed.checkpoint._fsspec_filesystem import FileSystem as FsspecFileSystem
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.catalogue import NUMBER, check_format, checksum, sums_of
+from ftruntime.checkpoints.catalogue import NUMBER, check_format, checksum, files_of, sums_of
+from ftruntime.checkpoints.object_path import OPTIONS, is_url
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS
@@ -121,8 +123,14 @@ class _VerifyingReader(FileSystemReader):
     """A checkpoint reader that verifies the checksum of each file before it reads the file."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self._folder = folder
+        try:
+            self._folder = files_of(folder)
+        except OSError as error:
+            raise BadCheckpoint(f"{folder} cannot be read: {error.strerror or error}") from None
+        super().__init__(str(self._folder))
+        if is_url(folder):
+            self.fs = FsspecFileSystem()  # type: ignore[assignment]
+            self.path = self.fs.init_path(str(self._folder), **OPTIONS)
 
     def _verify(self, name: str, rank: int, optional: bool = False) -> None:
         file = self._folder / name

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from ftruntime import plugins
+from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.observe import Observe, observed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import Where, where
@@ -65,8 +66,8 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
         interface=variables.get("FTHSDP_INTERFACE", ""),
         sums=_sums(variables),
         journals=_folder(variables, "FTHSDP_JOURNALS"),
-        checkpoints=_folder(variables, "FTHSDP_CHECKPOINTS"),
-        begin_with=_folder(variables, "FTHSDP_BEGIN_WITH"),
+        checkpoints=_place(variables, "FTHSDP_CHECKPOINTS"),
+        begin_with=_place(variables, "FTHSDP_BEGIN_WITH"),
         observe=observed(variables, replica * ranks + position),
         layouts=_folder(variables, "FTHSDP_LAYOUTS"),
         missing=_missing(variables),
@@ -128,5 +129,15 @@ def _number(variables: Mapping[str, str], name: str) -> int:
     return int(value)
 
 
+def _place(variables: Mapping[str, str], name: str) -> Path | None:
+    """Return the folder or the object store's prefix that the variable names, if it is set."""
+    try:
+        return location(variables[name]) if variables.get(name) else None
+    except ConfigError as error:
+        raise ConfigError(f"{name}: {error}") from None
+
+
 def _folder(variables: Mapping[str, str], name: str) -> Path | None:
+    if is_url(variables.get(name, "")):
+        raise ConfigError(f"{name} is {variables[name]}: name a folder; only checkpoints can be at a URL")
     return Path(variables[name]) if variables.get(name) else None

@@ -1,0 +1,130 @@
+"""A real S3 server on loopback: SeaweedFS, behind a relay that can cut the connection in mid-save."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from emulator.workers.ports import free_port
+
+LOOPBACK = "127.0.0.1"
+PARTS = ("master", "volume", "filer", "s3")
+BUCKET = "training"
+KEY, SECRET = "dummy-key", "dummy-secret"
+WEED = shutil.which("weed") or shutil.which("weed", path=Path(sys.prefix, "seaweedfs", "bin"))
+needs_s3 = pytest.mark.skipif(
+    WEED is None or importlib.util.find_spec("s3fs") is None,
+    reason="needs s3fs, and weed (micromamba create -p .venv/seaweedfs -c conda-forge seaweedfs)",
+)
+
+
+class Relay:
+    """Forwards connections to ``port``. After ``cut_at(text)``, the first request that contains ``text``
+    begins an outage, in which every connection is closed, until ``restore``."""
+
+    def __init__(self, port):
+        self._listener = socket.create_server((LOOPBACK, 0))
+        self.port = self._listener.getsockname()[1]
+        self._target = port
+        self.restore()
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def cut_at(self, text, deliver=False):
+        """``deliver``: the server gets that request, and only its answer is lost."""
+        self._trigger, self._deliver = text.encode(), deliver
+
+    def restore(self):
+        self._trigger, self.down = None, False
+
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                client = self._listener.accept()[0]
+                server = socket.create_connection((LOOPBACK, self._target))
+                for pair in ((client, server), (server, client)):
+                    threading.Thread(target=self._pump, args=(*pair, pair[0] is client), daemon=True).start()
+
+    def _pump(self, source, sink, requests):
+        delivering = False
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                if requests and self._trigger and data.startswith(b"PUT") and self._trigger in data:
+                    self._trigger, self.down, delivering = None, True, self._deliver
+                if self.down and not delivering and data != b"HTTP/1.1 100 Continue\r\n\r\n":
+                    break
+                sink.sendall(data)
+        for end in (source, sink):
+            with contextlib.suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+        source.close()
+
+    def close(self):
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+
+class S3Server:
+    """Serves ``BUCKET`` from ``folder``. ``variables`` point a client at ``relay``, and at nothing else."""
+
+    def __init__(self, folder):
+        identity = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
+        config = folder / "s3.json"
+        config.write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}]}))
+        ports = {f"{part}.port{kind}": free_port() for part in PARTS for kind in ("", ".grpc")}
+        command = [WEED, "server", "-s3", f"-dir={folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}"]
+        command += [
+            "-master.telemetry=false",
+            "-master.peers=none",
+            "-s3.port.iceberg=0",
+            f"-s3.config={config}",
+        ]
+        command += ["-master.volumeSizeLimitMB=64", "-volume.max=32", "-volume.minFreeSpace=1MiB"]
+        command += [f"-{part}.localSocket={folder / part}.sock" for part in ("filer", "s3")]
+        command += [f"-{name}={port}" for name, port in ports.items()]
+        with (folder / "weed.log").open("wb") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder)
+        self._direct = f"http://{LOOPBACK}:{ports['s3.port']}"
+        self.relay = Relay(ports["s3.port"])
+        self.variables = {
+            "AWS_ENDPOINT_URL": f"http://{LOOPBACK}:{self.relay.port}",
+            "AWS_ENDPOINT_URL_S3": f"http://{LOOPBACK}:{self.relay.port}",
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+            "AWS_CONFIG_FILE": str(folder / "no-config"),
+            "AWS_SHARED_CREDENTIALS_FILE": str(folder / "no-credentials"),
+            "AWS_MAX_ATTEMPTS": "1",
+            "NO_PROXY": LOOPBACK,
+        }
+
+    def make_bucket(self, seconds=90.0):
+        """Wait until the server stores objects. Call it with ``variables`` in the environment."""
+        import s3fs
+
+        store = s3fs.S3FileSystem(key=KEY, secret=SECRET, endpoint_url=self._direct, skip_instance_cache=True)
+        store.retries = 1
+        deadline = time.monotonic() + seconds
+        while True:
+            try:
+                store.makedirs(BUCKET, exist_ok=True)
+                return store.pipe_file(f"{BUCKET}/ready", b"yes")
+            except Exception:
+                if self.process.poll() is not None or time.monotonic() > deadline:
+                    raise
+                time.sleep(0.25)
+
+    def close(self):
+        self.relay.close()
+        self.process.kill()
+        self.process.wait()

@@ -1,0 +1,163 @@
+"""Checkpoints in an object store, against a real S3 server that is cut off in mid-save."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from emulator.workers.ports import free_port
+from fthsdp.commands.checkpoints import checkpoints
+from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints.catalogue import POINTER, damage, files_of
+from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
+from ftruntime.checkpoints.object_path import location
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Checkpoint
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from tests.driver.launched import Launched
+from tests.train.test_shelf import flat, trained
+
+from .s3 import BUCKET, S3Server, needs_s3
+
+pytestmark = [pytest.mark.slow, needs_s3]
+
+
+@pytest.fixture(scope="module")
+def server():
+    import s3fs
+
+    # The folder holds Unix sockets, whose paths must be short.
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        made = S3Server(Path(folder))
+        try:
+            for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+                patch.delenv(name)
+            for name, value in made.variables.items():
+                patch.setenv(name, value)
+            patch.setattr(s3fs.S3FileSystem, "retries", 1)
+            made.make_bucket()
+            yield made
+        finally:
+            made.close()
+            s3fs.S3FileSystem.clear_instance_cache()
+
+
+@pytest.fixture
+def place(server, tmp_path):
+    yield location(f"s3://{BUCKET}/{tmp_path.name}")
+    server.relay.restore()
+
+
+def storage(place, replica=0):
+    trainee = trained()
+    return TorchShelf(place / "job", trainee, 0, 1, f"{replica}-0"), flat(trainee)
+
+
+def listing(*names):
+    return [Checkpoint(name, int(name.split("-")[1]), "lineage", (1,)) for name in names]
+
+
+def test_checkpoints_are_read_back_rotated_and_milestones_stay(place):
+    store, state = storage(place)
+    names = ["step-1-a-milestone", "step-2-a", "step-3-a", "step-4-a"]
+    for name in names:
+        store.write(name, state)
+    store.settle(listing(names[0], *names[2:]), 2)
+    assert [(entry.step, entry.state) for entry in inventory(place)] == [
+        (1, "milestone"),
+        (3, "recorded"),
+        (4, "recorded"),
+    ]
+    assert newest(place).name == "step-4-a"
+    assert np.array_equal(store.read(names[0], len(state)), state)
+
+
+@pytest.mark.parametrize("cut_at", ["__0_0.distcp", ".metadata", "sums-00000.json", POINTER])
+def test_an_outage_in_mid_save_leaves_no_checkpoint_and_harms_no_other(server, place, cut_at):
+    store, state = storage(place)
+    store.write("step-1-a", state)
+    server.relay.cut_at(cut_at)
+    with pytest.raises(OSError):
+        store.write("step-2-a", state)
+    assert server.relay.down
+    with pytest.raises(BadCheckpoint, match="s3://"):
+        store.read("step-1-a", len(state))
+    server.relay.restore()
+    with pytest.raises(BadCheckpoint):
+        store.read("step-2-a", len(state))
+    store.write("step-2-a", state)
+    assert not damage(place / "job" / "step-1-a") and not damage(place / "job" / "step-2-a")
+
+
+def test_an_upload_is_kept_when_only_the_answer_to_its_publication_is_lost(server, place):
+    store, state = storage(place)
+    server.relay.cut_at(POINTER, deliver=True)
+    with pytest.raises(OSError):
+        store.write("step-1-a", state)
+    server.relay.restore()
+    store.write("step-1-a", state)
+    assert np.array_equal(store.read("step-1-a", len(state)), state)
+
+
+def test_replicas_that_write_one_checkpoint_at_once_leave_an_intact_one(place):
+    writers = [storage(place, replica) for replica in range(3)]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda writer: writer[0].write("step-1-a", writer[1]), writers))
+    assert not damage(place / "job" / "step-1-a")
+    assert len(inventory(place)) == 1
+
+
+def test_the_command_finds_a_damaged_object(place):
+    store, state = storage(place)
+    store.write("step-1-a", state)
+    store.settle(listing("step-1-a"), 3)
+    assert CliRunner().invoke(checkpoints, [str(place), "--verify"]).exit_code == 0
+    (files_of(place / "job" / "step-1-a") / "__0_0.distcp").write_bytes(b"other")
+    answer = CliRunner().invoke(checkpoints, [str(place), "--verify", "--json"])
+    assert answer.exit_code == 1 and "__0_0.distcp is damaged" in json.loads(answer.output)["damage"]
+
+
+def test_a_launch_is_refused_while_the_store_cannot_be_written(server, place, tmp_path):
+    server.relay.down = True
+    with pytest.raises(ConfigError, match="cannot be written"):
+        choose_checkpoints(tmp_path, str(place))
+
+
+@pytest.mark.real_time
+def test_a_job_trains_through_an_outage_and_continues_from_the_bucket_alone(server, place, tmp_path):
+    def launch(folder, *options):
+        port = free_port()
+        job = Launched(tmp_path / folder, f"127.0.0.1:{port}")
+        words = ["launch", "--folder", job.folder, "--store-port", port, "--checkpoints", place, *options]
+        return job, job.fthsdp(*words, "--", "-m", "tests.checkpoints.training")
+
+    job, launcher = launch("first", "--replicas", 1, "--ranks", 2)
+    try:
+        job.until(lambda: job.head is not None and job.head.checkpoints)
+        server.relay.cut_at("__1_0.distcp")
+        job.until(lambda: server.relay.down)
+        step, saved = job.step, job.head.checkpoints[-1].step
+        job.until(lambda: job.status()["unsaved"] and job.step > step + 3)
+        server.relay.restore()
+        job.until(lambda: job.head.checkpoints[-1].step > max(saved, step))
+        launcher.send_signal(signal.SIGTERM)
+        job.exit_status(launcher)
+        assert job.incarnations == [1] and not job.rollbacks, job.output
+    finally:
+        job.close()
+    assert not list(job.folder.glob("**/*.distcp"))
+    last = newest(place)
+    job, launcher = launch("second", "--replicas", 1)
+    try:
+        job.until(lambda: job.head is not None and len(job.head.chain) > 1)
+        assert last.name.startswith(f"step-{job.head.chain[0].step}-"), job.output
+    finally:
+        job.close()

@@ -1,0 +1,143 @@
+"""The status of a job that has stalled, ended or died, in the terminal and on the page."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from threading import Thread
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from fthsdp.commands import status as command
+from ftruntime.launch.run_status import RunStatus
+from ftruntime.observe import Failure, Report
+from ftruntime.observe.disk import full_disk
+from ftruntime.observe.failure_rows import failure_rows
+from ftruntime.observe.serve import LivePage
+from ftruntime.protocol import steering
+from ftruntime.protocol import store as s
+from ftruntime.protocol.ids import MemberId
+from ftruntime.stores import DurableRegister
+from ftruntime.stores.at_rest import write_pulse
+from ftruntime.stores.claim import Claim
+from tests.browser import needs_a_browser, opened
+from tests.protocol.test_steering import training
+from tests.stores.disk import fill, small_disk
+
+MEMBER = MemberId(0, 1)
+
+
+def leave_behind(folder, head=None, reported=None):
+    """Write the files of a job that has trained 35 steps and saved 30, and whose processes are gone."""
+    head = head or training()
+    plan = msgspec.structs.replace(head.plan, contributors=(MEMBER,))
+    head = msgspec.structs.replace(head, incarnations=((1, "a"), (0, "")), plan=plan)
+    with contextlib.closing(DurableRegister(folder / "store")) as store:
+        store.execute(s.Cas(0, 0, head), 0.0)
+        store.execute(s.Renew(MEMBER, 90.0), 0.0)
+        store.commit()
+    now = time.time()
+    leader = Report("leader", 0, 1, reported or now, "compute", hosts=("gpu7",), host_count=1)
+    leader = msgspec.structs.replace(leader, update=(35, 2.5, 0.5), saved=("step-30-l", now - 600))
+    spares = Report("spares", -1, 0, now, "", hosts=("gpu9",), host_count=1)
+    write_pulse(folder / "store", [leader, spares])
+
+
+def test_a_dead_job_shows_what_it_has_left(tmp_path):
+    leave_behind(tmp_path)
+    answer = CliRunner().invoke(command.status, [str(tmp_path)])
+    assert answer.exit_code == 1
+    for words in (
+        "dead, step 35",
+        "0 of 2 replicas up",
+        "step 35 is not saved",
+        "step 30, 10 min ago",
+        "loss 2.5",
+    ):
+        assert words in answer.output
+    assert "gpu7" in answer.output and "gpu9" not in answer.output
+
+
+@pytest.mark.parametrize(
+    ("head", "word"),
+    [
+        (training(30, until=30), "ended"),
+        (msgspec.structs.replace(steering.stop(training(30)), until=30), "stopped"),
+    ],
+)
+def test_a_job_that_has_ended_well_is_no_error(tmp_path, head, word):
+    leave_behind(tmp_path, head)
+    answer = CliRunner().invoke(command.status, [str(tmp_path), "--json"])
+    assert (answer.exit_code, json.loads(answer.output)["status"]) == (0, word)
+
+
+def test_a_live_store_that_cannot_be_reached_is_read_from_its_files(tmp_path):
+    leave_behind(tmp_path)
+    with contextlib.closing(Claim(tmp_path / "store")):
+        found = RunStatus(str(tmp_path), "job").read()
+    assert (found["status"], found["spares"]["hosts"]) == ("running", ["gpu9"]) and found["problem"]
+
+
+def test_a_job_whose_leaders_are_all_silent_is_stalled(tmp_path):
+    leave_behind(tmp_path, reported=time.time() - 100)
+    with contextlib.closing(Claim(tmp_path / "store")):
+        found = RunStatus(str(tmp_path), "job").read()
+    assert found["status"] == "stalled" and "no replica has reported for" in found["waits"][-1]
+
+
+def test_a_full_disk_is_named(tmp_path):
+    with small_disk(tmp_path / "disk") as disk:
+        leave_behind(disk)
+        with contextlib.closing(Claim(disk)):  # the launcher is alive, and keeps restarting the store
+            assert not full_disk(disk)
+            fill(disk)
+            found = RunStatus(str(disk), "job").read()
+    assert found["status"] == "stalled" and found["disk"].startswith(f"the disk {disk}, which holds")
+
+
+def test_each_failure_has_one_row_however_many_have_seen_it():
+    def seen_by_peers(at):
+        return Failure(at, 7, 2, "connection reset", "peer-lost"), Failure(
+            at + 90, 8, 2, "gone", "lease-ended"
+        )
+
+    kills = tuple(Failure(at, 0, 2, "SIGKILL") for at in (100.5, 300.5, 305.0))
+    unsaved = Failure(101.0, 7, 2, "no space", "unsaved")
+    reports = [
+        Report("leader", r, 1, 0.0, "", failures=(*seen_by_peers(100), *seen_by_peers(300))) for r in (0, 1)
+    ]
+    reports += [
+        Report("launcher", 2, 1, 0.0, "", failures=kills),
+        Report("leader", 2, 1, 0.0, "", failures=(unsaved,)),
+    ]
+    rows = failure_rows(reports)
+    assert [row["cause"] for row in rows] == ["SIGKILL", "SIGKILL", "no space", "SIGKILL"]
+    assert rows[-1]["seen_by"] == ["launcher", "replica 0", "replica 1"]
+
+
+def test_the_page_of_a_store_that_does_not_answer_says_since_when():
+    last = {"states": ["up"], "step": 3, "facts": {}, "status": "running"}
+    frame = command._without_news(last, {"job": "llama", "problem": "refused"}, time.time())
+    assert frame["status"] == "unreachable" and "has not answered since" in frame["title"]
+    assert frame["states"] == ["absent"]
+
+
+@pytest.mark.slow
+@needs_a_browser
+def test_a_browser_shows_a_dead_job_and_notices_that_the_server_has_gone(tmp_path):
+    def close_when_read():
+        deadline = time.monotonic() + 120
+        while not page.readers and time.monotonic() < deadline:
+            time.sleep(0.05)
+        page.close()
+
+    leave_behind(tmp_path)
+    with LivePage("0") as page:
+        page.publish(1.0, **command.frame(RunStatus(str(tmp_path), "job").read()), stale_seconds=1000)
+        Thread(target=close_when_read).start()
+        became, complaints = opened(page.url, tmp_path)
+    assert not complaints and "<td>gpu7</td>" in became and ">job job: dead<" in became
+    assert 'class="verdict unknown" id="state">NO NEWS<' in became
