@@ -72,9 +72,9 @@ class Comparison:
     def first_difference(self, steps: Sequence[Step], counted: Sequence[Step] | None = None) -> list[Finding]:
         """Return all that differs at the first step that does. Only ``counted`` steps add to ``compared``."""
         for step in steps:
-            if step.number >= len(self._expected) or not step.view.is_complete:
+            expected = self._expected[min(step.number, len(self._expected) - 1)]
+            if expected.number != step.number or not (step.view.is_complete and expected.view.is_complete):
                 continue
-            expected = self._expected[step.number]
             if self._other_script and step.number == 0:
                 self._match_names(expected.view, step.view)
             outcomes = dict(self._outcomes(expected, step, steps))
@@ -219,7 +219,7 @@ def _steps(numbers: list[int]) -> str:
 
 
 def replicas_differ(step: Step) -> Finding | None:
-    """Return how two replicas that applied ``step`` differ. Those with equally many ranks have equal bits."""
+    """Return how two replicas that applied ``step`` differ. They must have equal bits."""
     first, *others = [view for view in step.views.values() if view.is_complete] or [step.view]
     for other in others:
         who = f"replicas {first.first.replica} and {other.first.replica}"
@@ -231,18 +231,16 @@ def replicas_differ(step: Step) -> Finding | None:
                     return Finding(Aspect.REPLICAS, step.number, text)
         for aspect, part in PARTS.items():
             if step.number or aspect is not Aspect.OPTIMIZER:
-                exact = first.first.world == other.first.world
-                if name := _first_unequal(first.tensors(part), other.tensors(part), exact):
+                if name := _first_unequal(first.tensors(part), other.tensors(part)):
                     return Finding(Aspect.REPLICAS, step.number, f"{who} have different {aspect}: {name}")
     return None
 
 
-def _first_unequal(first: dict[str, Whole], second: dict[str, Whole], exact: bool) -> str:
+def _first_unequal(first: dict[str, Whole], second: dict[str, Whole]) -> str:
     for name in first | second:
         one = first.get(name, ZERO)
         other = second.get(name, ZERO)
-        if one.distance(other) > SAME_ORDER * one.norm:
-            return name
-        if exact and one.digests and other.digests and one.digests != other.digests:
+        # A state that is missing equals one that is zero, since optimizers create theirs late.
+        if one.digests != other.digests and (one.norm or other.norm):
             return name
     return ""

@@ -56,7 +56,7 @@ def why_unfinished(run: Run) -> str:
 
 
 def newest_save(run: Run) -> int:
-    return max((record.step for record in run.records if isinstance(record, Saved)), default=0)
+    return max([run.last_checkpoint, *(record.step for record in run.records if isinstance(record, Saved))])
 
 
 class Judge:

@@ -107,6 +107,7 @@ class Run:
     faults: tuple[TestFault, ...]
     submissions: list[Submission] = field(default_factory=list)
     records: list[AnyRecord] = field(default_factory=list)
+    last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
 
     @property
     def output(self) -> Path:
@@ -174,6 +175,7 @@ class Scheduler:
             finished = present.status == 0 and not present.has(v.Notice)
             unexplained = [not (each.struck or each.damaged) for each in run.submissions[-2:]]
             if finished or present.cut or present.stalled or all(unexplained):
+                run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
                 return run
             present = self._prepare_next(present)
 

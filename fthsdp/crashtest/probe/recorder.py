@@ -16,6 +16,7 @@ class Recorder:
     """Knows which rank this process is, and writes its records.
 
     ``struck_before`` says whether a fault had struck when the process started, so that it may be resuming.
+    ``whole_ranks`` is the size of a Trainer's replica. The tensors of a shrunk one are not compared.
     """
 
     def __init__(self, settings: ProbeSettings) -> None:
@@ -24,6 +25,7 @@ class Recorder:
         self._log = os.open(self.folder / LOG, os.O_WRONLY | os.O_APPEND)
         self._position = 0
         self._world = 1
+        self.whole_ranks = 0
         self.struck_before = any(struck_file(self.folder, 0).parent.iterdir())
 
     def address(self) -> tuple[int, int]:
@@ -38,7 +40,7 @@ class Recorder:
         record.pid = os.getpid()
         record.submission = self.settings.submission
         record.replica, record.position = self.address()
-        record.world = self._world
+        record.world = self.whole_ranks or self._world
         restarts = [os.environ.get(name, "") for name in ("FTHSDP_LIFE", "TORCHELASTIC_RESTART_COUNT")]
         record.start = "/".join([str(record.submission), str(record.replica), *restarts])
         append(self._log, record)

@@ -61,6 +61,7 @@ class TrainerProbe:
         for name in ("apply", "apply_in_turn"):
             wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
         config = job.config
+        self.recorder.whole_ranks = config.ranks_per_replica
         source = kwargs.get("source", args[2] if len(args) > 2 else None)
         configured = Configured(
             replicas=config.replicas,

@@ -84,7 +84,7 @@ class TrainingProbe:
         self.reached("compute.launch")
         self._injector.fail_device()
         self._random = self._random or random_state_digest()
-        derived = any(tensor.grad_fn is not None for tensor in tensors_in((args, kwargs)))
+        derived = any(tensor.requires_grad for tensor in tensors_in((args, kwargs)))
         rows = row_digests((args, kwargs)) if self.counts() and not derived else []
         self._inside.module = True
         try:

@@ -1,0 +1,169 @@
+"""The judge, the menu of faults and the sketches, on records that are made here without any process."""
+
+import msgspec
+import pytest
+import torch
+
+from faultinject import vocabulary as v
+from fthsdp.crashtest.compare import Aspect
+from fthsdp.crashtest.faults import Menu, as_json, read_case
+from fthsdp.crashtest.history import View, history_of
+from fthsdp.crashtest.judge import Judge
+from fthsdp.crashtest.probe.tensors import row_digests, summarise
+from fthsdp.crashtest.records import Attempt, Batch, Configured, Reached, Saved, Struck, Update
+from fthsdp.crashtest.scheduler import Run, Submission
+
+STEPS = 8
+TRAINER = Configured(
+    replicas=2, ranks=1, launched=True, seeds_by_lineage=False, constant_batch=False, stream_ends=()
+)
+STRUCK = Struck(fault=0, point="compute.launch", step=0)
+KILLED = v.JobKilled(step=0, point="compute.launch")
+
+
+def step(number, replicas=(0, 1), *, submission=0, branch="", base=None, start=None, rates=(0.1, 0.1)):
+    """The records of one step of a Trainer. Replica r trains sample ``start`` of stream r."""
+    start = number if start is None else start
+    shares = {replica: ((replica, start, 1),) for replica in replicas}
+    base = f"{branch if base is None else base}{number}"
+    attempts = []
+    updates = []
+    for replica in replicas:
+        who = {
+            "pid": replica,
+            "replica": replica,
+            "start": f"{submission}/{replica}",
+            "submission": submission,
+        }
+        attempts.append(Attempt(base=base, ranges=shares[replica], **who))
+        attempts.append(Batch(backward=0, call=0, module=0, rows=[100 * replica + start], **who))
+        update = Update(
+            index=number, step=number, base=base, lineage=f"{branch}{number + 1}", shares=shares, **who
+        )
+        update.weights = {"w": summarise(float(number))}
+        update.rates = {"w": {"lr": rates[replica]}}
+        updates.append(update)
+    return attempts + updates
+
+
+def steps(numbers, **how):
+    return [record for number in numbers for record in step(number, **how)]
+
+
+def again_from(first, submission=1):
+    """The records of a job that goes back to step ``first`` and trains to its end."""
+    how = {"submission": submission, "branch": "b"}
+    return step(first, base="", **how) + steps(range(first + 1, STEPS), **how)
+
+
+@pytest.fixture
+def judged(tmp_path):
+    def judge(records, *submissions, saved=()):
+        undisturbed = Run(tmp_path, (), [Submission()], [TRAINER, *steps(range(STEPS)), *saved])
+        ended = list(submissions) or [Submission()]
+        return Judge(undisturbed).judge(Run(tmp_path, (), ended, [TRAINER, *records]))
+
+    return judge
+
+
+def test_rollback_to_the_newest_checkpoint_holds(judged):
+    records = [*steps(range(6)), Saved(step=4), STRUCK, *again_from(4)]
+    verdict = judged(records, Submission(137, [KILLED]), Submission())
+    assert verdict.findings == [] and verdict.steps_redone == 2
+    assert verdict.exercised[Aspect.WEIGHTS] == 4 and verdict.exercised[Aspect.LOSS] == 1
+
+
+def test_rollback_beyond_the_newest_checkpoint_is_a_loss(judged):
+    records = [*steps(range(6)), Saved(step=2), Saved(step=4), STRUCK, *again_from(2)]
+    (finding,) = judged(records, Submission(137, [KILLED]), Submission()).findings
+    assert finding.aspect is Aspect.LOSS and "from step 6 to step 2" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("saved", "first", "holds"), [((2, 4), 2, True), ((2, 4), 0, False), ((4,), 0, False)]
+)
+def test_damaged_checkpoint_allows_the_one_before_but_never_step_zero(judged, saved, first, holds):
+    records = [*steps(range(6)), *(Saved(step=number) for number in saved), STRUCK, *again_from(first)]
+    verdict = judged(records, Submission(137, [KILLED]), Submission(damaged=True, doubtful=4))
+    assert (verdict.findings == []) == holds
+
+
+@pytest.mark.parametrize(("status", "holds"), [(1, False), (3, True)])
+def test_notice_loses_no_step_unless_the_launcher_says_so(judged, status, holds):
+    records = [*steps(range(6)), Saved(step=4), STRUCK, *again_from(4)]
+    verdict = judged(records, Submission(status, [v.Notice(step=5, point="apply.done")]), Submission())
+    assert (verdict.findings == []) == holds
+
+
+def test_replicas_that_apply_different_rates_are_named(judged):
+    records = [*steps(range(3)), STRUCK, *steps(range(3, STEPS), rates=(0.1, 0.2))]
+    finding = judged(records).findings[0]
+    assert (finding.aspect, finding.step) == (Aspect.REPLICAS, 3) and "0.1 and 0.2" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("start", "text"), [(7, None), (6, "repeats samples 6 to 6"), (9, "skips samples 7 to 8")]
+)
+def test_elastic_job_must_train_each_sample_once(judged, start, text):
+    alone = {"replicas": (0,)}
+    verdict = judged([*steps(range(3)), STRUCK, *steps(range(3, 7), **alone), *step(7, start=start, **alone)])
+    assert [text in finding.text for finding in verdict.findings] == [True] * bool(text)
+    assert not verdict.exercised[Aspect.WEIGHTS] and not verdict.exercised[Aspect.REPLICAS]
+
+
+def test_elastic_job_must_read_the_same_content_at_one_place_of_the_ledger(judged):
+    records = [*steps(range(3)), STRUCK, *steps(range(3, STEPS), replicas=(0,))]
+    records[-2].rows = [1]
+    (finding,) = judged(records).findings
+    assert (finding.aspect, finding.step) == (Aspect.SAMPLES, 7) and "1 from step 1" in finding.text
+
+
+def test_job_that_ends_early_or_unsaved_fails(judged):
+    assert "ends after 5 steps" in judged(steps(range(5))).findings[0].text
+    unsaved = judged([*steps(range(STEPS)), Saved(step=4)], saved=[Saved(step=STEPS)])
+    assert "only 4 are saved" in unsaved.findings[0].text
+
+
+def test_nothing_is_exercised_before_a_fault(judged):
+    assert judged(steps(range(STEPS))).exercised.total() == 0
+
+
+def test_only_points_that_both_undisturbed_runs_reached_are_drawn(tmp_path):
+    common = [Reached(point="compute.launch", step=n, replica=r) for n in range(STEPS) for r in (0, 1)]
+    by_chance = [Reached(point="ring.probe", step=n) for n in range(STEPS)]
+    runs = [Run(tmp_path, (), [], common), Run(tmp_path, (), [], common + by_chance)]
+    menu = Menu(runs, history_of([TRAINER, *steps(range(STEPS))]))
+    cases = menu.cases(30, 0)
+    assert len(set(cases)) == 30 and cases == menu.cases(30, 0) != menu.cases(30, 1)
+    assert "disk_full" not in menu.kinds  # this job never saves
+    assert {case[0].point for case in cases} == {"compute.launch"}
+    assert all(read_case(as_json(case)) == case and case[0].step < STEPS for case in cases)
+
+
+def whole(*tensors):
+    view = View()
+    for position, tensor in enumerate(tensors):
+        update = Update(index=0, position=position, weights={"w": summarise(tensor)})
+        view.add(msgspec.json.decode(msgspec.json.encode(update), type=Update))
+    return view.tensors("weights")["w"]
+
+
+@pytest.mark.parametrize("shape", [(), (5,), (40, 30), (6, 5, 4, 3)])
+def test_sketches_estimate_the_distance_of_a_single_changed_element(shape):
+    tensor = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    changed = tensor.clone()
+    changed.view(-1)[-1] += 0.5
+    assert whole(tensor).distance(whole(changed)) == pytest.approx(0.5, rel=1e-4)
+    assert whole(tensor).distance(whole(tensor, tensor)) == 0
+
+
+def test_memory_format_changes_no_summary():
+    tensor = torch.randn(2, 3, 4, 5)
+    assert summarise(tensor).digest == summarise(tensor.to(memory_format=torch.channels_last)).digest
+
+
+def test_sample_has_one_digest_in_any_batch():
+    inputs = torch.arange(12).view(4, 3)
+    labels = torch.arange(4)
+    rows = row_digests({"x": inputs, "y": labels, "count": torch.tensor(4)})
+    assert len(set(rows)) == 4 and row_digests({"x": inputs[2:], "y": labels[2:]}) == rows[2:]
