@@ -97,6 +97,10 @@ def _test(options: dict[str, Any]) -> int:
         contextlib.closing(Servers()) as servers,
         contextlib.closing(CrashTest(job, servers, lambda line: click.echo(line, err=True))) as test,
     ):
-        report = test.run(cases, options["seed"], only, without, options["jobs"] or 0)
+        try:
+            report = test.run(cases, options["seed"], only, without, options["jobs"] or 0)
+        except KeyboardInterrupt:
+            click.echo(f"\n{test.report}" if test.report.cases else "")
+            raise
     click.echo(str(report))
     return OK if report.ok else WRONG

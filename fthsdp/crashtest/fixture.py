@@ -20,7 +20,7 @@ class CrashTester:
     """Runs crash tests. They share the processes that have imported torch, until ``close``."""
 
     def __init__(self) -> None:
-        self._servers = Servers()
+        self.servers = Servers()
 
     def __call__(
         self,
@@ -58,11 +58,11 @@ class CrashTester:
             folder=Path(folder).resolve(),
         )
         given = cases if faults is None else [read_case(faults)]
-        with contextlib.closing(CrashTest(job, self._servers, print)) as test:
+        with contextlib.closing(CrashTest(job, self.servers, print)) as test:
             report = test.run(given, seed, only, without, jobs)
         if check and not report.ok:
             pytest.fail(str(report), pytrace=False)
         return report
 
     def close(self) -> None:
-        self._servers.close()
+        self.servers.close()

@@ -96,4 +96,6 @@ class Report:
                 f"nothing was tested: in none of {self.cases} cases did the job train on from a checkpoint"
                 f"{unstruck}. Let it save well before the end of its {self.steps} steps"
             )
-        return f"{self.cases} cases passed{unstruck}"
+        return (
+            f"{self.cases} of {self.cases} cases passed{unstruck}" if self.cases else "no fault was injected"
+        )

@@ -22,7 +22,7 @@ from .faults import Case, Menu, as_json, describe
 from .history import history_of
 from .job import PATIENCE_S, STEPS, Job, program_of
 from .judge import Judge, Verdict, why_unfinished
-from .records import Configured, weights_digest
+from .records import Configured, Update, weights_digest
 from .report import Failure, Report
 from .scheduler import Run, Scheduler, Servers
 from .submission import launch_arguments
@@ -81,8 +81,7 @@ class CrashTest:
         drawn = (menu.cases(cases, seed) if cases else []) if isinstance(cases, int) else cases
         # Other commands may listen at a fixed port.
         jobs = jobs or (2 if launch_arguments(self.job.command) is not None else 1)
-        failed = self.try_cases(drawn, jobs)
-        self.explain(failed, menu if isinstance(cases, int) else None)
+        self.try_cases(drawn, jobs, menu if isinstance(cases, int) else None)
         return self.report
 
     def stop(self) -> None:
@@ -113,8 +112,7 @@ class CrashTest:
         self.judge = Judge(first, self.job.tolerance)
         steps = self.judge.expected.steps
         self.report.steps = len(steps)
-        updates = (update for step in steps for update in step.view.updates.items())
-        self._known = {weights_digest(update): update.index for _, update in updates}
+        self._known = {weights_digest(each): each.index for each in first.records if isinstance(each, Update)}
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
         self._say(f"it trains {len(steps)} steps{cut}{'; running it again' * (runs > 1)}")
         self._undisturbed = [first, *(self._execute_undisturbed(self.job, seed=n) for n in range(1, runs))]
@@ -171,17 +169,28 @@ class CrashTest:
     def judge_run(self, run: Run) -> Verdict:
         return self.judge.judge(run)
 
-    def try_cases(self, cases: Sequence[Case], jobs: int = 1) -> list[Outcome]:
-        """Run and count the cases, and return those that failed."""
-        failed = []
-        with self._threads(jobs) as threads:
-            for number, outcome in enumerate(threads.map(self.try_case, cases), 1):
-                self._say(f"case {number} of {len(cases)}: {describe(outcome.case)}: {self._count(outcome)}")
-                if outcome.aspects:
-                    failed.append(outcome)
-                else:
-                    outcome.run.discard()
-        return failed
+    def try_cases(self, cases: Sequence[Case], jobs: int = 1, menu: Menu | None = None) -> None:
+        """Run the cases and add them to the report, also if this is interrupted.
+
+        One failure is reported for each set of aspects that failed. With a ``menu`` it is shrunk first.
+        """
+        failed: dict[frozenset[Aspect], Outcome] = {}
+        try:
+            with self._threads(jobs) as threads:
+                for number, outcome in enumerate(threads.map(self.try_case, cases), 1):
+                    self._say(
+                        f"case {number} of {len(cases)}: {describe(outcome.case)}: {self._count(outcome)}"
+                    )
+                    known = failed.get(outcome.aspects)
+                    if outcome.aspects and (known is None or len(outcome.case) < len(known.case)):
+                        failed[outcome.aspects] = outcome
+                    else:
+                        outcome.run.discard()
+            for aspects, outcome in failed.items():
+                failed[aspects] = outcome if menu is None else self._shrunk(outcome, menu)
+        finally:
+            for outcome in {each.case: each for each in failed.values()}.values():
+                self._fail(describe(outcome.case), outcome.verdict.findings, outcome.run, outcome.case)
 
     @contextlib.contextmanager
     def _threads(self, count: int) -> Iterator[ThreadPoolExecutor]:
@@ -208,19 +217,8 @@ class CrashTest:
         redone = f", steps redone: {outcome.verdict.steps_redone}" if outcome.verdict.steps_redone else ""
         return f"passed{redone}" if struck else "never struck"
 
-    def explain(self, failed: Sequence[Outcome], menu: Menu | None) -> None:
-        """Report one failure for each set of aspects that failed. With a ``menu`` it is shrunk first."""
-        shortest = {each.aspects: each for each in sorted(failed, key=lambda each: len(each.case))[::-1]}
-        reported: set[Case] = set()
-        for outcome in reversed(shortest.values()):
-            if menu is not None:
-                self._say(f"shrinking {describe(outcome.case)}")
-                outcome = self._shrunk(outcome, menu)
-            if outcome.case not in reported:
-                reported.add(outcome.case)
-                self._fail(describe(outcome.case), outcome.verdict.findings, outcome.run, outcome.case)
-
     def _shrunk(self, outcome: Outcome, menu: Menu) -> Outcome:
+        self._say(f"shrinking {describe(outcome.case)}")
         tried = {outcome.case}
         while len(tried) <= SHRINK_RUNS and not outcome.run.submissions[-1].stalled:
             case = next((case for case in menu.simpler(outcome.case) if case not in tried), None)

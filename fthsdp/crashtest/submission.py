@@ -24,6 +24,7 @@ import psutil
 
 from emulator.rehearsal.forks import PR_SET_CHILD_SUBREAPER, Forked, ForkServer
 from emulator.rehearsal.program import preload, run_program
+from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
 from ftruntime.protocol.errors import ConfigError
 
 from .scratch import confine
@@ -78,6 +79,7 @@ def supervise(
     tempfile.tempdir = None  # the server has chosen one already
     if (child := os.fork()) == 0:
         os.close(descriptor)
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         confine(writable)
         os._exit(_run(command, launcher))
     os.write(descriptor, str(child).encode())

@@ -14,6 +14,8 @@ EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
 
 MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "tied", "frozen")
+# Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.
+NOT_LINEAR: Final = ("balanced", "clamped")
 OPTIMIZERS: Final = ("adamw", "sgd", "from_one", "from_gradient", "counting", "masters", "two")
 DATA: Final = ("loader", "shuffled", "epochs", "workers", "tokens", "mixture", "drawn", "sharded", "source")
 LAYOUTS: Final = ("single", "single", "single", "fsdp", "copies", "tp", "pp", "shrink")
@@ -95,7 +97,7 @@ def _draw(choose: Callable[[Sequence[Any]], Any], clusters: Sequence[str]) -> Re
     habits = HABITS[:1] if plain_model else HABITS if replicas > 1 else HABITS[:-1]
     config = dict(choose(CONFIGS[:1] if layout == "shrink" else CONFIGS))
     return Recipe(
-        model="mlp" if plain_model else choose(MODELS),
+        model="mlp" if plain_model else choose_but(MODELS, *NOT_LINEAR * (layout != "single")),
         optimizer=optimizer,
         data=data,
         layout=layout,

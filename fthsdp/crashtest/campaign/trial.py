@@ -53,12 +53,12 @@ class Trial(CrashTest):
             return
         menu = self._menu()
         if not isinstance(cases, int):
-            self.explain(self.try_cases([cases] if cases else []), None)
+            self.try_cases([cases])
         elif self.recipe.habit == "edited_rate":
-            self.explain(self.try_cases([EDITED]), None)
+            self.try_cases([EDITED] * bool(cases))
         elif cases and menu.kinds:
             drawn = [self._fitted(case) for case in menu.cases(cases, seed, first_kind=seed * cases)]
-            self.explain(self.try_cases(drawn), menu if shrinks else None)
+            self.try_cases(drawn, menu=menu if shrinks else None)
 
     def _menu(self) -> Menu:
         """A job that changes for its second submission needs one, and an external store is not restarted."""

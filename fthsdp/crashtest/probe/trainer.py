@@ -18,6 +18,7 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.standalone import launched
+from ftruntime.train.shrink import shrunk
 from ftruntime.train.trainer import Trainer
 
 from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update
@@ -50,6 +51,7 @@ class TrainerProbe:
     def install(self) -> None:
         ObservedDriver.probe = self
         Trainer.execution = ObservedExecution
+        vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
         wrap(Trainer, "__init__", self._create)
         wrap(Trainer, "steps", self._steps)
 

@@ -1,0 +1,56 @@
+"""The quick part of the campaign on our own runtime. Longer ones: python -m fthsdp.crashtest.campaign."""
+
+import contextlib
+import shutil
+
+import pytest
+
+from fthsdp.crashtest.campaign import recipe as drawn
+from fthsdp.crashtest.campaign.recipe import Recipe, draw_recipes
+from fthsdp.crashtest.campaign.trial import Trial
+from fthsdp.crashtest.compare import Aspect
+
+
+def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
+    recipes = draw_recipes(400, 0)
+    choices = {"model": drawn.MODELS, "optimizer": drawn.OPTIMIZERS, "data": drawn.DATA}
+    choices |= {"layout": drawn.LAYOUTS, "cluster": drawn.CLUSTERS, "habit": drawn.HABITS}
+    for name, values in choices.items():
+        assert {getattr(recipe, name) for recipe in recipes} == set(values)
+    assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
+
+
+@pytest.fixture
+def trial_of(crashtest, tmp_path):
+    (tmp_path / "empty").mkdir()
+    with contextlib.ExitStack() as stack:
+        yield lambda recipe: stack.enter_context(
+            contextlib.closing(Trial(recipe, tmp_path / "empty", crashtest.servers, print))
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("seed", "recipe"),
+    [
+        (2, Recipe(model="balanced", optimizer="sgd", data="epochs", habit="average", accumulation=2)),
+        (0, Recipe(data="sharded", layout="fsdp", replicas=1, schedule="scheduler", max_norm=0.5)),
+    ],
+)
+def test_drawn_job_equals_the_plain_loop_under_faults(trial_of, seed, recipe):
+    trial = trial_of(recipe)
+    trial.run_trial(1, seed)
+    assert trial.report.cases == 1 and not trial.report.failures, str(trial.report)
+    assert trial.report.reference >= 2 * trial.report.steps
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_plain_loop_notices_a_job_that_clips_otherwise(trial_of):
+    trial = trial_of(Recipe(replicas=1, max_norm=0.01))
+    trial.recipe = Recipe(replicas=1)
+    trial.run_trial(0, 0)
+    (failure,) = trial.report.failures
+    shutil.rmtree(failure.output.parent)
+    assert [(finding.aspect, finding.step) for finding in failure.findings] == [(Aspect.GRADIENTS, 0)]
