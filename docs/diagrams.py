@@ -40,6 +40,7 @@ if str(ROOT) not in sys.path:  # so that the script runs without an installation
 
 from docs import reference, variables  # noqa: E402
 from faultinject import KINDS  # noqa: E402
+from faultinject.vocabulary import JOB_KINDS  # noqa: E402
 from faultinject.vocabulary.base import PLACES  # noqa: E402
 from ftruntime.protocol import advance, config, head, recovery, registry, tap  # noqa: E402
 from ftruntime.protocol import catch_up_path as way  # noqa: E402
@@ -229,7 +230,7 @@ def order_table() -> str:
 def kinds_table() -> str:
     """Every kind of fault: what it may hit, which other fields it has, and what it does."""
     lines = ["| kind | target | fields | effect |", "|---|---|---|---|"]
-    for name, kind in KINDS.items():
+    for name, kind in (KINDS | JOB_KINDS).items():
         fields = [field for field in msgspec.structs.fields(kind) if field.name not in ONSET]
         targets = kind.ONE_OF or tuple(field.name for field in fields if field.name in TARGETS)
         others = [f.name + "*" * (not f.required) for f in fields if f.name not in targets]

@@ -5,17 +5,14 @@ import shutil
 
 import pytest
 
-from fthsdp.crashtest.campaign import recipe as drawn
-from fthsdp.crashtest.campaign.recipe import Recipe, draw_recipes
+from fthsdp.crashtest.campaign.recipe import CHOICES, Recipe, draw_recipes
 from fthsdp.crashtest.campaign.trial import Trial
 from fthsdp.crashtest.compare import Aspect
 
 
 def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
     recipes = draw_recipes(400, 0)
-    choices = {"model": drawn.MODELS, "optimizer": drawn.OPTIMIZERS, "data": drawn.DATA}
-    choices |= {"layout": drawn.LAYOUTS, "cluster": drawn.CLUSTERS, "habit": drawn.HABITS}
-    for name, values in choices.items():
+    for name, values in CHOICES.items():
         assert {getattr(recipe, name) for recipe in recipes} == set(values)
     assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
 

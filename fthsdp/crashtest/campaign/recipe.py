@@ -21,6 +21,16 @@ DATA: Final = ("loader", "shuffled", "epochs", "workers", "tokens", "mixture", "
 LAYOUTS: Final = ("single", "single", "single", "fsdp", "copies", "tp", "pp", "shrink")
 CLUSTERS: Final = ("local", "local", "local", "nodes", "tcp", "etcd")
 HABITS: Final = ("none", "average", "swap", "unseeded", "new_settings", "new_rate", "edited_rate")
+SCHEDULES: Final = ("constant", "function", "scheduler")
+CHOICES: Final = {
+    "model": MODELS,
+    "optimizer": OPTIMIZERS,
+    "data": DATA,
+    "layout": LAYOUTS,
+    "cluster": CLUSTERS,
+    "habit": HABITS,
+    "schedule": SCHEDULES,
+}
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"catch_up": {"mode": "zeros"}},
@@ -61,6 +71,11 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     offload: bool = False
     audit: bool = False
     config: dict[str, Any] = {}
+
+    def __post_init__(self) -> None:
+        for name, choices in CHOICES.items():
+            if (value := getattr(self, name)) not in choices:
+                raise ValueError(f"{name} is {value!r}: choose one of {', '.join(dict.fromkeys(choices))}")
 
     @property
     def ranks(self) -> int:
@@ -106,7 +121,7 @@ def _draw(choose: Callable[[Sequence[Any]], Any], clusters: Sequence[str]) -> Re
         replicas=replicas,
         batch=choose(("elastic", "constant")),
         accumulation=1 if data == "source" else choose((1, 2)),
-        schedule=choose(("constant", "function", "scheduler")),
+        schedule=choose(SCHEDULES),
         max_norm=choose((0.0, 0.5)),
         save_every=choose((3, 4, 7)),
         offload=optimizer == "adamw" and layout != "shrink" and choose((False, True)),
