@@ -23,7 +23,8 @@ class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
     """Every process of the job is killed at once, and the job is submitted again.
 
     folder: what the next submission gets: the ``same`` folder, the folder ``moved`` elsewhere, a new one with
-        ``checkpoints_only``, or a new one that is to ``begin_with`` the old one's checkpoints
+        ``checkpoints_only``, or a new one that is to ``begin_with`` the old one's checkpoints. The old
+        one is then deleted at the next fault
     """
 
     folder: Literal["same", "moved", "checkpoints_only", "begin_with"] = "same"

@@ -78,10 +78,10 @@ class Comparison:
             if self._other_script and step.number == 0:
                 self._match_names(expected.view, step.view)
             outcomes = dict(self._outcomes(expected, step, steps))
-            if findings := self._findings(outcomes, expected, step):
-                return findings
             if counted is None or step in counted:
                 self.compared.update(aspect for aspect, text in outcomes.items() if not text)
+            if findings := self._findings(outcomes, expected, step):
+                return findings
             self._note_noise(expected.view.tensors("gradients"))
         return []
 

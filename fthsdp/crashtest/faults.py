@@ -183,6 +183,8 @@ class Menu:
         if kind == "checkpoint_unreadable":
             return v.JobKilled(**onset), v.CheckpointUnreadable(point="restore.begin", **fields)
         fault = SUPPORTED[kind](**onset, **fields)
+        if fields.get("folder") == "begin_with" and step + 1 < self._steps:
+            return fault, v.Crash(rank=rank, **self._at(self._steps))
         if kind == "checkpoint_damaged":
             return fault, v.JobKilled(**onset)
         if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw(st.booleans()):

@@ -159,6 +159,7 @@ class Scheduler:
         self._more_options: list[str] = []
         self._waiting = dict(enumerate(self._run.faults))
         self._damage: Damage | None = None
+        self._parent_job: Path | None = None
 
     def run(self) -> Run:
         """Submit the job until it ends well, stalls, or fails twice in a row without a fault."""
@@ -190,6 +191,7 @@ class Scheduler:
                 ended = started.wait(POLL_S)
                 for fault in self._newly_struck():
                     present.struck.append(fault)
+                    self._delete_parent_job()
                     kill_at = min(kill_at, time.monotonic() + self._carry_out(fault, started, stack))
                 if ended:
                     break
@@ -298,12 +300,19 @@ class Scheduler:
                 old = self._job_folder
                 self._job_folder = old.with_name(f"job-{len(self._run.submissions)}")
                 self._more_options = next_folder(old, self._job_folder, fault.folder)
+                self._parent_job = old
                 following.doubtful = step_of(recorded[-1]) + 1  # a newer one may still lack its marker
             elif isinstance(fault, v.CheckpointDamaged) and (file := self._newest_file(fault.position)):
                 self._damage = Damage(file, fault)
                 following.damaged = True
                 following.doubtful = step_of(file.parent) if self._launched else 0
         return following
+
+    def _delete_parent_job(self) -> None:
+        """A job that began with another's checkpoint must outlive it, once it has a checkpoint of its own."""
+        if self._parent_job is not None and recorded_checkpoints(self._job_folder):
+            shutil.rmtree(self._parent_job, ignore_errors=True)
+            self._parent_job = None
 
     def _newest_file(self, position: int) -> Path | None:
         if self._launched:

@@ -34,6 +34,7 @@ class Trial(CrashTest):
 
     def __init__(self, recipe: Recipe, folder: Path, servers: Servers, say: Callable[[str], object]) -> None:
         self.recipe = recipe
+        self._is_right_undisturbed = True  # otherwise each case would only repeat that failure
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
         shape += ["--on-gpu-loss", "shrink"] if recipe.layout == "shrink" else []
         job = Job(
@@ -47,8 +48,7 @@ class Trial(CrashTest):
     def run_trial(self, cases: int | Case, seed: int, shrinks: bool = True) -> None:
         """Run the job undisturbed, and then the given case or so many drawn ones."""
         try:
-            if not self.prepare(runs=1):
-                return
+            self._is_right_undisturbed = self.prepare(runs=1)
         except ConfigError:  # the report has the failure
             return
         menu = self._menu()
@@ -86,9 +86,10 @@ class Trial(CrashTest):
             self.recipe.habit, []
         )
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
-        if not verdict.findings and history.steps:
-            verdict.findings = self._miscounted(run, history) or self._unlike_plain_loop(history, verdict)
-        if not (verdict.findings or why_unfinished(run)) and newest_save(run) < len(history.steps):
+        if verdict.findings or not (self._is_right_undisturbed and history.steps):
+            return verdict
+        verdict.findings = self._miscounted(run, history) or self._unlike_plain_loop(history)
+        if not why_unfinished(run) and newest_save(run) < len(history.steps):
             text = (
                 f"the job exits with status 0 after {len(history.steps)} steps; {newest_save(run)} are saved"
             )
@@ -114,7 +115,7 @@ class Trial(CrashTest):
             steps.append(ObservedStep(batches, len(step.view.first.shares), step.submission))
         return steps
 
-    def _unlike_plain_loop(self, history: History, verdict: Verdict) -> list[Finding]:
+    def _unlike_plain_loop(self, history: History) -> list[Finding]:
         steps = self._observed(history)
         if unobserved := [number for number, step in enumerate(steps) if not step.batches]:
             return [Finding(Aspect.SAMPLES, unobserved[0], "no attempt has computed the samples of its plan")]
@@ -126,7 +127,7 @@ class Trial(CrashTest):
         plain.discard()
         comparison = Comparison(expected, "the plain loop", self.judge.tolerance(True), other_script=True)
         findings = comparison.first_difference(history.steps)
-        self.report.reference += comparison.compared[Aspect.GRADIENTS]
+        self.report.reference += 0 if findings else comparison.compared[Aspect.GRADIENTS]
         return findings
 
     def replay_command(self, case: Case) -> str:
