@@ -76,8 +76,11 @@ def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> in
         status = request.code if isinstance(request.code, int) else int(request.code is not None)
     except BaseException as error:
         on_error(f"{type(error).__name__}: {error}")
-        sys.excepthook(type(error), error, error.__traceback__)
         status = 1
+        try:
+            sys.excepthook(type(error), error, error.__traceback__)
+        except SystemExit as request:  # the Trainer's hook chooses the status of a refusal
+            status = request.code if isinstance(request.code, int) else 1
     if status == 0:
         threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
