@@ -32,6 +32,7 @@ class Block:
     requested:   bytes that were asked for; 0 while it is free
     has_values:  False: only accounted, never read or written; None: the first kernel decides
     constant:    what all elements of a block without values are taken to be, in comparisons
+    invented:    its content stems from a skipped operation, so it proves no mistake of the program
     """
 
     address: int
@@ -43,6 +44,7 @@ class Block:
     has_values: bool | None = None
     constant: float | None = None
     written: bool = False
+    invented: bool = False
     recorded_streams: tuple[Stream, ...] = ()
     history: History = field(default_factory=History)
 
@@ -76,6 +78,7 @@ class Allocator:
         self.limit_bytes, self._synchronize, self.expandable = limit_bytes, synchronize, expandable
         self.allocated, self.reserved, self.requested, self.count = (Statistic() for _ in range(4))
         self.peak_bytes = self.retries = self.failures = 0  # the peak is not reset by the program
+        self.peak_reserved_bytes = 0
         self._free: defaultdict[Pool, list[tuple[int, int, Block]]] = defaultdict(list)
         self._segments: dict[int, mmap.mmap] = {}
         self._unused: defaultdict[int, list[int]] = defaultdict(list)  # addresses of released segments
@@ -92,10 +95,12 @@ class Allocator:
         if block.size - size > (0 if pool[2] or self.expandable else SMALL_BYTES):
             self._split(block, size)
         block.requested, block.has_values, block.constant, block.written = requested, None, None, False
+        block.invented = False
         self.allocated.add(block.size)
         self.requested.add(requested)
         self.count.add(1)
         self.peak_bytes = max(self.peak_bytes, self.allocated.current)
+        self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.occupied.current)
         return block
 
     def free(self, block: Block) -> None:

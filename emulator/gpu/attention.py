@@ -20,6 +20,7 @@ def scaled_dot_product(
     *, scale: float | None = None, enable_gqa: bool = False,
 ) -> Any:  # fmt: skip
     """In place of ``aten::scaled_dot_product_attention``. Flash attention stands for cuDNN's too."""
+    _check(q, k, v, mask)
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill_(~mask, -math.inf)
     c = torch._C
@@ -33,6 +34,21 @@ def scaled_dot_product(
     k, v = for_each_head(k, q), for_each_head(v, q)
     mask = None if mask is None else mask.expand(*q.shape[:3], k.size(2))
     return aten._scaled_dot_product_efficient_attention(q, k, v, mask, True, dropout, causal, scale=scale)[0]
+
+
+def _check(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> None:
+    """Raise RuntimeError for types that attention refuses, or if no enabled kernel takes the arguments."""
+    if not q.dtype == k.dtype == v.dtype:
+        found = f"{q.dtype}, {k.dtype} and {v.dtype}"
+        raise RuntimeError(f"Expected query, key, and value to have the same dtype, but got {found}")
+    if mask is not None and mask.dtype not in (torch.bool, torch.float32, q.dtype):
+        raise RuntimeError(f"Expected attn_mask dtype to be bool, float or {q.dtype}, but got {mask.dtype}")
+    c = torch._C
+    efficient = c._get_mem_efficient_sdp_enabled() and q.dtype != torch.float64
+    in_16_bits = c._get_cudnn_sdp_enabled() or (c._get_flash_sdp_enabled() and mask is None)
+    if not (c._get_math_sdp_enabled() or efficient or (in_16_bits and q.itemsize == 2)):
+        masked = "" if mask is None else " with a mask"
+        raise RuntimeError(f"No available kernel for attention in {q.dtype}{masked}: enable another back end")
 
 
 def for_each_head(grouped: Tensor, q: Tensor) -> Tensor:

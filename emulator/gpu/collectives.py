@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from . import placeholders
-from .exchange import Exchange, Parts
+from .exchange import Exchange, Message, Parts
 
 OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add, "AVG": torch.add, "PREMUL_SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum,
@@ -50,9 +50,13 @@ class Collective(NamedTuple):
     place: str
     inputs: list[Tensor | None]
     outputs: list[Tensor | None]
+    gpu: str
+
+    def message(self, tensors: Sequence[Tensor | None]) -> Message:
+        return Message(self.call, self.place, [[encode(tensor) for tensor in tensors]], gpu=self.gpu)
 
     def _from_members(self, inputs: Sequence[Tensor | None]) -> list[Parts]:
-        parts = self.exchange.collect(self.call, self.place, [encode(tensor) for tensor in inputs])
+        parts = self.exchange.collect(self.message(inputs))
         return [parts[process] for process in self.exchange.process_of]
 
     def _reduced(self, op: Any) -> Parts:
@@ -60,7 +64,7 @@ class Collective(NamedTuple):
             columns = zip(self.inputs, zip(*parts, strict=True), strict=True)
             return [[_reduce(op, own, column, self.exchange.weights) for own, column in columns]]
 
-        return self.exchange.collect(self.call, self.place, [encode(t) for t in self.inputs], combine)[0]
+        return self.exchange.collect(self.message(self.inputs), combine)[0]
 
     def all_reduce(self, op: Any) -> None:
         for output, content in zip(self.outputs, self._reduced(op), strict=False):

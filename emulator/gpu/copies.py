@@ -6,7 +6,7 @@ from functools import partial
 
 from torch import Tensor
 
-from . import placeholders
+from . import placeholders, refusals
 from .machine import Access, Machine, PlainTorch, host_view
 from .streams import Action
 
@@ -20,6 +20,8 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
             source = source.expand(target.shape)
         if not target.numel():
             return target
+        if source.data_ptr() != target.data_ptr():
+            refusals.check_writable(target)
         into, out_of = machine.access(target, True), machine.access(source)
         stream, *others = (
             machine.backend.current_stream(t.get_device()) for t in (source, target) if t.is_cuda

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import uuid
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -90,9 +91,8 @@ def patch_cuda(machine: Machine) -> None:
     replace(_C, **{name: lambda *args: None for name in WITHOUT_EFFECT})
     replace(
         _C,
-        _cuda_getDeviceCount=lambda: machine.count,
+        _cuda_getDeviceCount=lambda: len(machine.visible()),
         _cuda_getDevice=_C._accelerator_getDeviceIndex,
-        _cuda_setDevice=_C._accelerator_setDeviceIndex,
         _cuda_synchronize=lambda: machine.sync_device(_C._cuda_getDevice()),
         _cuda_getCurrentStream=lambda device: (_C._accelerator_getStream(device).stream_id, device, CUDA),
         _cuda_getDefaultStream=lambda device: (0, device, CUDA),
@@ -105,8 +105,9 @@ def patch_cuda(machine: Machine) -> None:
     )
     replace(
         torch.cuda, _initialized=True, _is_in_bad_fork=lambda: False, default_generators=generators,
-        _cached_device_count=machine.count, _nvml_based_avail=lambda: False, Stream=Stream, Event=Event,
-        _exchange_device=_exchange_device, _maybe_exchange_device=_exchange_device,
+        device_count=lambda: len(machine.visible()),
+        _nvml_based_avail=lambda: False, Stream=Stream, Event=Event,
+        _exchange_device=_exchange_device, _maybe_exchange_device=lambda device: _exchange_device(device),
         _get_device_properties=lambda device: _properties(machine, device),
         **{name: refused(f"torch.cuda.{name}") for name in REFUSED},
     )  # fmt: skip
@@ -121,9 +122,29 @@ def patch_cuda(machine: Machine) -> None:
     )
     replace(torch.nn.DataParallel, scatter=refused("nn.DataParallel"))
     replace(torch.backends.cuda, is_built=lambda: True)
+    _patch_initialization(machine)
     _patch_profiler()
     _patch_memory(machine)
     _patch_storage(machine)
+
+
+def _patch_initialization(machine: Machine) -> None:
+    """Make CUDA count as initialized only after its first use. A device mesh selects a GPU only before."""
+    select = _C._accelerator_setDeviceIndex
+
+    def set_device(device: int) -> None:
+        machine.use(device)
+        select(device)
+
+    functions: dict[str, Any] = {
+        "is_initialized": lambda: machine.user_pid == os.getpid(),
+        "_lazy_init": lambda: machine.use(-1),
+        "_lazy_call": lambda function, **kinds: function(),
+    }
+    for module in (torch.cuda, torch.cuda.random, torch.cuda.memory):
+        replace(module, **{name: function for name, function in functions.items() if hasattr(module, name)})
+    replace(torch.cuda.random, device_count=torch.cuda.device_count)
+    replace(_C, _cuda_setDevice=set_device, _accelerator_setDeviceIndex=set_device)
 
 
 class _Nvtx:
@@ -153,12 +174,13 @@ def _exchange_device(device: int) -> int:
 
 def _properties(machine: Machine, device: int) -> SimpleNamespace:
     model = machine.model
+    gpu = machine.visible()[device]
     return SimpleNamespace(
         name=model.name, gcnArchName=model.name, total_memory=model.memory_bytes, major=model.capability[0],
         minor=model.capability[1], multi_processor_count=model.multiprocessors, warp_size=32,
         max_threads_per_multi_processor=2048, max_threads_per_block=1024, regs_per_multiprocessor=65536,
         shared_memory_per_block=48 << 10, L2_cache_size=40 * MIB, is_integrated=0, is_multi_gpu_board=0,
-        uuid=uuid.UUID(int=device), pci_domain_id=0, pci_bus_id=device, pci_device_id=0,
+        uuid=uuid.UUID(int=gpu), pci_domain_id=0, pci_bus_id=gpu, pci_device_id=0,
     )  # fmt: skip
 
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
 
+from .calls import leaves
 from .cuda_module import refused, replace
 from .exchange import Exchange
-from .machine import Machine
+from .machine import Machine, Unsupported
 from .process_group import MockGroup
 
 BACKEND = "mock_gpu"
 NCCL_TIMEOUT = timedelta(minutes=10)
+COLLECTIVES = re.compile(r"_?(all|broadcast|gather|scatter|reduce|send|recv)")
 c10d: Any = dist.distributed_c10d
 
 
@@ -53,6 +56,47 @@ def patch_distributed(machine: Machine) -> None:
         default_pg_nccl_timeout=NCCL_TIMEOUT, _set_pg_timeout=_set_timeout,
     )  # fmt: skip
     replace(dist, ProcessGroupNCCL=nccl, split_group=refused("dist.split_group"))
+    _keep_work_of_join()
+    _refuse_cuda_in_plain_gloo()
+
+
+def _keep_work_of_join() -> None:
+    """Keep the ``Work`` that DDP's ``join`` hands to the reducer alive.
+
+    The reducer holds only its C++ half. Without the Python half, ``wait`` would never return.
+    """
+    reducer: Any = dist.Reducer
+    hand_over = reducer._set_forward_pass_work_handle
+    latest: dict[int, Any] = {}
+
+    def keep(self: Any, work: Any, *args: Any) -> None:
+        hand_over(self, work, *args)
+        latest[id(self)] = work
+
+    replace(reducer, _set_forward_pass_work_handle=keep)
+
+
+def _refuse_cuda_in_plain_gloo() -> None:
+    """Keep CUDA tensors from a ``ProcessGroupGloo`` that the program makes itself, which would crash."""
+    gloo: Any = dist.ProcessGroupGloo
+    group: Any = dist.ProcessGroup
+    register = group._register_backend
+
+    def guarded(method: Any) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if any(getattr(leaf, "is_cuda", False) for leaf in leaves([*args, *kwargs.values()])):
+                remedy = 'make the group with dist.new_group(backend="gloo"), or give it CPU tensors'
+                raise Unsupported("ProcessGroupGloo with a CUDA tensor", remedy)
+            return method(*args, **kwargs)
+
+        return call
+
+    def register_for_host(self: Any, device: Any, kind: Any, backend: Any = None) -> None:
+        if not (device.type == "cuda" and isinstance(backend, gloo)):
+            register(self, device, kind, backend)
+
+    replace(gloo, **{name: guarded(getattr(gloo, name)) for name in dir(gloo) if COLLECTIVES.match(name)})
+    replace(group, _register_backend=register_for_host)
 
 
 def _nccl_class(machine: Machine) -> type:

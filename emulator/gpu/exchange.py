@@ -31,12 +31,20 @@ class Message(msgspec.Struct, array_like=True):
     place: str
     parts: list[Parts]
     error: str = ""
+    gpu: str = ""  # the GPU that NCCL would use
 
 
 def real_ranks(ranks: Sequence[int]) -> list[int]:
     """Those of the global ``ranks`` that have a process."""
     named = {int(rank) for rank in os.environ.get(REAL_RANKS, "").split(",") if rank}
     return [rank for rank in ranks if not named or rank in named]
+
+
+def _duplicate_gpu(first: int, second: int, message: Message) -> str:
+    return (
+        f"Duplicate GPU detected: rank {first} and rank {second} both use {message.gpu}, in {message.call} "
+        f"at {message.place}: call torch.cuda.set_device with the local rank first"
+    )
 
 
 class Exchange:
@@ -55,11 +63,8 @@ class Exchange:
         gloo: Any = dist.ProcessGroupGloo
         self._gloo = gloo(store, self._own, len(members), timeout) if len(members) > 1 else None
 
-    def collect(
-        self, call: str, place: str, parts: Parts, combine: Callable[[list[Parts]], list[Parts]] = list
-    ) -> list[Parts]:
+    def collect(self, own: Message, combine: Callable[[list[Parts]], list[Parts]] = list) -> list[Parts]:
         """``combine`` of the parts of all processes. Raises DistBackendError."""
-        own = Message(call, place, [parts])
         if self._own:
             self.send(0, own, COLLECTIVE)
             answer = self.receive(0, own, COLLECTIVE)
@@ -67,18 +72,30 @@ class Exchange:
             others = range(1, len(self._real))
             messages = [own, *(self.receive(process, own, COLLECTIVE) for process in others)]
             error = next(filter(None, (self.mismatch(own, p, messages[p]) for p in others)), "")
-            answer = Message(call, place, [] if error else combine([m.parts[0] for m in messages]), error)
+            error = error or self._shared_gpu(messages)
+            parts = [] if error else combine([message.parts[0] for message in messages])
+            answer = Message(own.call, own.place, parts, error)
             for process in others:
                 self.send(process, answer, COLLECTIVE)
         if answer.error:
             raise dist.DistBackendError(answer.error)
         return answer.parts
 
+    def _shared_gpu(self, messages: list[Message]) -> str:
+        """Return NCCL's refusal if two of the processes use one GPU, else an empty string."""
+        users: dict[str, int] = {}
+        for rank, message in zip(self._real, messages, strict=True):
+            if message.gpu and users.setdefault(message.gpu, rank) != rank:
+                return _duplicate_gpu(users[message.gpu], rank, message)
+        return ""
+
     def close(self) -> None:
         """The others see it in their next call."""
         self._gloo = None
 
     def mismatch(self, own: Message, process: int, other: Message) -> str:
+        if own.gpu and own.gpu == other.gpu and process != self._own:
+            return _duplicate_gpu(self._real[self._own], self._real[process], own)
         if own.call == other.call:
             return ""
         return (

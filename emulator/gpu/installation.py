@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import partialmethod
 from typing import Any
 
@@ -16,7 +17,7 @@ from .distributed import patch_distributed
 from .graphs import patch_graphs
 from .legacy_types import patch_legacy_types
 from .machine import Machine
-from .models import COMPUTE_BYTES, parse_gpus
+from .models import COMPUTE_BYTES, VISIBLE_DEVICES, parse_gpus
 
 _installed: list[tuple[Machine, torch.library.Library]] = []
 
@@ -39,6 +40,7 @@ def install(
     model, count = parse_gpus(gpus)
     if _installed or torch.cuda._initialized:
         raise ConfigError("this process has CUDA devices already: install mock GPUs once, before any is used")
+    os.environ.pop(VISIBLE_DEVICES, None)  # it names this machine's own GPUs
     model = model._replace(memory_bytes=memory_bytes or model.memory_bytes)
     machine = Machine(model, count, compute_bytes, order_seed)
     _installed.append((machine, operators.register(machine)))

@@ -1,12 +1,14 @@
 """The kernel of any operator on a mock GPU.
 
-The operator's meta kernel checks the arguments and gives the shapes of the results. If all tensors have
-values, the CPU computes them. Otherwise the operation is skipped, and small results get placeholders.
+The operator's meta kernel checks the arguments and gives the shapes of the results, and ``refusals`` adds the
+checks of CUDA's kernel. If all tensors have values, the CPU computes the results. Otherwise the operation is
+skipped, and small results get placeholders.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,10 +16,11 @@ import torch
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
-from . import placeholders
+from . import placeholders, refusals
 from .calls import Call, leaves, map_tensors
 from .cpu_kernels import cpu_kernel, meta_kernel
-from .machine import Access, Machine, PlainTorch, Unsupported, host_view
+from .machine import Access, Machine, PlainTorch, Unsupported, host_view, spread_invented
+from .places import program_place
 from .streams import Action, Stream
 
 MAX_SIGNATURES = 2048  # cached for each operator
@@ -73,7 +76,7 @@ class Kernel:
         read, written = self._tensors(named)
         device = self._device(read + written, named)
         stream = machine.backend.current_stream(device.index)
-        shapes = self._cached_shapes(call, read + written)
+        shapes = self._cached_shapes(call, named, read + written)
         if shapes is None:
             return self._run_at_once(call, named, device, stream)
         for tensor, meta in zip(written, shapes.written, strict=True):
@@ -83,6 +86,7 @@ class Kernel:
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         accesses = [machine.access(t) for t in read] + [machine.access(t, True) for t in written + made]
         (machine.capturing(stream) or machine).flops += shapes.flops
+        checks = list(self._index_checks(named))
         action: Action | None
         if all(access.has_values for access in accesses):
             machine.computed += 1
@@ -92,9 +96,23 @@ class Kernel:
             machine.skipped += 1
             action = self._skip(call, named, accesses)
         machine.enqueue(self._name, stream, accesses)
-        if action is not None:
-            machine.submit(stream, action)
+        if self._name in ("fill_", "zero_") and not read:
+            _mark_exact(accesses[0])
+        if actions := checks + ([action] if action else []):
+            machine.submit(stream, lambda: [each() for each in actions])
         return result
+
+    def _index_checks(self, named: dict[str, Any]) -> Iterator[Action]:
+        """Yield a check for each argument whose indices are the program's own, and not placeholders."""
+        for allowed in refusals.index_ranges(self._op, named):
+            access = self._machine.access(allowed.indices)
+            if access.block is None or not access.block.invented:
+                indices = _argument(access.tensor) if access.has_values else self._one_element(access.tensor)
+                on_host = allowed._replace(indices=indices)
+                yield partial(refusals.check_indices, self._name, on_host, program_place())
+
+    def _one_element(self, tensor: Tensor) -> Tensor:
+        return self._readable(tensor)[(slice(1),) * tensor.ndim].clone()
 
     def _tensors(self, named: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
         read: list[Tensor] = []
@@ -118,8 +136,8 @@ class Kernel:
 
     # -- shapes --------------------------------------------------------------------------------
 
-    def _cached_shapes(self, call: Call, tensors: list[Tensor]) -> Shapes | None:
-        """None if only the computation can tell."""
+    def _cached_shapes(self, call: Call, named: dict[str, Any], tensors: list[Tensor]) -> Shapes | None:
+        """Check the call and return its shapes, or None if only the computation can tell them."""
         if self._reads_values:
             return None
         signature = call.signature(self._with_floats)
@@ -127,13 +145,17 @@ class Kernel:
             if len(self._shapes) >= MAX_SIGNATURES:
                 self._shapes.clear()
             try:
-                self._shapes[signature] = self._infer(call.on("meta", partial(_like, device="meta")))
+                shapes = self._infer(call.on("meta", partial(_like, device="meta")))
             except Exception as error:
+                refusals.check_arguments(self._op, named, None)
                 no_meta_kernel = "meta" in str(error).lower()
                 if self._dynamic or no_meta_kernel:
                     self._shapes[signature] = None
                 elif not all(self._machine.access(tensor).has_values for tensor in tensors):
                     raise
+            else:
+                refusals.check_arguments(self._op, named, shapes.result)
+                self._shapes[signature] = shapes
         return self._shapes.get(signature)  # for bad arguments, the CPU kernel has the familiar message
 
     def _infer(self, call: Call) -> Shapes:
@@ -177,14 +199,18 @@ class Kernel:
         """For results whose shape depends on values: a GPU makes the host wait for them too."""
         machine = self._machine
         read, written = self._tensors(named)
-        machine.enqueue(self._name, stream, [machine.access(tensor) for tensor in read + written])
+        accesses = [machine.access(tensor) for tensor in read + written]
+        machine.enqueue(self._name, stream, accesses)
         machine.sync_stream(stream)
         copies = {id(tensor): self._readable(tensor).clone() for tensor in written}
         on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._readable(t))
         result = self._on_cpu(on_cpu, self._seeds(named, device))
         for tensor in written:
             tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
-        return None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
+        result = None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
+        made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
+        spread_invented(accesses + [machine.access(tensor, True) for tensor in written + made])
+        return result
 
     def _readable(self, tensor: Tensor) -> Tensor:
         access = self._machine.access(tensor)
@@ -194,8 +220,6 @@ class Kernel:
         """What writes the placeholders. A tensor that is updated in place keeps the values that it has."""
         fills: list[Action] = []
         limit_bytes = self._machine.compute_bytes
-        if self._name == "index_select" and accesses[1].has_values:  # an embedding, for one
-            fills.append(partial(_check_indices, host_view(named["index"]), named["self"].size(named["dim"])))
         for tensor, block, writes in accesses:
             if not writes or block is None or (block.written and not self._overwrites):
                 continue
@@ -224,7 +248,7 @@ class Kernel:
         """The result for one element of each input: so ``isfinite(x).all()`` holds, and ``isnan`` not."""
         if not (self._keeps_constant or self._name == "sum"):
             return 0
-        first = call.on("cpu", lambda t: self._readable(t)[(slice(1),) * t.ndim].clone())
+        first = call.on("cpu", self._one_element)
         try:
             value: float = leaves(first.apply(self._op))[-1].flatten()[0].item()
         except RuntimeError:  # such as a division by a placeholder of 0
@@ -241,9 +265,10 @@ def _argument(tensor: Tensor) -> Tensor:
     return host_view(tensor) if tensor.is_cuda else tensor.clone()
 
 
-def _check_indices(indices: Tensor, size: int) -> None:
-    if len(wrong := indices[(indices < 0) | (indices >= size)]):
-        raise IndexError(f"CUDA error: device-side assert: index {wrong[0]} is out of range for {size} rows")
+def _mark_exact(filled: Access) -> None:
+    """Note that a block holds no placeholders, if all of it has been filled with one integer."""
+    if filled.block is not None and filled.tensor.nbytes == filled.block.requested:
+        filled.block.invented = placeholders.is_inexact(filled.tensor) and not filled.has_values
 
 
 def _without_mask(index: Tensor | None) -> tuple[Tensor | None, ...]:

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,7 +17,7 @@ from torch import Tensor
 
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
-from .models import MAX_DEVICES, Model
+from .models import MAX_DEVICES, Model, visible_gpus
 from .places import program_place
 from .races import Operation, Race, Region
 from .streams import Action, Clock, Stream, Streams
@@ -81,6 +81,7 @@ class Machine:
     on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
     flops:       of matrix products and convolutions, whether computed or skipped
     fault:       if set, it is called before each kernel, to raise an error or to hang
+    on_substitute: called once for each part of the program that is not run as on a GPU, and what runs instead
     """
 
     def __init__(self, model: Model, count: int, compute_bytes: int, order_seed: int | None) -> None:
@@ -97,6 +98,10 @@ class Machine:
         self._race_places: set[frozenset[str]] = set()
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
+        self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
+        self._substitutes: set[tuple[str, str]] = set()
+        self.user_pid = 0  # the process that has initialized CUDA
+        self._visible: list[int] = []
         self.computed = self.skipped = self.flops = 0
         self.fault: Action | None = None
         handlers = Handlers(
@@ -104,6 +109,35 @@ class Machine:
             self._sync_event, self.sync_stream, self.sync_device, self._elapsed_ns,
         )  # fmt: skip
         self.backend = Backend(count, handlers)
+
+    def visible(self) -> list[int]:
+        """Return the host's GPUs that this process sees. CUDA reads its variable at the first use."""
+        return self._visible if self.user_pid else visible_gpus(self.count)
+
+    def use(self, device: int = 0) -> None:
+        """Initialize CUDA. Raises RuntimeError in a fork of a process that had, or for a hidden device."""
+        if not self.user_pid:
+            self._visible = self.visible()
+            self.user_pid = os.getpid()
+        if self.user_pid != os.getpid():
+            raise RuntimeError(
+                "Cannot re-initialize CUDA in forked subprocess: use the 'spawn' start method, or keep the "
+                "workers of a DataLoader on the CPU"
+            )
+        if device >= len(self._visible):
+            seen = f"this process sees {len(self._visible)} of the host's {self.count} mock GPUs"
+            raise torch.AcceleratorError(f"CUDA error: invalid device ordinal {device}: {seen}")
+
+    def gpu_name(self, device: int) -> str:
+        """Return a name that two processes have in common exactly if they use the same GPU."""
+        host = "/".join(filter(None, (os.getenv("FTHSDP_REPLICA"), os.getenv("GROUP_RANK", "0"))))
+        return f"GPU {self.visible()[device]} of host {host}"
+
+    def substitute(self, part: str, instead: str) -> None:
+        """Note that ``part`` does not run as it would on a GPU."""
+        if (part, instead) not in self._substitutes:
+            self._substitutes.add((part, instead))
+            self.on_substitute(part, instead)
 
     # -- memory --------------------------------------------------------------------------------
 
@@ -115,6 +149,7 @@ class Machine:
                 block.has_values, self._pinned[block.address] = True, block
                 return block.address
             device, capture = stream % MAX_DEVICES, self.capturing(stream)
+            self.use(device)
             allocator = self.allocators[device]
             if not allocator.peak_bytes:  # programs set these until their first allocation
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
@@ -146,6 +181,7 @@ class Machine:
             old, new = (self._blocks.get(address) or self._pinned[address] for address in (source, target))
             self.streams.execute(self.streams.clocks[self.backend.current_stream(-1)])
             new.written = old.written
+            new.invented = old.invented
             if old.has_values:
                 ctypes.memmove(target, source, size)
             else:
@@ -181,10 +217,11 @@ class Machine:
 
     # -- work ----------------------------------------------------------------------------------
 
-    def enqueue(self, name: str, stream: Stream, accesses: Iterable[Access]) -> None:
+    def enqueue(self, name: str, stream: Stream, accesses: Sequence[Access]) -> None:
         """Number an operation and check it for races. Call it with the lock."""
         if self.fault is not None:
             self.fault()
+        spread_invented(accesses)
         operation = Operation(name, program_place(), stream, self.streams.tick(stream))
         for tensor, block, writes in accesses:
             if block is not None:
@@ -251,6 +288,14 @@ class Machine:
             for stream, clock in list(self.streams.clocks.items()):
                 if stream % MAX_DEVICES == device and not self.capturing(stream):
                     self.streams.synchronize(clock)
+
+
+def spread_invented(accesses: Sequence[Access]) -> None:
+    """Mark what an operation writes as invented, if the operation is skipped or reads invented values."""
+    blocks = [(block, writes) for _, block, writes in accesses if block is not None]
+    if any(block.invented or not block.has_values for block, _ in blocks):
+        for block, writes in blocks:
+            block.invented |= writes
 
 
 def host_view(tensor: Tensor) -> Tensor:

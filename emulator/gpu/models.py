@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import uuid
+from itertools import takewhile
 from typing import NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
 MIB, GIB = 1 << 20, 1 << 30
 MAX_DEVICES = 128  # as in backend.cpp
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 COMPUTE_BYTES = MIB  # the largest floating-point allocation that has values, by default
 
 
@@ -38,6 +42,19 @@ def parse_gpus(text: str) -> tuple[Model, int]:
     if colon and not (count.isdecimal() and 0 < int(count) < MAX_DEVICES):
         raise ConfigError(f"{text!r}: a host has 1 to {MAX_DEVICES - 1} GPUs, as in {name}:8")
     return MODELS[name], int(count or 1)
+
+
+def gpu_uuid(gpu: int) -> str:
+    return f"GPU-{uuid.UUID(int=gpu)}"
+
+
+def visible_gpus(count: int) -> list[int]:
+    """Return those of ``count`` GPUs that ``CUDA_VISIBLE_DEVICES`` lists before its first invalid entry."""
+    if (listed := os.environ.get(VISIBLE_DEVICES)) is None:
+        return list(range(count))
+    known = {name: gpu for gpu in range(count) for name in (str(gpu), gpu_uuid(gpu))}
+    names = takewhile(known.__contains__, map(str.strip, listed.split(",")))
+    return [known[name] for name in names]
 
 
 def format_bytes(size: int) -> str:

@@ -17,10 +17,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
-from .collectives import Collective, encode, store
-from .exchange import POINT_TO_POINT, Exchange, Message
+from .collectives import Collective, store
+from .exchange import POINT_TO_POINT, Exchange
 from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
+from .refusals import check_for_nccl
 from .streams import Action
 
 Tensors: TypeAlias = list[Tensor]
@@ -118,6 +119,11 @@ class MockGroup(_Group):  # type: ignore[misc]
         device = tensors[0].device if tensors else torch.device("cpu")
         if tensors and device.type not in self.backends:
             raise RuntimeError(f"No backend type associated with device type {device.type}")
+        gpu = ""
+        if self.backends.get(device.type) == "nccl" and device.type == "cuda":
+            with PlainTorch():
+                check_for_nccl(call, tensors)
+            gpu = machine.gpu_name(device.index)
         with machine.lock, PlainTorch():
             accesses = [machine.access(t) for t in inputs] + [machine.access(t, True) for t in outputs]
             stream = self._stream(device, getattr(opts, "asyncOp", True)) if device.type == "cuda" else None
@@ -128,9 +134,8 @@ class MockGroup(_Group):  # type: ignore[misc]
                         machine.record_stream(block.address, stream_key(stream))
             views = [host_view(access.tensor) if access.has_values else None for access in accesses]
         own, results = views[: len(inputs)], views[len(inputs) :]
-        return Collective(self.exchange, self._own, call, program_place(), own, results), Work(
-            stream, outputs
-        )
+        collective = Collective(self.exchange, self._own, call, program_place(), own, results, gpu)
+        return collective, Work(stream, outputs)
 
     def _stream(self, device: torch.device, asynchronous: bool) -> torch.Stream:
         current = torch.accelerator.current_stream(device)
@@ -231,7 +236,7 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def barrier(self, opts: Any = None) -> Work:
         if "cpu" not in self.backends:
-            torch.cuda.current_stream().synchronize()
+            self._machine.sync_stream(self._machine.backend.current_stream(-1))
         return self._run("barrier()", [], [], opts, Collective.gather)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -251,7 +256,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         own, work = self._enqueue(_call("send/recv", tensors), tensors, [], None)
 
         def send() -> None:
-            message = Message(own.call, own.place, [[encode(own.inputs[0])]])
+            message = own.message(own.inputs[:1])
             self._senders[process].submit(self.exchange.send, process, message, POINT_TO_POINT)
 
         self._carry_out(work.stream, send)
@@ -261,7 +266,9 @@ class MockGroup(_Group):  # type: ignore[misc]
         """The message is taken in ``wait``, after those of earlier calls."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
         own, work = self._enqueue(_call("send/recv", tensors), [], tensors, None)
-        expected, pending, stream = Message(own.call, own.place, []), self._receives[process], work.stream
+        expected = own.message([])
+        pending = self._receives[process]
+        stream = work.stream
 
         def receive() -> None:
             message = self.exchange.receive(process, expected, POINT_TO_POINT)

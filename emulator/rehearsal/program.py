@@ -36,14 +36,22 @@ def check_command(command: Sequence[str]) -> None:
 def preload(command: Sequence[str]) -> None:
     """Import the large libraries that the program imports before anything else. Raises ConfigError."""
     as_module = command[0] == "-m"
-    sys.path.insert(0, str(Path.cwd() if as_module else Path(command[0]).resolve().parent))
+    home = Path.cwd() if as_module else Path(command[0]).resolve().parent
+    sys.path.insert(0, str(home))
+    sys.argv = list(command[as_module:])  # a library may read them when it is imported
+    # A module of the program's own may have a library's name, and may read its rank's variables.
+    own = {
+        name
+        for name in SHARED - sys.modules.keys()
+        if (home / name).is_dir() or (home / f"{name}.py").exists()
+    }
     source = _module_file(command[1]) if as_module else command[0]
     with contextlib.suppress(Exception):  # the program will meet the same error, and report it
         body = ast.parse(Path(source).read_bytes()).body
         code = (s for s in body if not (isinstance(s, ast.Expr) and isinstance(s.value, ast.Constant)))
         for statement in takewhile(lambda s: isinstance(s, ast.Import | ast.ImportFrom), code):
             line = ast.unparse(statement)
-            if line.split()[1].partition(".")[0] in SHARED:
+            if line.split()[1].partition(".")[0] in SHARED - own:
                 exec(line, {})
 
 
@@ -65,10 +73,10 @@ def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> in
     status = 0
     try:
         if command[0] == "-m":
-            sys.argv = list(command[1:])
+            sys.argv[:] = command[1:]
             runpy.run_module(command[1], run_name="__main__", alter_sys=True)
         else:
-            sys.argv = list(command)
+            sys.argv[:] = command
             runpy.run_path(str(Path(command[0]).absolute()), run_name="__main__")
     except SystemExit as request:
         if request.code is not None and not isinstance(request.code, int):

@@ -68,6 +68,9 @@ def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
         report(rehearsal.folder, Failure(own_rank(), text))
 
     RehearsedExecution.rehearsal = rehearsal  # ranks may have been unfolded since ``prepare``
+    machine.user_pid = (
+        machine.user_pid and os.getpid()
+    )  # a library that was imported early may have used CUDA
     torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
     # Forks would share their seeds, and hide that the program sets none.
     np.random.seed()

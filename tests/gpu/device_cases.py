@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import io
+import os
 import re
 
 import pytest
 import torch
+import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 from torch.testing import assert_close
@@ -123,6 +125,93 @@ def case_mistakes_are_errors_as_on_a_gpu():
         nn.Embedding(2, 2, sparse=True).cuda()(small.long()).sum().backward()
     with pytest.raises(Unsupported, match=r"torch\.cuda\.cudart"):
         torch.cuda.cudart()
+
+
+def refused_at_any_size(mistake, message):
+    for width in (8, 2048):
+        with pytest.raises(RuntimeError, match=message):
+            mistake(torch.ones(width, width, device="cuda"))
+
+
+def case_types_and_strides_that_cuda_refuses_are_refused_at_any_size():
+    for mistake in [
+        lambda x: F.linear(x.bfloat16(), x, x[0]),
+        lambda x: F.linear(x, x, x[0].half()),
+        lambda x: x[None] @ x[None].half(),
+        lambda x: x @ x[0].double(),
+        lambda x: F.conv1d(x.half(), x[:, :, None]),
+        lambda x: F.layer_norm(x.bfloat16(), x.shape[1:], x[0]),
+        lambda x: F.scaled_dot_product_attention(x.half(), x, x),
+        lambda x: x.index_add(0, x[0].long(), x.half()),
+    ]:
+        refused_at_any_size(mistake, "same dtype|should be the same")
+    refused_at_any_size(lambda x: x.long() @ x.long(), "not implemented for 'int64'")
+    refused_at_any_size(lambda x: torch.linalg.cholesky(x.half()), "not implemented|[Ll]ow precision")
+    refused_at_any_size(lambda x: x[:1].expand(x.shape).add_(x), "single memory location")
+    refused_at_any_size(lambda x: x[:1].expand(x.shape).copy_(x), "single memory location")
+    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.FLASH_ATTENTION):
+        refused_at_any_size(lambda x: F.scaled_dot_product_attention(x, x, x), "No available kernel")
+
+
+def case_mixed_types_that_cuda_takes_are_accepted():
+    for width in (8, 2048):
+        x = torch.ones(width, width, device="cuda", requires_grad=True)
+        with torch.autocast("cuda", torch.bfloat16):
+            F.layer_norm(F.linear(x.bfloat16(), x, x[0]), (width,), x[0]).sum().backward()
+        assert torch.mm(x.half(), x.half(), out_dtype=torch.float32).dtype == torch.float32
+        assert nn.BatchNorm1d(width).cuda()(x.half()).dtype == torch.float16
+        assert (x.half() + x).dtype == x.long().mean(dtype=torch.float32).dtype == torch.float32
+
+
+def case_an_index_out_of_range_is_a_device_side_assert_at_any_size():
+    def beyond(x):
+        return torch.full((len(x),), len(x), device="cuda")
+
+    for mistake in [
+        lambda x: F.cross_entropy(x, beyond(x)),
+        lambda x: F.cross_entropy(x[None], beyond(x)[None]),
+        lambda x: x.gather(1, beyond(x)[:, None]),
+        lambda x: x.scatter(1, beyond(x)[:, None], 1.0),
+        lambda x: x[:, beyond(x)],
+        lambda x: x.index_put_((-1 - beyond(x),), x),
+        lambda x: F.embedding_bag(beyond(x)[None], x),
+        lambda x: F.embedding(torch.full((4 * MIB,), len(x), device="cuda"), x),
+    ]:
+        refused_at_any_size(mistake, "device-side assert")
+
+
+def case_ignored_negative_and_invented_indices_are_accepted():
+    x = torch.ones(2048, 2048, device="cuda")
+    F.cross_entropy(x, torch.full((2048,), -100, device="cuda"))
+    assert x[torch.tensor([-2048], device="cuda")].shape == (1, 2048)
+    F.cross_entropy(x, (x > 0).sum(1) - x.argmax(1) - 1)
+
+
+def case_cuda_is_initialized_by_its_first_use_and_then_refused_in_forks():
+    os.environ["CUDA_VISIBLE_DEVICES"] = "1"
+    torch.manual_seed(5)
+    assert torch.cuda.is_available() and torch.cuda.device_count() == 1 and not torch.cuda.is_initialized()
+    torch.ones(1, device="cuda")
+    assert torch.cuda.is_initialized() and torch.cuda.initial_seed() == 5
+    assert machine.gpu_name(0) == "GPU 1 of host 0"
+    with pytest.raises(RuntimeError, match="invalid device ordinal"):
+        torch.cuda.set_device(1)
+    loader = torch.utils.data.DataLoader([1], num_workers=1, collate_fn=lambda b: torch.tensor(b).cuda())
+    with pytest.raises(RuntimeError, match="re-initialize CUDA in forked"):
+        list(loader)
+
+
+def case_collectives_that_nccl_or_the_mock_lacks_are_refused_by_name():
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    x = torch.ones(4, 4, dtype=torch.int32, device="cuda")
+    for mistake, message in [
+        (lambda: dist.all_reduce(x, dist.ReduceOp.BOR), "bitwise"),
+        (lambda: dist.all_reduce(x[:, 0]), "contiguous"),
+        (lambda: dist.broadcast(x.short(), 0), "not supported for NCCL"),
+        (lambda: dist.ProcessGroupGloo(dist.HashStore(), 0, 1).allreduce([x]), "ProcessGroupGloo with"),
+    ]:
+        with pytest.raises((RuntimeError, TypeError, ValueError), match=message):
+            mistake()
 
 
 def case_generators_repeat_and_leave_the_cpus_alone():

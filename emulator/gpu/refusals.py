@@ -1,0 +1,152 @@
+"""The checks that CUDA's kernels make and torch's meta kernels do not.
+
+The types that an operator lacks on CUDA come from torch's operator database, through
+``benchmarks/rehearsal/operator_database.py``. The other rules follow the checks in ATen's CUDA kernels.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from .calls import leaves
+
+MISSING_DTYPES_FILE = Path(__file__).with_name("missing_dtypes.json")
+# For each group of arguments, the operators that need them in one type.
+_ONE_DTYPE = {
+    "self mat2": "mm bmm",
+    "self mat1 mat2": "addmm _addmm_activation",
+    "self batch1 batch2": "addbmm baddbmm",
+    "self mat vec": "mv addmv",
+    "self tensor other": "dot vdot linalg_cross",
+    "input weight bias": "convolution native_layer_norm native_group_norm",
+    "self weight": "nll_loss_forward nll_loss2d_forward _prelu_kernel",
+    "self target": "binary_cross_entropy",
+    "self values": "_index_put_impl",
+    "self source": "index_add index_copy index_reduce masked_scatter put",
+    "self src": "scatter scatter_add scatter_reduce",
+    "self end": "lerp",
+    "input grid": "grid_sampler_2d grid_sampler_3d",
+    "x1 x2": "_cdist_forward",
+}
+ONE_DTYPE = {name: group.split() for group, names in _ONE_DTYPE.items() for name in names.split()}
+ALONG_DIM = set("gather scatter scatter_add scatter_reduce index_select index_add index_copy".split())
+NCCL_LACKS = (torch.int16, torch.uint16)
+
+
+class DeviceAssert(torch.AcceleratorError, IndexError):
+    """An index is out of range. A GPU ends the kernel with a device-side assert."""
+
+
+class IndexRange(NamedTuple):
+    """The values that ``indices`` may have: from ``low`` to below ``high``, and ``ignored``."""
+
+    indices: Tensor
+    low: int
+    high: int
+    ignored: int | None = None
+
+
+def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
+    """Raise RuntimeError if CUDA refuses the call for its types or strides. Values play no part.
+
+    ``named`` are the arguments by name, and ``result`` is what the meta kernel has returned.
+    """
+    name = op._opname.removesuffix("_")
+    _check_one_dtype(name, named)
+    dtypes = {leaf.dtype for leaf in leaves(list(named.values())) if isinstance(leaf, Tensor)}
+    first = leaves(result)[0]
+    if len(dtypes) == 1 and isinstance(first, Tensor) and first.numel() and first.dtype in dtypes:
+        if (dtype := _short(first.dtype)) in _missing_dtypes().get(name, "").split():
+            raise NotImplementedError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
+    if name.startswith("nll_loss") and named["target"].dtype not in (torch.int64, torch.uint8):
+        raise RuntimeError(f"{name}: expected a target of type int64, but found {named['target'].dtype}")
+    if torch.Tag.pointwise in op.tags and op._schema.is_mutable and name not in ("fill", "masked_fill"):
+        check_writable(named.get("out", named.get("self")))
+
+
+def check_writable(target: Tensor | None) -> None:
+    """Raise RuntimeError if elements of ``target`` share memory, as those of an expanded tensor do."""
+    if target is not None and target.numel():
+        if any(size > 1 and not stride for size, stride in zip(target.shape, target.stride(), strict=True)):
+            raise RuntimeError(
+                "unsupported operation: more than one element of the written-to tensor refers to a single "
+                "memory location: clone() the tensor first"
+            )
+
+
+def _check_one_dtype(name: str, named: dict[str, Any]) -> None:
+    given = {key: named[key] for key in ONE_DTYPE.get(name, ()) if isinstance(named.get(key), Tensor)}
+    if "out_dtype" in named and len(given) > 2:  # the summand may have the result's type
+        del given["self"]
+    if len({tensor.dtype for tensor in given.values()}) > 1:
+        found = ", ".join(f"{key}: {_short(tensor.dtype)}" for key, tensor in given.items())
+        raise RuntimeError(f"{name}: expected {' and '.join(given)} to have the same dtype, but got {found}")
+
+
+@cache
+def _missing_dtypes() -> dict[str, str]:
+    missing: dict[str, str] = json.loads(MISSING_DTYPES_FILE.read_bytes())["missing"]
+    return missing
+
+
+def _short(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def index_ranges(op: Any, named: dict[str, Any]) -> Iterator[IndexRange]:
+    """Yield each argument of the call that holds indices, with the range that the kernel asserts."""
+    name = op._opname.removesuffix("_")
+    source: Any = named.get("self")
+    if name in ALONG_DIM or name in ("index_fill", "index_reduce"):
+        size = source.size(named["dim"]) if source.ndim else 1
+        yield IndexRange(named["index"], -size if name == "index_fill" else 0, size)
+    elif name in ("nll_loss_forward", "nll_loss2d_forward"):
+        yield IndexRange(named["target"], 0, source.size(min(1, source.ndim - 1)), named["ignore_index"])
+    elif name in ("take", "put"):
+        yield IndexRange(named["index"], -source.numel(), source.numel())
+    elif name in ("_embedding_bag", "_embedding_bag_forward_only"):
+        yield IndexRange(named["indices"], 0, len(named["weight"]))
+    elif name in ("index", "_index_put_impl"):
+        dim = 0
+        indices = named["indices"]
+        selects_nothing = any(index is not None and not index.numel() for index in indices)
+        for index in () if selects_nothing else indices:
+            is_mask = index is not None and index.dtype in (torch.bool, torch.uint8)
+            if index is not None and not is_mask and dim < source.ndim:
+                yield IndexRange(index, -source.size(dim), source.size(dim))
+            dim += index.ndim if is_mask else 1
+
+
+def check_indices(name: str, allowed: IndexRange, place: str) -> None:
+    """Raise DeviceAssert if an index is out of range. The indices are a CPU tensor."""
+    indices = allowed.indices.long()
+    wrong = indices[(indices < allowed.low) | (indices >= allowed.high)]
+    if allowed.ignored is not None:
+        wrong = wrong[wrong != allowed.ignored]
+    if len(wrong):
+        raise DeviceAssert(
+            f"CUDA error: device-side assert triggered: index {int(wrong[0])} is out of range for a size of "
+            f"{allowed.high}, in {name} at {place}"
+        )
+
+
+def check_for_nccl(call: str, tensors: list[Tensor]) -> None:
+    """Raise what ``ProcessGroupNCCL`` raises for a collective that it cannot run."""
+    if call.endswith(("BAND)", "BOR)", "BXOR)")):
+        raise ValueError(f"Cannot use a bitwise ReduceOp with NCCL: {call}")
+    for tensor in tensors:
+        if tensor.dtype in NCCL_LACKS:
+            raise TypeError(f"Input tensor data type is not supported for NCCL process group: {tensor.dtype}")
+        if call.startswith(("all_reduce", "broadcast", "send/recv")) and not _is_dense(tensor):
+            raise ValueError(f"Tensors must be contiguous: {call} got the strides {tensor.stride()}")
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True)).is_contiguous()
