@@ -1,12 +1,14 @@
-"""What would generate GPU code: ``torch.compile`` and FlexAttention run eagerly, and Triton is refused."""
+"""Replaces what would generate GPU code: ``torch.compile``, FlexAttention and Triton."""
 
 from __future__ import annotations
 
-import importlib
 import importlib.util
 import math
+import sys
+from collections.abc import Iterable
 from functools import partial, wraps
-from typing import Any, NoReturn
+from types import CodeType, FunctionType
+from typing import Any
 
 import torch
 import torch._dynamo
@@ -15,35 +17,65 @@ from torch.nn.attention import flex_attention as flex
 
 from .attention import for_each_head
 from .cuda_module import replace
-from .machine import Machine, Unsupported
+from .inductor import PART, compile_graph
+from .machine import Machine
+from .triton_kernels import patch_triton
 
 _flex: Any = flex
 
 
-def patch_compilers(machine: Machine) -> None:
-    """A compiled module keeps its wrapper, so that the keys of its ``state_dict`` are those on a GPU."""
-    compile_, flex_attention = torch.compile, _flex.flex_attention
+def patch_compilers(machine: Machine, eager: bool) -> None:
+    """Replace ``torch.compile``, FlexAttention and Triton's launches. ``eager`` turns compilation off."""
+    compile_ = torch.compile
+    has_triton = importlib.util.find_spec("triton") is not None
+    eager = eager or not has_triton
 
     @wraps(compile_)
-    def eager(model: Any = None, **options: Any) -> Any:
-        if isinstance(model, torch.nn.Module) and not options.get("disable"):
-            return compile_(model, backend="eager")
-        return partial(eager, **options) if model is None else model
+    def compile_for_mock(model: Any = None, **options: Any) -> Any:
+        if model is None:
+            return partial(compile_for_mock, **options)
+        if options.get("disable") or model is attention:
+            return model
+        if eager:
+            reason = "" if has_triton else ", because Triton is not installed"
+            machine.substitute(PART, f"ignored{reason}, so compiled code has eager mode's memory")
+            # A module keeps its wrapper, so that the keys of its ``state_dict`` are those on a GPU.
+            return compile_(model, backend="eager") if isinstance(model, torch.nn.Module) else model
+        if options.get("backend") in ("eager", "aot_eager"):
+            return compile_(model, **options)
+        return compile_(model, backend=backend, dynamic=options.get("dynamic"))
 
-    @wraps(flex_attention)
+    def backend(graph: Any, inputs: list[Any]) -> Any:
+        return compile_graph(machine, graph, inputs)
+
+    @torch.compiler.disable
+    @wraps(_flex.flex_attention)
     def attention(*args: Any, **kwargs: Any) -> Any:
         return _flex_attention(machine, *args, **kwargs)
 
-    torch.compiler.set_stance("force_eager")
-    replace(torch, compile=eager)
+    if eager:
+        torch.compiler.set_stance("force_eager")
+    # What Dynamo cannot trace on a mock says nothing about a GPU, and so runs eagerly.
+    replace(torch._dynamo.config, suppress_errors=True)
+    replace(torch, compile=compile_for_mock)
     replace(flex, flex_attention=attention)
-    if importlib.util.find_spec("triton") is not None:
-        replace(importlib.import_module("triton.runtime.jit").JITFunction, run=_refuse_triton)
-        replace(importlib.import_module("triton.runtime.autotuner").Autotuner, _bench=lambda *_, **__: [0.0])
+    if has_triton:
+        patch_triton(machine)
+    for name, module in list(sys.modules.items()):
+        if name.startswith(f"{__package__}."):
+            _hide_from_dynamo(vars(module).values(), name)
 
 
-def _refuse_triton(kernel: Any, *args: Any, **kwargs: Any) -> NoReturn:
-    raise Unsupported(f"the Triton kernel {kernel.__name__}", "set TRITON_INTERPRET=1, or turn it off")
+def _hide_from_dynamo(values: Iterable[Any], module: str) -> None:
+    """Keep Dynamo from compiling the mock's own functions, which run wherever a graph breaks."""
+    frames: Any = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for value in values:
+        if isinstance(value, CodeType):
+            frames.set_code_exec_strategy(value, skip)
+            _hide_from_dynamo(value.co_consts, module)
+        elif isinstance(value, FunctionType | type) and value.__module__ == module:
+            _hide_from_dynamo(vars(value).values() if isinstance(value, type) else [value.__code__], module)
 
 
 def _flex_attention(

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import torch
+import torch._dynamo.device_interface
 
 from .allocator import Allocator, Statistic
 from .machine import Machine, PlainTorch, Unsupported, stream_key
@@ -23,7 +24,7 @@ WITHOUT_EFFECT = (
 ).split()
 REFUSED = (
     "cudart ExternalStream MemPool CUDAPluggableAllocator caching_allocator_alloc current_blas_handle "
-    "memory_snapshot utilization temperature power_draw clock_rate"
+    "memory_snapshot"
 ).split()
 _C: Any = torch._C
 
@@ -122,6 +123,10 @@ def patch_cuda(machine: Machine) -> None:
     )
     replace(torch.nn.DataParallel, scatter=refused("nn.DataParallel"))
     replace(torch.backends.cuda, is_built=lambda: True)
+    interface = torch._dynamo.device_interface.CudaInterface  # it has bound these when it was imported
+    replace(interface, get_raw_stream=staticmethod(_C._cuda_getCurrentRawStream))
+    replace(interface, exchange_device=staticmethod(_exchange_device))
+    replace(interface, maybe_exchange_device=staticmethod(_exchange_device))
     _patch_initialization(machine)
     _patch_profiler()
     _patch_memory(machine)

@@ -45,6 +45,8 @@ def patch_distributed(machine: Machine) -> None:
         group, store = create(size, rank, ranks, BACKEND, *args, **{**kwargs, "device_id": None})
         if isinstance(group, MockGroup):
             config = c10d.BackendConfig(backend)
+            if "nccl" in config.get_device_backend_map().values():
+                machine.substitute("NCCL", "gloo carried the collectives, and sends were buffered")
             group.backends = dict(config.get_device_backend_map())
             c10d._world.pg_map[group], c10d._world.pg_backend_config[group] = (backend, store), str(config)
         return group, store

@@ -17,6 +17,7 @@ from .distributed import patch_distributed
 from .graphs import patch_graphs
 from .legacy_types import patch_legacy_types
 from .machine import Machine
+from .management import load_nvml
 from .models import COMPUTE_BYTES, VISIBLE_DEVICES, parse_gpus
 
 _installed: list[tuple[Machine, torch.library.Library]] = []
@@ -28,6 +29,7 @@ def install(
     memory_bytes: int | None = None,
     compute_bytes: int = COMPUTE_BYTES,
     order_seed: int | None = None,
+    eager: bool = False,
 ) -> Machine:
     """Make ``cuda`` a mock device for the rest of this process. Call it before the first backward pass.
 
@@ -35,6 +37,7 @@ def install(
     memory_bytes:   of each GPU, in place of the model's
     compute_bytes:  larger floating-point allocations have no values, and operations on them are skipped
     order_seed:     delay work and interleave streams in an order drawn from this seed
+    eager:          ignore ``torch.compile``, so that compiled code has eager mode's memory
     Raises ConfigError, and BuildError if the C++ part cannot be compiled.
     """
     model, count = parse_gpus(gpus)
@@ -44,8 +47,10 @@ def install(
     model = model._replace(memory_bytes=memory_bytes or model.memory_bytes)
     machine = Machine(model, count, compute_bytes, order_seed)
     _installed.append((machine, operators.register(machine)))
-    for patch in (patch_cuda, patch_graphs, patch_distributed, patch_compilers):
+    for patch in (patch_cuda, patch_graphs, patch_distributed):
         patch(machine)
+    patch_compilers(machine, eager)
+    load_nvml(model, count, machine.used_bytes)
     patch_legacy_types()
     random_fills = {name: partialmethod(_initialize, machine, name) for name in ("uniform_", "normal_")}
     replace(torch.nn.Parameter, **random_fills)

@@ -133,6 +133,11 @@ class Machine:
         host = "/".join(filter(None, (os.getenv("FTHSDP_REPLICA"), os.getenv("GROUP_RANK", "0"))))
         return f"GPU {self.visible()[device]} of host {host}"
 
+    def used_bytes(self, gpu: int) -> int:
+        """Return the memory that this process has reserved on one of the host's GPUs."""
+        visible = self.visible()
+        return self.allocators[visible.index(gpu)].occupied.current if gpu in visible else 0
+
     def substitute(self, part: str, instead: str) -> None:
         """Note that ``part`` does not run as it would on a GPU."""
         if (part, instead) not in self._substitutes:

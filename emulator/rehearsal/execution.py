@@ -84,13 +84,27 @@ class RehearsedExecution(Execution):
         FTAR's kernels poll device memory, which a mock cannot do, so another back end sums the gradients.
         """
         factor = self.rehearsal.timeout_factor if self.rehearsal.replicas else 1
+        asked = config
         if self._miniature is not None:
             ftar = replace(config.ftar, sums="ring", wire_dtype="same", buckets=self._miniature.bucket_bytes)
             config = replace(config, ftar=ftar, catch_up=replace(config.catch_up, ranges=CatchUp().ranges))
         elif not self.trainee.place.on_cpu:
             config = replace(config, ftar=replace(config.ftar, sums="nccl", wire_dtype="same"))
+        self._note_substitutes(asked, config)
         timeouts = Timeouts(**{name: factor * seconds for name, seconds in asdict(config.timeouts).items()})
         return replace(config, timeouts=timeouts, stragglers="ignore")
+
+    def _note_substitutes(self, asked: JobConfig, used: JobConfig) -> None:
+        substitute = self.machine.substitute
+        carrier = {"nccl": "the nccl back end over gloo", "ring": "the protocol's ring"}.get(used.ftar.sums)
+        if carrier and (asked.ftar.sums != used.ftar.sums or used.ftar.sums == "nccl"):
+            substitute(f"all-reduce between replicas ({asked.ftar.sums})", f"not run; {carrier} summed")
+        if asked.ftar.wire_dtype != used.ftar.wire_dtype:
+            substitute(f"ftar.wire_dtype ({asked.ftar.wire_dtype})", "gradients kept their type")
+        if self._miniature is not None:
+            substitute("gradients, catch-up and checkpoints", "a miniature of 16 numbers for each bucket")
+        if asked.stragglers != "ignore":
+            substitute(f"straggler handling ({asked.stragglers})", "turned off")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         """Yield each work at the model's full size. Raises ConfigError if the first one shows that no step

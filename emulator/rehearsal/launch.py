@@ -22,10 +22,12 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop
 
 from ..gpu.exchange import REAL_RANKS
+from ..gpu.machine import Machine
 from ..gpu.models import parse_gpus
+from .children import Children
 from .faults import struck_file
 from .forks import Forked, ForkServer
-from .program import preload
+from .program import is_python, preload
 from .rank import prepare, run_rank
 from .report import Failure, Finding, Unfold, read_reports, report, take_reports
 from .settings import MAX_PROCESSES, Rehearsal
@@ -57,7 +59,13 @@ class Launch:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         machine = prepare(self.rehearsal)
-        preload(self.rehearsal.command)
+        with contextlib.closing(Children()) as children:
+            children.describe(self.rehearsal)
+            if is_python(self.rehearsal.command):
+                preload(self.rehearsal.command)
+            return self._attempts(machine, children)
+
+    def _attempts(self, machine: Machine, children: Children) -> int:
         run = _run_replicas if self.rehearsal.replicas else _run_once
         with contextlib.closing(ForkServer(partial(run_rank, machine=machine))) as server:
             for starts_left in reversed(range(MAX_STARTS)):
@@ -66,6 +74,7 @@ class Launch:
                 if not requests:
                     break
                 self._unfold({rank for request in requests for rank in request.ranks}, starts_left)
+                children.describe(self.rehearsal)
         return status
 
     def _unfold(self, ranks: set[int], starts_left: int) -> None:

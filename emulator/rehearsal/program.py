@@ -8,6 +8,7 @@ import contextlib
 import gc
 import importlib.util
 import runpy
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -22,15 +23,29 @@ SHARED = {
     *"torch torchvision torchtitan transformers datasets accelerate peft fthsdp ftruntime".split(),
     *"lightning pytorch_lightning diffusers timm".split(),
 }
+LAUNCHERS = ("torchrun", "accelerate", "deepspeed")
 
 
 def check_command(command: Sequence[str]) -> None:
-    """Raise ConfigError unless the command names a script or a module that can be run."""
-    if command and command[0] in ("python", "python3", "torchrun"):
-        raise ConfigError(f"leave {command[0]} out: name the script after --, and its processes with --ranks")
+    """Raise ConfigError unless the command names a script, a module or a program that can be run."""
     if command and command[0].startswith("-") and (command[0] != "-m" or len(command) < 2):
         raise ConfigError(f"{command[0]} is no program: write SCRIPT or -m MODULE after --")
-    check_script(command)
+    if is_python(command):
+        check_script(command)
+
+
+def is_python(command: Sequence[str]) -> bool:
+    """Tell a Python script or module from a command that starts its own ranks, such as torchrun or a shell
+    script."""
+    if not command or command[0].startswith("-") or command[0].endswith(".py"):
+        return True
+    if not Path(command[0]).is_file():
+        return shutil.which(command[0]) is None
+    with open(command[0], "rb") as file:
+        first = file.readline(256)
+    is_shell = command[0].endswith(".sh") or (first.startswith(b"#!") and b"python" not in first)
+    is_launcher = Path(command[0]).name in LAUNCHERS
+    return not (is_shell or is_launcher or first.startswith(b"\x7fELF"))
 
 
 def preload(command: Sequence[str]) -> None:

@@ -1,38 +1,73 @@
-"""Prepares a process to be a rank of a rehearsal."""
+"""Prepares a process to be a rank of a rehearsal.
+
+A child process imports this module while it is still importing torch, perhaps on behalf of the ``Trainer``.
+So the runtime's modules that need torch are imported late.
+"""
 
 from __future__ import annotations
 
 import atexit
-import multiprocessing.spawn
+import contextlib
 import os
+import pickle
+import signal
 import sys
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed.checkpoint import state_dict_saver
 
-from ftruntime.driver.process import FOR_GOOD
 from ftruntime.observe import say
-from ftruntime.train.trainer import Trainer
 
 from ..gpu import install
 from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
-from .execution import RehearsedExecution
-from .program import run_program
-from .report import Failure, Finding, Unfold, Usage, own_rank, report
+from ..gpu.models import VISIBLE_DEVICES
+from .program import is_python, run_program
+from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
 from .settings import Rehearsal
 
 
 def prepare(rehearsal: Rehearsal) -> Machine:
-    """Install mock GPUs here and in all processes that ``multiprocessing`` starts. Raises BuildError."""
+    """Install mock GPUs in this process, and adapt the ``Trainer`` to them. Raises BuildError."""
+    machine = _install(rehearsal)
+    _adapt_trainer(rehearsal, machine)
+    return machine
+
+
+def prepare_child(settings_file: str) -> Callable[[], None]:
+    """Install mock GPUs in a Python that the program has started, which has just imported torch.
+
+    Returns the function that adapts the ``Trainer``, to be called once that has been imported.
+    """
+    rehearsal = pickle.loads(Path(settings_file).read_bytes())
+    visible = os.environ.get(VISIBLE_DEVICES)
+    machine = _install(rehearsal)
+    if visible is not None:  # the program has chosen them for this child
+        os.environ[VISIBLE_DEVICES] = visible
+    print_error = sys.excepthook
+
+    def failed(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
+        report(rehearsal.folder, Failure(own_rank(), f"{kind.__name__}: {error}"))
+        print_error(kind, error, traceback)
+
+    sys.excepthook = failed
+    atexit.register(_report_usage, rehearsal, machine)
+    return partial(_adapt_trainer, rehearsal, machine)
+
+
+def _install(rehearsal: Rehearsal) -> Machine:
     torch.set_num_threads(1)  # OpenMP does not survive a fork
     machine = install(
         rehearsal.gpus,
         memory_bytes=rehearsal.memory_bytes,
         compute_bytes=rehearsal.compute_bytes,
         order_seed=rehearsal.order_seed,
+        eager=rehearsal.eager,
     )
 
     def found(text: str) -> None:
@@ -42,23 +77,25 @@ def prepare(rehearsal: Rehearsal) -> Machine:
     def unfold(ranks: list[int]) -> None:
         say(f"rank {own_rank()} stops: the peer of a send or recv is folded")
         report(rehearsal.folder, Unfold(ranks))
-        os._exit(FOR_GOOD)
+        os._exit(import_module("ftruntime.driver.process").FOR_GOOD)
 
     machine.on_finding = found
     machine.on_folded_peer = unfold
+    machine.on_substitute = lambda part, instead: report(rehearsal.folder, Substitute(part, instead))
+    if rehearsal.folded:
+        save = refused("torch.distributed.checkpoint with --fold, which lacks the shards of folded ranks,")
+        replace(import_module("torch.distributed.checkpoint.state_dict_saver"), _save_state_dict=save)
+    return machine
+
+
+def _adapt_trainer(rehearsal: Rehearsal, machine: Machine) -> None:
+    from ftruntime.train.trainer import Trainer
+
+    from .execution import RehearsedExecution
+
     RehearsedExecution.rehearsal = rehearsal
     RehearsedExecution.machine = machine
     Trainer.execution = RehearsedExecution
-    if rehearsal.folded:
-        save = refused("torch.distributed.checkpoint with --fold, which lacks the shards of folded ranks,")
-        replace(state_dict_saver, _save_state_dict=save)
-    for_child = multiprocessing.spawn.get_preparation_data
-
-    def with_rehearsal(name: str) -> dict[str, Any]:
-        return for_child(name) | {"rehearsal": _PreparesWhenUnpickled(RehearsedExecution.rehearsal)}
-
-    replace(multiprocessing.spawn, get_preparation_data=with_rehearsal)
-    return machine
 
 
 def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
@@ -67,10 +104,11 @@ def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
     def failed(text: str) -> None:
         report(rehearsal.folder, Failure(own_rank(), text))
 
-    RehearsedExecution.rehearsal = rehearsal  # ranks may have been unfolded since ``prepare``
-    machine.user_pid = (
-        machine.user_pid and os.getpid()
-    )  # a library that was imported early may have used CUDA
+    if not is_python(rehearsal.command):
+        _become(rehearsal.command)
+    _adapt_trainer(rehearsal, machine)  # ranks may have been unfolded since ``prepare``
+    if machine.user_pid:  # a library that was imported early has used CUDA
+        machine.user_pid = os.getpid()
     torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
     # Forks would share their seeds, and hide that the program sets none.
     np.random.seed()
@@ -81,24 +119,25 @@ def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
     return run_program(rehearsal.command, failed)
 
 
-class _PreparesWhenUnpickled:
-    """Installs mock GPUs in a process that ``multiprocessing`` spawns, when that process unpickles it."""
-
-    def __init__(self, rehearsal: Rehearsal) -> None:
-        self._rehearsal = rehearsal
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _prepare_spawned, (self._rehearsal,)
-
-
-def _prepare_spawned(rehearsal: Rehearsal) -> None:
-    atexit.register(_report_usage, rehearsal, prepare(rehearsal))
+def _become(command: tuple[str, ...]) -> None:
+    """Replace this process by a launcher or a shell script, whose children inherit the mock."""
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and a shell's pipes need it
+    if not os.path.isfile(command[0]):
+        os.execvp(command[0], command)
+    with contextlib.suppress(OSError):  # it may lack the permission, or a first line that names its shell
+        os.execv(command[0], command)
+    os.execvp("bash", ["bash", *command])
 
 
 def _report_usage(rehearsal: Rehearsal, machine: Machine) -> None:
-    peak = max(allocator.peak_bytes for allocator in machine.allocators)
+    used = [(device, found) for device, found in enumerate(machine.allocators) if found.peak_bytes]
+    usage = Usage(
+        rank=own_rank(),
+        peak_bytes=max(allocator.peak_bytes for allocator in machine.allocators),
+        capacity_bytes=machine.model.memory_bytes,
+        computed=machine.computed,
+        skipped=machine.skipped,
+        reserved_bytes={machine.gpu_name(device): found.peak_reserved_bytes for device, found in used},
+    )
     if os.path.isdir(rehearsal.folder):
-        report(
-            rehearsal.folder,
-            Usage(own_rank(), peak, machine.model.memory_bytes, machine.computed, machine.skipped),
-        )
+        report(rehearsal.folder, usage)

@@ -35,6 +35,14 @@ class Usage(msgspec.Struct, tag=True):
     capacity_bytes: int
     computed: int
     skipped: int
+    reserved_bytes: dict[str, int] = {}  # the peak on each GPU that the process used
+
+
+class Substitute(msgspec.Struct, tag=True):
+    """A part of the job that did not run as it would on a GPU, and what ran instead."""
+
+    part: str
+    instead: str
 
 
 class Sizes(msgspec.Struct, tag=True):
@@ -55,7 +63,7 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
-Report: TypeAlias = Finding | Failure | Usage | Sizes | Unfold
+Report: TypeAlias = Finding | Failure | Usage | Sizes | Substitute | Unfold
 
 
 def own_rank() -> str:

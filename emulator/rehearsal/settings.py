@@ -38,6 +38,7 @@ class Rehearsal:
     slowdown: float | None = None
     started_s: float = 0.0
     launcher_pid: int = 0
+    eager: bool = False
 
     @property
     def shape(self) -> JobShape:

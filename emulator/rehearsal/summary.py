@@ -1,18 +1,23 @@
-"""Writes the lines that end a rehearsal: which ranks were real, what the GPUs held, and what went wrong."""
+"""Writes the summary of a rehearsal, as lines and as JSON: what was real, the memory, and what went wrong."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+
+import msgspec
 
 from conformance.journals.run_log import read_folding
 from faultinject import kind_of
 
 from ..gpu.models import format_bytes
 from .faults import struck_file, victims
-from .report import Failure, Finding, Report, Sizes, Usage
+from .report import Failure, Finding, Report, Sizes, Substitute, Usage
 from .settings import Rehearsal
 
 MAX_FINDINGS = 10
+FILE = "rehearsal.json"
+FORMAT = 1
 
 
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
@@ -30,16 +35,88 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         peak = format_bytes(most.peak_bytes)
         capacity = format_bytes(most.capacity_bytes)
         yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
+        reserved = format_bytes(_most_reserved(usages))
+        yield f"at most {reserved} reserved; the CUDA context and the buffers of libraries come on top"
         computed = sum(usage.computed for usage in usages)
         skipped = sum(usage.skipped for usage in usages)
         meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
         yield f"operations: {computed:,} computed, {skipped:,} skipped{meaning}"
+    if not any(usage.peak_bytes for usage in usages):
+        yield "no process that ended by itself has used a GPU"
     if sizes := largest_sizes(reports):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
         how = "in miniature" if sizes.miniature else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matrix products need {sizes.step_s:.2g} s at the GPU's peak rate"
+
+
+def _most_reserved(usages: Sequence[Usage]) -> int:
+    return max((size for usage in usages for size in usage.reserved_bytes.values()), default=0)
+
+
+def real_parts(rehearsal: Rehearsal) -> list[str]:
+    """Return the parts of the job that ran as they would on a cluster."""
+    parts = ["the program", "its data loading", "torch's autograd and parallelism"]
+    return parts + (["the launcher", "the protocol", "the store"] if rehearsal.replicas else [])
+
+
+def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substitute]:
+    """Return each part that was replaced, once, with what ran in its place."""
+    found = [Substitute("CUDA kernels", "computed on the CPU, or skipped on large tensors")]
+    if rehearsal.replicas and rehearsal.timeout_factor != 1:
+        found.append(Substitute("timeouts", f"multiplied by {rehearsal.timeout_factor:g}"))
+    found += [report for report in reports if isinstance(report, Substitute)]
+    return list({(each.part, each.instead): each for each in found}.values())
+
+
+def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
+    """Yield the lines that list each part as real or substituted."""
+    if reports:
+        yield f"real: {', '.join(real_parts(rehearsal))}"
+        yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
+
+
+def as_json(rehearsal: Rehearsal, reports: Sequence[Report], found: Sequence[str], status: int) -> bytes:
+    """Return the summary as a JSON document. ``found`` are the problems, and ``status`` is the exit code."""
+    usages = [report for report in reports if isinstance(report, Usage)]
+    most = max(usages, key=lambda usage: usage.peak_bytes, default=None)
+    memory = most and {
+        "allocated_bytes": most.peak_bytes,
+        "reserved_bytes": _most_reserved(usages),
+        "capacity_bytes": most.capacity_bytes,
+        "rank": most.rank,
+    }
+    content = {
+        "format": FORMAT,
+        "exit_status": status,
+        "command": rehearsal.command,
+        "gpus": rehearsal.gpus,
+        "problems": found,
+        "memory": memory,
+        "operations": {
+            "computed": sum(usage.computed for usage in usages),
+            "skipped": sum(usage.skipped for usage in usages),
+        },
+        "real": real_parts(rehearsal),
+        "substituted": [msgspec.structs.asdict(each) for each in substitutes(rehearsal, reports)],
+    }
+    return msgspec.json.format(msgspec.json.encode(content)) + b"\n"
+
+
+def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
+    """Yield a line for each GPU that several ranks share, if their peaks do not fit into it together."""
+    usages = [report for report in reports if isinstance(report, Usage)]
+    peaks = defaultdict[str, dict[str, int]](dict)
+    for usage in usages:
+        for gpu, size in usage.reserved_bytes.items():
+            peaks[gpu][usage.rank] = max(size, peaks[gpu].get(usage.rank, 0))
+    for gpu, by_rank in sorted(peaks.items()):
+        if (total := sum(by_rank.values())) > usages[0].capacity_bytes:
+            yield (
+                f"ranks {', '.join(sorted(by_rank))} share {gpu}, and their peaks add up to "
+                f"{format_bytes(total)}, which does not fit: select GPUs with torch.cuda.set_device"
+            )
 
 
 def largest_sizes(reports: Sequence[Report]) -> Sizes | None:
@@ -57,6 +134,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     yield from (f"rank {findings[0].rank}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
         yield f"and {more} more findings, printed above"
+    yield from _overfull_gpus(reports)
     if failed:
         first = next((report for report in reports if isinstance(report, Failure)), None)
         if first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error

@@ -17,8 +17,8 @@ from emulator.rehearsal import summary
 from emulator.rehearsal.faults import GPU_KINDS, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.planning import write_planning
-from emulator.rehearsal.program import check_command
-from emulator.rehearsal.report import take_reports
+from emulator.rehearsal.program import check_command, is_python
+from emulator.rehearsal.report import Report, take_reports
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError, dump, kind_of, load
 from ftruntime.native import BuildError
@@ -54,7 +54,9 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 )  # fmt: skip
 @click.option("--slowdown", type=AMOUNT, help="Factor for the job's timeouts.  [default: processes / cores]")
 @click.option("--folder", type=PATH, help="A new folder for the job's logs.  [default: in runs/]")
-@click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE [ARGUMENTS]")
+@click.option("--eager", is_flag=True, help="Ignore torch.compile: faster, but with eager mode's memory.")
+@click.option("--json", "json_file", type=PATH, metavar="FILE", help="Write the summary there too, as JSON.")
+@click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE | COMMAND [ARGUMENTS]")
 def run(**options: Any) -> int:
     """Run an unchanged CUDA training program without a GPU, and report what would go wrong on one.
 
@@ -65,12 +67,13 @@ def run(**options: Any) -> int:
     \b
     Examples:
       fthsdp run --mock-gpu h100 -- train.py
+      fthsdp run --mock-gpu h100:8 -- torchrun --nproc-per-node 8 train.py
       fthsdp run --mock-gpu h100:8 --ranks 1024 --fold -- train.py
       fthsdp run --mock-gpu h100:2 --replicas 2 --random-faults 2 -- examples/train_lm.py --steps 30
     """
     try:
         with _rehearsal(options) as rehearsal:
-            return _carry_out(rehearsal)
+            return _carry_out(rehearsal, options["json_file"])
     except (ConfigError, ScheduleError, BuildError, OSError) as error:
         raise UserError(str(error)) from None
 
@@ -84,6 +87,15 @@ def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
             "CPUs, or to fthsdp emulate (docs/shrink.md)"
         )
     _, on_host = parse_gpus(o["mock_gpu"])
+    if not is_python(o["command"]):
+        if o["replicas"] or o["fold"] or (o["ranks"] or 1) > 1:
+            raise ConfigError(
+                f"{o['command'][0]} starts its own processes: for --ranks, --replicas or --fold, leave "
+                f"{o['command'][0]} out and name the Python script"
+            )
+        on_host = 1
+    if o["json_file"] and (o["json_file"].is_dir() or not o["json_file"].absolute().parent.is_dir()):
+        raise ConfigError(f"--json {o['json_file']} cannot be written: name a file in a folder that exists")
     for name in ("faults", "random_faults", "folder", "slowdown"):
         if o[name] and not o["replicas"]:
             raise ConfigError(f"--{name.replace('_', '-')} is for a fault-tolerant job: give --replicas too")
@@ -101,7 +113,7 @@ def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
         yield Rehearsal(
             o["command"], o["mock_gpu"], o["memory_gib"] and int(o["memory_gib"] * GIB),
             int(o["compute_mib"] * MIB), o["order_seed"], o["replicas"] or 0, shape.ranks_per_replica,
-            real_ranks, faults, folder, o["slowdown"],
+            real_ranks, faults, folder, o["slowdown"], eager=o["eager"],
         )  # fmt: skip
 
 
@@ -134,27 +146,41 @@ def _folder(given: Path | None, keep: bool) -> Iterator[Path]:
             folder.rmdir()
 
 
-def _carry_out(rehearsal: Rehearsal) -> int:
+def _carry_out(rehearsal: Rehearsal, json_file: Path | None) -> int:
+    if json_file is not None:
+        json_file.unlink(missing_ok=True)  # an earlier summary must not pass for this one
     click.echo(f"loading mock GPUs ({rehearsal.gpus}); the first use compiles them", err=True)
     from emulator.rehearsal.launch import Launch  # imports torch
 
-    status, launch = WRONG, Launch(rehearsal)
+    status = WRONG
+    launch = Launch(rehearsal)
     try:
         status = launch.run()
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
         reports = take_reports(rehearsal.folder)
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-        for line in (*summary.figures(rehearsal, reports), *problems):
+        for line in (*summary.parts(rehearsal, reports), *summary.figures(rehearsal, reports), *problems):
             click.echo(f"rehearsal: {one_line(line)}", err=True)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems)
-    if rehearsal.replicas and status == OK:
-        if (sizes := summary.largest_sizes(reports)) is None:
-            raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
-        click.echo(f"fthsdp check {rehearsal.folder}")
-        status = click.get_current_context().invoke(check_run, folder=rehearsal.folder)
-        if rehearsal.folded:
-            settings = write_emulation(rehearsal, sizes)
-            click.echo(f"for stalls in virtual time: fthsdp emulate --config {settings}")
-    return status or (WRONG if problems else OK)
+    if rehearsal.replicas and status == OK and (status := _check(rehearsal, reports)):
+        problems.append(f"fthsdp check {rehearsal.folder} did not pass")
+    status = status or (WRONG if problems else OK)
+    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if rehearsal.replicas else None)):
+        file.write_bytes(summary.as_json(rehearsal, reports, problems, status))
+    return status
+
+
+def _check(rehearsal: Rehearsal, reports: list[Report]) -> int:
+    """Judge the journals of a fault-tolerant job, and return the exit status of ``fthsdp check``."""
+    if (sizes := summary.largest_sizes(reports)) is None:
+        raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
+    click.echo(f"fthsdp check {rehearsal.folder}")
+    status: int = click.get_current_context().invoke(check_run, folder=rehearsal.folder)
+    replaced = dict.fromkeys(each.part for each in summary.substitutes(rehearsal, reports))
+    click.echo(f"this verdict says nothing about what was substituted: {'; '.join(replaced)}")
+    if rehearsal.folded:
+        settings = write_emulation(rehearsal, sizes)
+        click.echo(f"for stalls in virtual time: fthsdp emulate --config {settings}")
+    return status

@@ -7,6 +7,8 @@ import json
 import multiprocessing
 import os
 import re
+import socket
+import sys
 import tempfile
 from pathlib import Path
 
@@ -49,7 +51,8 @@ def case_collectives_give_the_right_values_in_any_order_of_streams():
 def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race():
     rehearse(
         f"--replicas 2 --faults faults.json --order-seed 2 -- {EXAMPLE} --width 8 --length 4 --steps 5",
-        0, "travelled whole", "replica 1, life 1: done", r"gradient +[1-9]\d* +0 +held",
+        0, "travelled whole", r"substituted: all-reduce between replicas \(ftar\): not run",
+        r"verdict says nothing about .*\(ftar\)", "replica 1, life 1: done", r"gradient +[1-9]\d* +0 +held",
         faults=[{"kind": "crash", "rank": [1, 1], "step": 1, "point": "apply.begin"}],
     )  # fmt: skip
 
@@ -90,6 +93,32 @@ def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     assert sorted(e[4] for e in log if e[0] == "over" and e[2] == 1) == meta["positions"]
     assert min(e[1] for e in log if e[0] == "applied" and e[13] == 3) > healed_s - 0.5  # all waited for 40
     assert not check([e for e in log if not (e[0] == "computed" and e[4] == 33)]).ok
+
+
+def case_ranks_on_one_gpu_are_refused_by_nccl():
+    rehearse(f"--json out.json -- {HERE / 'join_program.py'} forget", 1, "failed: .*Duplicate GPU detected")
+    summary = json.loads(Path("out.json").read_text())
+    assert summary["exit_status"] == 1 and "peaks add up to 120" in summary["problems"][0]
+
+
+def case_a_shell_script_starts_ranks_with_torchrun_and_they_join_uneven_inputs():
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    script = Path(root, "train.sh")
+    script.write_text(
+        f"{sys.executable} -m torch.distributed.run --nproc-per-node $(nvidia-smi -L | wc -l) "
+        f"--master-addr 127.0.0.1 --master-port {port} {HERE / 'join_program.py'}"
+    )
+    rehearse(f"--json out.json -- {script}", 0, "rank 0 is done on cuda:0", "rank 1 is done on cuda:1")
+    summary = json.loads(Path("out.json").read_text())
+    assert summary["memory"]["allocated_bytes"] >> 30 == 60 and not summary["problems"]
+    assert "NCCL" in [each["part"] for each in summary["substituted"]]
+
+
+def case_imports_see_the_programs_arguments():
+    Path(root, "datasets.py").write_text("import os, sys\nprint(sys.argv[1:], os.environ['RANK'])")
+    Path(root, "train.py").write_text("import datasets")
+    rehearse(f"-- {root}/train.py --steps 3", 0, r"\['--steps', '3'\] 0", r"\['--steps', '3'\] 1")
 
 
 def case_pipeline_stages_are_unfolded():

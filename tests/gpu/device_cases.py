@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import ctypes
 import io
 import os
 import re
@@ -78,6 +79,7 @@ def case_fused_attention_equals_the_cpus():
 
 
 def case_a_large_model_takes_accounted_memory_and_gives_finite_placeholders():
+    torch.compiler.set_stance("force_eager")
     model = torch.compile(nn.Sequential(*[nn.Linear(16384, 16384, bias=False) for _ in range(4)]).cuda())
     assert torch.cuda.memory_allocated() == 4 * GIB and "_orig_mod.0.weight" in model.state_dict()
     optimizer, scaler = torch.optim.AdamW(model.parameters()), torch.GradScaler()
@@ -212,6 +214,50 @@ def case_collectives_that_nccl_or_the_mock_lacks_are_refused_by_name():
     ]:
         with pytest.raises((RuntimeError, TypeError, ValueError), match=message):
             mistake()
+
+
+def case_compiled_code_has_the_memory_of_fused_kernels():
+    def capped_loss(logits):
+        return (20 * torch.tanh(logits.float() / 20)).logsumexp(-1).mean()
+
+    said = []
+    machine.on_substitute = lambda part, instead: said.append(instead)
+    logits = torch.randn(65536, 131072, dtype=torch.bfloat16, device="cuda", requires_grad=True)
+    loss = torch.compile(capped_loss, fullgraph=True)(logits)
+    assert torch.cuda.max_memory_allocated() // GIB == 16 and loss.isfinite(), said
+    loss.backward()
+    assert torch.cuda.max_memory_allocated() // GIB == 32 and logits.grad.shape == logits.shape
+    small = torch.randn(4, 8)
+    assert_close(torch.compile(capped_loss, dynamic=False)(small.cuda()).cpu(), capped_loss(small))
+    assert ["Inductor planned" in said[0], "small tensors" in said[1]] == [True, True]
+
+
+def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
+    import triton
+
+    from .triton_kernel import row_sums
+
+    said = []
+    machine.on_substitute = lambda part, instead: said.append(part)
+    for rows, skipped in ((4, []), (1 << 20, ["Triton kernel row_sums"])):
+        x = torch.ones(rows, 8, device="cuda")
+        sums = torch.empty(4, device="cuda")
+        row_sums[(4,)](x, sums, 8, num_warps=4)
+        assert said == skipped and (sums.isfinite().all() if skipped else sums.tolist() == [8] * 4)
+    with pytest.raises(ValueError, match="cpu tensor"):
+        row_sums[(1,)](torch.ones(8), sums, 8)
+    assert triton.runtime.driver.active.get_current_target().arch == 90
+
+
+def case_nvml_answers_with_the_memory_of_this_process():
+    nvml = ctypes.CDLL("libnvidia-ml.so.1")
+    held = torch.empty(GIB, dtype=torch.uint8, device="cuda:1")
+    handle = ctypes.c_void_p()
+    memory = (ctypes.c_ulonglong * 3)()
+    assert torch.cuda._raw_device_count_nvml() == 2
+    assert nvml.nvmlDeviceGetHandleByIndex_v2(1, ctypes.byref(handle)) == 0
+    assert nvml.nvmlDeviceGetMemoryInfo(handle, memory) == 0
+    assert list(memory) == [79 * GIB, 78 * GIB, held.nbytes]
 
 
 def case_generators_repeat_and_leave_the_cpus_alone():

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from emulator.gpu import management
 from emulator.gpu.allocator import Allocator
-from emulator.gpu.models import GIB, MIB
+from emulator.gpu.models import GIB, MIB, gpu_uuid, visible_gpus
 from emulator.rehearsal.faults import PHASE_POINTS, STEP_POINTS, check_faults, draw_faults, struck_file
 from emulator.rehearsal.network import STORE, DelayLines, Network
 from emulator.rehearsal.settings import Rehearsal
@@ -57,6 +58,23 @@ def test_fragmentation_runs_out_of_memory_unless_segments_expand():
         allocator.allocate(70 * MIB, 0)
     allocator.expandable = True
     assert allocator.allocate(70 * MIB, 0).size == 70 * MIB
+
+
+@pytest.mark.parametrize(
+    ("listed", "gpus"), [("", []), ("2, 0", [2, 0]), ("1,-1,2", [1]), ("4", []), (gpu_uuid(3), [3])]
+)
+def test_visible_gpus_end_at_the_first_invalid_entry(listed, gpus, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", listed)
+    assert visible_gpus(4) == gpus
+
+
+def test_nvidia_smi_answers_queries_and_names_the_options_that_it_lacks(monkeypatch, capsys):
+    monkeypatch.setenv(management.VARIABLE, f"2 {GIB} 9 0 580.00 NVIDIA H200")
+    query = "--query-gpu=index,name,memory.total,fan.speed --format=csv,noheader,nounits -i 1"
+    assert management.nvidia_smi(query.split()) == ["1, NVIDIA H200, 1024, [N/A]"]
+    with pytest.raises(SystemExit):
+        management.nvidia_smi(["topo", "-m"])
+    assert "topo -m" in capsys.readouterr().err
 
 
 def test_random_faults_follow_their_seed_and_every_phase_has_a_point():
@@ -121,7 +139,8 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100:0 -- a.py", "1 to 127 GPUs"),
         ("h100", "no script is given"),
         ("h100 -- b.py", "no script b.py"),
-        ("h100 -- torchrun a.py", "leave torchrun out"),
+        ("h100 --replicas 2 -- sh a.py", "leave sh out"),
+        ("h100 --json no/a.json -- a.py", "--json no/a.json"),
         ("h100 --memory-gib nan -- a.py", "--memory-gib"),
         ("h100 --ranks 8192 -- a.py", "give --fold"),
         ("h100:8 --fold --unfold 8 -- a.py", "--ranks above 8"),

@@ -1,0 +1,105 @@
+"""A back end of ``torch.compile`` that gives a compiled graph the memory that it has on a GPU.
+
+Inductor fuses the graph and plans its buffers as usual. Its calls of torch's operators run on the mock, and
+the Triton kernels that it generates are skipped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule
+from torch.fx.experimental.symbolic_shapes import optimization_hint
+
+from .calls import leaves
+from .cuda_module import replace
+from .machine import INTEGER_FACTOR, Machine, PlainTorch
+from .placeholders import is_inexact
+from .triton_kernels import skip_kernel
+
+PART = "torch.compile"
+# These would time kernels on the GPU, or compile them.
+SETTINGS = {
+    "compile_threads": 1,
+    "shape_padding": False,
+    "max_autotune": False,
+    "max_autotune_gemm": False,
+    "benchmark_fusion": False,
+    "triton.cudagraphs": False,
+    "triton.autotune_at_compile_time": False,
+}
+
+
+def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Callable[..., Any]:
+    """Return the function that runs ``graph``: Inductor's, or the graph itself where values matter more."""
+    tensors = [tensor for tensor in _tensors(graph) if tensor.is_cuda]
+    if all(_has_values(machine, tensor) for tensor in tensors):
+        machine.substitute(PART, "graphs of small tensors ran eagerly, to compute their values")
+        return graph.forward
+    results = (node.meta.get("example_value") for node in graph.graph.output_node().all_input_nodes)
+    if any(isinstance(result, Tensor) and not is_inexact(result) for result in results):
+        machine.substitute(PART, "graphs that return integers ran eagerly, with eager mode's memory")
+        return graph.forward
+    try:
+        _patch_inductor(machine)
+        compile_fx = import_module("torch._inductor.compile_fx").compile_fx
+        compiled: Callable[..., Any] = compile_fx(graph, inputs, config_patches=SETTINGS)
+    except torch._dynamo.exc.RestartAnalysis:
+        raise
+    except Exception as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        machine.substitute(PART, f"a graph ran eagerly, with eager mode's memory, after {reason}")
+        return graph.forward
+    machine.substitute(PART, "Inductor planned the buffers, and its kernels were skipped")
+    return compiled
+
+
+def _tensors(graph: GraphModule) -> list[Tensor]:
+    nodes = (node for part in graph.modules() if isinstance(part, GraphModule) for node in part.graph.nodes)
+    values = leaves([node.meta.get("example_value") for node in nodes])
+    return [value for value in values if isinstance(value, Tensor)]
+
+
+def _has_values(machine: Machine, tensor: Tensor) -> bool:
+    limit_bytes = machine.compute_bytes * (1 if is_inexact(tensor) else INTEGER_FACTOR)
+    return optimization_hint(tensor.numel()) * tensor.itemsize <= limit_bytes
+
+
+class _SkippedKernel:
+    """Stands for a generated kernel. The names of its parameters tell which tensors it writes."""
+
+    def __init__(self, machine: Machine, name: str, source: str) -> None:
+        self._machine = machine
+        self._name = name
+        signature = re.search(r"^def \w+\((.*)\):", source, re.MULTILINE)
+        self._writes = ["out_ptr" in parameter for parameter in signature[1].split(",")] if signature else []
+
+    def run(self, *args: Any, **options: Any) -> None:
+        machine = self._machine
+        with machine.lock, PlainTorch():
+            given = zip(args, self._writes, strict=False)
+            accesses = [machine.access(arg, writes) for arg, writes in given if isinstance(arg, Tensor)]
+            skip_kernel(machine, self._name, accesses)
+
+
+@cache
+def _patch_inductor(machine: Machine) -> None:
+    def kernel(compiler: Any, name: str, source: str, device_str: str = "cuda") -> _SkippedKernel:
+        return _SkippedKernel(machine, name, source)
+
+    def empty(size: Any, stride: Any, dtype: torch.dtype) -> Tensor:
+        return torch.empty_strided(size, stride, dtype=dtype, device="cuda")
+
+    replace(import_module("torch._inductor.async_compile").AsyncCompile, triton=kernel)
+    replace(import_module("torch._C._dynamo.guards"), _empty_strided_cuda=empty)
+    # A failure of the backward graph must come early enough for the eager fallback.
+    replace(import_module("torch._functorch.config"), force_non_lazy_backward_lowering=True)
+    # The user's caches must neither answer for a mock, nor keep what was made for one.
+    replace(import_module("torch._functorch.config"), enable_autograd_cache=False)
+    replace(import_module("torch._inductor.config"), fx_graph_cache=False, compile_threads=1)

@@ -1,0 +1,109 @@
+"""Triton kernels on mock GPUs: Triton's interpreter computes them on small tensors, else they are skipped."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import placeholders
+from .calls import leaves, map_tensors
+from .cuda_module import replace
+from .machine import Access, Machine, PlainTorch, host_view
+
+SHARED_MEMORY_BYTES = {8: 163 << 10, 9: 227 << 10, 10: 227 << 10}  # for a block, by major capability
+
+
+def patch_triton(machine: Machine) -> None:
+    """Give Triton a driver for mock GPUs, and replace the launch of its kernels."""
+    jit = import_module("triton.runtime.jit").JITFunction
+    replace(jit, run=lambda *args, **kwargs: _launch(machine, *args, **kwargs), __call__=_call_in_kernel)
+    replace(import_module("triton.runtime.autotuner").Autotuner, _bench=lambda *_, **__: [0.0])
+    import_module("triton.runtime").driver.set_active(_driver(machine))
+
+
+def _driver(machine: Machine) -> SimpleNamespace:
+    major, minor = machine.model.capability
+    target = import_module("triton.backends.compiler").GPUTarget("cuda", 10 * major + minor, 32)
+    properties = {
+        "multiprocessor_count": machine.model.multiprocessors,
+        "max_shared_mem": SHARED_MEMORY_BYTES[major],
+        "max_num_regs": 65536,
+        "warpSize": 32,
+    }
+    return SimpleNamespace(
+        get_current_target=lambda: target,
+        get_current_device=torch.cuda.current_device,
+        get_current_stream=lambda device=None: torch.cuda.current_stream(device).cuda_stream,
+        get_active_torch_device=lambda: torch.device("cuda", torch.cuda.current_device()),
+        get_device_interface=lambda: torch.cuda,
+        utils=SimpleNamespace(get_device_properties=lambda device: properties),
+    )
+
+
+def _interpreted(kernel: Any) -> Any:
+    return import_module("triton.runtime.interpreter").InterpretedFunction(kernel.fn)
+
+
+def _call_in_kernel(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return _interpreted(function)(*args, **kwargs)
+
+
+def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: bool, **kwargs: Any) -> Any:
+    """Interpret or skip one launch, and return a stand-in for the compiled kernel."""
+    compiled = SimpleNamespace(n_regs=0, n_spills=0, metadata=SimpleNamespace(shared=0))
+    if warmup:
+        return compiled
+    name = kernel.__name__
+    values = (getattr(value, "base", value) for value in leaves([*args, *kwargs.values()]))  # of descriptors
+    tensors = [value for value in values if isinstance(value, Tensor)]
+    with machine.lock, PlainTorch():
+        if any(t.is_cpu and t.numel() and not t.is_pinned() for t in tensors):
+            raise ValueError(f"Pointer argument of {name} cannot be accessed from Triton (cpu tensor?)")
+        accesses = [machine.access(tensor) for tensor in tensors]
+        # A kernel does not declare its outputs. Those that nothing has written yet can only be outputs.
+        accesses = [
+            access._replace(writes=bool(access.block and not access.block.written)) for access in accesses
+        ]
+        stream = machine.backend.current_stream(-1)
+        known = all(access.has_values and not (access.block and access.block.invented) for access in accesses)
+        if known and not machine.capturing(stream):
+            machine.streams.execute(machine.streams.clocks[stream])
+            options = {key: map_tensors(host_view, value) for key, value in kwargs.items()}
+            with contextlib.suppress(Exception):  # the interpreter lacks libdevice and inline assembly
+                if not any(tensor.dtype == torch.bfloat16 for tensor in tensors):  # it would miscompute them
+                    _interpreted(kernel).run(
+                        *map_tensors(host_view, args), grid=grid, warmup=False, **options
+                    )
+                    machine.enqueue(name, stream, accesses)
+                    machine.computed += 1
+                    return compiled
+        machine.substitute(f"Triton kernel {name}", "skipped, so its results are placeholders")
+        skip_kernel(machine, name, accesses)
+        for access in accesses:
+            if access.block is not None:
+                access.block.invented = True
+    return compiled
+
+
+def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access]) -> None:
+    """Queue a kernel that only gives placeholders to its new outputs. Call it with the lock."""
+    stream = machine.backend.current_stream(-1)
+    outputs = [(tensor, block) for tensor, block, writes in accesses if writes and block is not None]
+    new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]
+    machine.skipped += 1
+    machine.enqueue(name, stream, accesses)
+    for _, block in outputs:
+        block.invented = True
+    machine.submit(stream, partial(_fill, new))
+
+
+def _fill(tensors: list[Tensor]) -> None:
+    for tensor in tensors:
+        placeholders.fill(tensor)
