@@ -26,6 +26,8 @@ import torch
 from emulator.gpu import install, refusals
 
 DTYPES = "bool uint8 int8 int16 int32 int64 float16 bfloat16 float32 float64 complex64 complex128".split()
+# Their kernels take more types than the database tests, as ``mask.bernoulli_(0.5)`` does.
+TESTED_IN_PART = {"bernoulli", "hardtanh", "nan_to_num"}
 SAMPLES = 6  # for each operator and type
 
 
@@ -39,7 +41,7 @@ def missing_dtypes(database: list[Any]) -> dict[str, str]:
     native = {name.removeprefix("aten::").partition(".")[0] for name in names}
     missing = {
         name: " ".join(dtype for dtype in DTYPES if getattr(torch, dtype) not in supported[name])
-        for name in sorted(native & supported.keys())
+        for name in sorted((native & supported.keys()) - TESTED_IN_PART)
     }
     return {name: dtypes for name, dtypes in missing.items() if 0 < len(dtypes.split()) < len(DTYPES)}
 

@@ -66,6 +66,13 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
             _hide_from_dynamo(vars(module).values(), name)
 
 
+def note_uncompiled(machine: Machine) -> None:
+    """Note it as a substitute if Dynamo has left code out of its graphs, which it may not do on a GPU."""
+    counters = torch._dynamo.utils.counters
+    if counters["graph_break"] or counters["frames"]["ok"] < counters["frames"]["total"]:
+        machine.substitute(PART, "some code was not compiled, and has eager mode's memory")
+
+
 def _hide_from_dynamo(values: Iterable[Any], module: str) -> None:
     """Keep Dynamo from compiling the mock's own functions, which run wherever a graph breaks."""
     frames: Any = torch._C._dynamo.eval_frame

@@ -20,7 +20,7 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
             source = source.expand(target.shape)
         if not target.numel():
             return target
-        if source.data_ptr() != target.data_ptr():
+        if (source.data_ptr(), source.stride()) != (target.data_ptr(), target.stride()):
             refusals.check_writable(target)
         into, out_of = machine.access(target, True), machine.access(source)
         stream, *others = (

@@ -24,6 +24,7 @@ import torch
 from ftruntime.observe import say
 
 from ..gpu import install
+from ..gpu.compilers import note_uncompiled
 from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
 from ..gpu.models import VISIBLE_DEVICES
@@ -71,6 +72,9 @@ def _install(rehearsal: Rehearsal) -> Machine:
     )
 
     def found(text: str) -> None:
+        if ignored := next((part for part in rehearsal.ignored_races if part in text), None):
+            machine.substitute("race check", f"races that mention {ignored} were ignored")
+            return
         say(f"rank {own_rank()}: {text}")
         report(rehearsal.folder, Finding(own_rank(), text))
 
@@ -140,4 +144,5 @@ def _report_usage(rehearsal: Rehearsal, machine: Machine) -> None:
         reserved_bytes={machine.gpu_name(device): found.peak_reserved_bytes for device, found in used},
     )
     if os.path.isdir(rehearsal.folder):
+        note_uncompiled(machine)
         report(rehearsal.folder, usage)

@@ -39,6 +39,7 @@ class Rehearsal:
     started_s: float = 0.0
     launcher_pid: int = 0
     eager: bool = False
+    ignored_races: tuple[str, ...] = ()
 
     @property
     def shape(self) -> JobShape:

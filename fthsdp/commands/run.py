@@ -54,6 +54,7 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 )  # fmt: skip
 @click.option("--slowdown", type=AMOUNT, help="Factor for the job's timeouts.  [default: processes / cores]")
 @click.option("--folder", type=PATH, help="A new folder for the job's logs.  [default: in runs/]")
+@click.option("--ignore-race", multiple=True, metavar="TEXT", help="Ignore races whose report has this text.")
 @click.option("--eager", is_flag=True, help="Ignore torch.compile: faster, but with eager mode's memory.")
 @click.option("--json", "json_file", type=PATH, metavar="FILE", help="Write the summary there too, as JSON.")
 @click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE | COMMAND [ARGUMENTS]")
@@ -113,7 +114,7 @@ def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
         yield Rehearsal(
             o["command"], o["mock_gpu"], o["memory_gib"] and int(o["memory_gib"] * GIB),
             int(o["compute_mib"] * MIB), o["order_seed"], o["replicas"] or 0, shape.ranks_per_replica,
-            real_ranks, faults, folder, o["slowdown"], eager=o["eager"],
+            real_ranks, faults, folder, o["slowdown"], eager=o["eager"], ignored_races=o["ignore_race"],
         )  # fmt: skip
 
 

@@ -115,6 +115,11 @@ def case_a_shell_script_starts_ranks_with_torchrun_and_they_join_uneven_inputs()
     assert "NCCL" in [each["part"] for each in summary["substituted"]]
 
 
+def case_a_child_runs_the_rehearsed_trainer_and_its_race_can_be_ignored():
+    child = f"{sys.executable} {EXAMPLE} --steps 1 --mistake event"
+    rehearse(f"--ignore-race rehearse.py -- {child}", 0, "in miniature", "mention rehearse.py were ignored")
+
+
 def case_imports_see_the_programs_arguments():
     Path(root, "datasets.py").write_text("import os, sys\nprint(sys.argv[1:], os.environ['RANK'])")
     Path(root, "train.py").write_text("import datasets")

@@ -161,6 +161,7 @@ def case_mixed_types_that_cuda_takes_are_accepted():
         with torch.autocast("cuda", torch.bfloat16):
             F.layer_norm(F.linear(x.bfloat16(), x, x[0]), (width,), x[0]).sum().backward()
         assert torch.mm(x.half(), x.half(), out_dtype=torch.float32).dtype == torch.float32
+        assert x.bool().bernoulli_(0.5).dtype == torch.bool
         assert nn.BatchNorm1d(width).cuda()(x.half()).dtype == torch.float16
         assert (x.half() + x).dtype == x.long().mean(dtype=torch.float32).dtype == torch.float32
 
