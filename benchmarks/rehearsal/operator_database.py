@@ -81,6 +81,7 @@ def compare(entry: Any, counts: Counter[str]) -> None:
 
 
 def main() -> None:
+    """Write the table of missing types, or compare the named operators, or all."""
     warnings.simplefilter("ignore")
     machine = install("h100")  # first, because the database asks the GPU for its capability
     database = import_module("torch.testing._internal.common_methods_invocations").op_db

@@ -94,6 +94,7 @@ class Exchange:
         self._gloo = None
 
     def mismatch(self, own: Message, process: int, other: Message) -> str:
+        """Return why two processes cannot take part in one call, or an empty string if they can."""
         if own.gpu and own.gpu == other.gpu and process != self._own:
             return _duplicate_gpu(self._real[self._own], self._real[process], own)
         if own.call == other.call:

@@ -14,7 +14,7 @@ from ftruntime.native import build_library
 
 from .models import MIB, Model, gpu_uuid
 
-VARIABLE = "FTHSDP_MOCK_GPUS"
+VARIABLE = "MOCK_NVML_GPUS"
 NVML = "libnvidia-ml.so.1"
 DRIVER_VERSION = "580.00"
 _USED_BYTES = ctypes.CFUNCTYPE(ctypes.c_ulonglong, ctypes.c_uint)

@@ -1,5 +1,5 @@
 // The queries of NVIDIA's management library that training programs make, answered for mock GPUs.
-// management.py describes the GPUs in FTHSDP_MOCK_GPUS. For any other function, pynvml reports "Function Not Found".
+// management.py describes the GPUs in MOCK_NVML_GPUS. For any other function, pynvml reports "Function Not Found".
 #include <cstdio>
 #include <cstdlib>
 
@@ -22,7 +22,7 @@ extern "C" {
 void mock_set_used_bytes(decltype(used_bytes) callback) { used_bytes = callback; }
 
 int nvmlInitWithFlags(unsigned) {
-  const char* gpus = getenv("FTHSDP_MOCK_GPUS");
+  const char* gpus = getenv("MOCK_NVML_GPUS");
   bool read = gpus && sscanf(gpus, "%u %llu %d %d %31s %95[^\n]", &count, &total, &major, &minor, driver, name) == 6;
   return read ? SUCCESS : DRIVER_NOT_LOADED;
 }

@@ -64,7 +64,7 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
     first = leaves(result)[0]
     if len(dtypes) == 1 and isinstance(first, Tensor) and first.numel() and first.dtype in dtypes:
         if (dtype := _short(first.dtype)) in _missing_dtypes().get(name, "").split():
-            raise NotImplementedError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
+            raise RuntimeError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
     if name.startswith("nll_loss") and named["target"].dtype not in (torch.int64, torch.uint8):
         raise RuntimeError(f"{name}: expected a target of type int64, but found {named['target'].dtype}")
     if torch.Tag.pointwise in op.tags and op._schema.is_mutable and name not in ("fill", "masked_fill"):

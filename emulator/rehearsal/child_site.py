@@ -27,6 +27,7 @@ class AfterImport:
         self._searching = False
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Find the module as usual, and extend its loader. Other modules are left to other finders."""
         if name != self._name or self._searching:
             return None
         self._searching = True
