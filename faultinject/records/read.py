@@ -101,6 +101,8 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
     Raises ScheduleError, whose message begins with the path and the line, for anything wrong with the log.
     """
     text = text_of(path)
+    if not text.strip():
+        raise ScheduleError(f"{path} is empty; save the log again")
     row_filter = RowFilter(hints)
     try:
         log = _parse(text, hints, row_filter)

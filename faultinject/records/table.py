@@ -116,7 +116,7 @@ def likely_header(text: str) -> tuple[list[str], int]:
 
 
 def find_table(text: str, known: Sequence[frozenset[str]]) -> Table | None:
-    """The first table in whose names something of each set of ``known`` is; None where there is none.
+    """Return the first table whose header has a name from each set of ``known``, or None.
 
     Titles and remarks may stand above it. Fields are separated by commas, semicolons, tabs or bars, or
     aligned under names that are underlined.
@@ -153,7 +153,7 @@ def _split(line: str, separator: str) -> list[str]:
 
 
 def _separated(text: str, separator: str, first: int) -> Iterator[tuple[int, Cells]]:
-    """``text`` begins with the names. Raises ScheduleError."""
+    """Yield the rows of a text that begins with its header, on line ``first``. Raises ScheduleError."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
     try:
         names = next(reader)
@@ -178,8 +178,8 @@ def _cut(line: str, spans: Sequence[tuple[int, int]]) -> list[str]:
 
 
 def objects(text: str) -> list[Any] | None:
-    """What a file of JSON says, or one with an object on each line; None for anything else. Raises
-    ScheduleError for broken JSON."""
+    """Return the values of a JSON or JSON Lines text, or None for other text. Raises ScheduleError for broken
+    JSON."""
     if not text.lstrip().startswith(("{", "[")):
         return None
     try:

@@ -73,7 +73,7 @@ class _Moment(NamedTuple):
 
 
 def unit_in(name: str) -> str:
-    """The unit that the name of a column says, as "time (ms)"; nothing where it says none."""
+    """Return the unit in a column name such as "time (ms)", or "" if it has none."""
     for word in re.findall(r"[a-zµ]+", name.lower()):
         if word in UNITS or word in UNIT_SIGNS:
             return str(UNIT_SIGNS.get(word, word))
@@ -81,7 +81,7 @@ def unit_in(name: str) -> str:
 
 
 def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> list[float | None]:
-    """Seconds of every cell; None where it has no time. All begin at the same moment, which may be any.
+    """Return the time of each cell in seconds since a common origin, or None for a cell without a time.
 
     said: one of ``SAYS``, where a person told it; name: of the column, which may have a unit
     Raises ScheduleError, whose message begins with the line.
@@ -138,7 +138,7 @@ def _as_seconds(value: _Value, factor: float, order: Callable[[_Moment], float])
 
 
 def _one(text: str, line: int) -> float | datetime | _Moment:
-    """What a cell says. Raises ScheduleError."""
+    """Parse one cell. Raises ScheduleError."""
     if len(text) > 100:
         raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}")
     try:
@@ -263,7 +263,8 @@ def _midnight(year: int, month: int, day: int) -> float:
 def _order(
     dates: Sequence[_Moment], said: str, cells: Sequence[Cell], found: Sequence[_Value]
 ) -> Callable[[_Moment], float]:
-    """Whether day or month stands first: a number above 12 says it, else the order of the rows."""
+    """Decide whether the day or the month stands first: by a number above 12, or else by the order of the
+    rows."""
     fits = [way for way in (_day_first, _month_first) if _fits(way, dates)]
     if said in (DAY_FIRST, MONTH_FIRST):
         asked = _day_first if said == DAY_FIRST else _month_first
@@ -301,7 +302,8 @@ def _in_order(seconds: Sequence[float]) -> bool:
 
 
 def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell], name: str) -> float:
-    """Seconds that one of ``numbers`` is: as a person or the column says, or by their size."""
+    """Return the unit of ``numbers`` in seconds: as the user or the header says, or else judged by their
+    size."""
     if said in UNITS:
         return UNITS[said]
     low, high = min(numbers), max(numbers)

@@ -154,14 +154,15 @@ def answer(
 
 
 def _struck(job: Job, run: SeedResult) -> float:
-    """Failures of a run. One near its end counts by the part of its cost that falls into the run."""
+    """Count the failures of a run. One near its end counts by the part of its cost that falls into the
+    run."""
     away = away_seconds(job)
     return sum(min(1.0, (run.seconds - strike.at) / away) for strike in run.history.strikes)
 
 
 def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
-    """The loss from shrunk replicas stems mostly from failures before the run, so it is averaged
-    separately."""
+    """Return the emulated training time. The loss from shrunk replicas stems mostly from failures before the
+    run, so it is averaged separately."""
     left = _left_by_failures(job, runs)
     if not job.shrinks:
         return left
@@ -273,7 +274,7 @@ def _safety_check(runs: Sequence[SeedResult], drill: SeedResult, bursts: Sequenc
 def _effective_check(
     job: Job, effective: Spread, lost: dict[str, float], runs: Sequence[SeedResult]
 ) -> Check:
-    """The whole confidence interval must be above the threshold, not just the mean."""
+    """Check that the whole confidence interval of the training time lies above the threshold."""
     least = job.accept.effective_training_time
     mend = ""
     if effective.mean < least:
@@ -353,5 +354,5 @@ def _invariants(runs: Sequence[SeedResult]) -> dict[str, tuple[int, int]]:
 
 
 def median_of(values: Sequence[float]) -> float:
-    """0 where there are none."""
+    """Return the median, or 0 if there are no values."""
     return median(values) if values else 0.0

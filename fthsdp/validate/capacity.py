@@ -80,7 +80,7 @@ def host_memory(job: Job, suggest: bool = True) -> Check:
 
 
 def network(job: Job, suggest: bool = True) -> Check:
-    """The exchange between replicas must hide behind the backward pass."""
+    """Check that the exchange between replicas ends within the backward pass."""
     rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
     used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
     why = f"gradients take {used:,.2f} s between replicas, and the backward pass {limit:,.1f} s"
@@ -172,7 +172,7 @@ def _absorbed_hosts(job: Job) -> int:
 
 
 def _larger_replicas(job: Job, check: Callable[[Job, bool], Check]) -> str:
-    """The most replicas, fewer than now, with which ``check`` passes; nothing if there are none.
+    """Suggest the largest smaller number of replicas with which ``check`` passes, or return "".
 
     Fewer replicas of the same GPUs are larger ones, and each GPU has a smaller shard.
     """
@@ -192,7 +192,7 @@ def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
 
 
 def timeouts(job: Job) -> Check:
-    """Each time-out must outlive what it waits for, and a step must fit into a round."""
+    """Check that each timeout outlasts what it waits for, and that a step fits into a round."""
     try:
         found = settings_of(job, 0).job_config().timeouts
     except ConfigError as error:

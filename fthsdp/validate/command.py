@@ -84,7 +84,7 @@ def _answer(job: Job, out: Path, jobs: int, engine: str, quiet: bool) -> tuple[A
 
 
 def _write(found: Answer, runs: list[SeedResult], out: Path, command: str) -> None:
-    """Raises OSError."""
+    """Write the summary and the report. Raises OSError."""
     run = found.job.run
     command += f" --seeds {run.seeds} --hours {run.hours:g}" if runs else ""
     history, lanes = (runs[0].history, runs[0].lanes) if runs else (None, Lanes())

@@ -104,8 +104,8 @@ def _overrides(job: Job) -> dict[str, object]:
 
 
 def _last_bucket(job: Job) -> dict[str, Any]:
-    """Of all buckets only the last is exchanged when the backward pass is over; the others are hidden
-    behind it (``capacity.py`` judges whether). A chunk for each partition is enough to take as long."""
+    """Return settings that emulate only the last gradient bucket. The others are hidden behind the backward
+    pass, which ``capacity.py`` checks."""
     mib = max(1, math.ceil(traffic_bytes(job) / job.model.buckets / 2**20))
     return {"buckets": 1, "bucket_mib": mib, "chunk_mib": math.ceil(mib / job.layout.replicas)}
 
@@ -116,8 +116,8 @@ def shape_of(job: Job) -> JobShape:
 
 
 def mtbf_seconds(job: Job) -> float:
-    """Between failures of the whole job: as recorded and scaled to its size, or the job file's, or the
-    published figure for its size."""
+    """Return the time between failures of the whole job: the log's, scaled to the job's size, or else the job
+    file's, or else the published one."""
     if job.recorded:
         return gap_seconds(job.recorded) / scale_of(job)
     minutes = job.failures.mtbf_minutes

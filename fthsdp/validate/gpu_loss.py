@@ -104,7 +104,8 @@ def failures_until(job: Job, end_s: float, seed: int = 0) -> list[Interruption]:
 
 
 def estimate(job: Job, stalled: float) -> GpuLossEstimate | None:
-    """``stalled``: the emulated share of time that all replicas wait. None if the model does not apply."""
+    """Model each policy at several failure rates, or return None if the model does not apply. ``stalled`` is
+    the emulated share of the time that all replicas wait."""
     repair_s, gaps_s = 3600 * job.failures.repair_hours, [mtbf_seconds(job) / rate for rate in RATES]
     if not policies(job) or 2 * repair_s / min(gaps_s) > MOST_WARM_UP_FAILURES:
         return None

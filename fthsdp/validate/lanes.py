@@ -45,7 +45,7 @@ class _Trace(msgspec.Struct):
 
 
 def lanes(trace: Path, history: History, step_seconds: float) -> Lanes:
-    """Around the first failure that took a replica down while all the others trained, or else any."""
+    """Return the phases around one failure, preferably one during which all other replicas trained."""
     found = _failure(history, step_seconds)
     if found is None:
         return Lanes()

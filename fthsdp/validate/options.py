@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from io import StringIO
@@ -125,8 +126,9 @@ def say(text: str, report: Path) -> None:
 
     Raises UserError where the text is lost, as on a full disk.
     """
+    encoding = sys.stdout.encoding or "utf-8"  # A log's causes may have letters that the terminal lacks.
     try:
-        click.echo(text)
+        click.echo(text.encode(encoding, "backslashreplace").decode(encoding))
         sys.stdout.flush()
     except OSError as error:
         # What is still in the buffer would fail again at the end of the program.
@@ -147,10 +149,13 @@ def folder(out: Path) -> Iterator[None]:
         yield
     except (ConfigError, ScheduleError, Broken, NoRay) as error:
         raise UserError(str(error)) from None
-    except (ArithmeticError, MemoryError, RecursionError) as error:  # Status 1 would be taken for NO-GO.
-        raise UserError(f"the job's figures are out of range ({error!r}); check their units") from None
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
+    except click.ClickException:
+        raise
+    except Exception as error:  # Python would exit with status 1, which a script takes for NO-GO.
+        traceback.print_exc()
+        raise UserError(f"there is no verdict, because of {error!r}; please report this") from None
 
 
 def _check_reusable(out: Path) -> None:

@@ -111,7 +111,8 @@ def _bill(job: Job, system: System) -> Bill:
 
 
 def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[Worse]:
-    """Each loss is in proportion to how often failures come, and to how long its part takes."""
+    """Yield the training time under worse assumptions. Each loss grows in proportion to the failure rate and
+    to its own duration."""
     away = lost[AWAY]
     stalls = stalled_share(lost)
     unsure = effective.mean - effective.low

@@ -89,7 +89,7 @@ def amount(key: str, text: str) -> float | int | None:
 
 
 def _number(text: str) -> float | None:
-    """With commas, spaces or underscores between thousands."""
+    """Parse a number that may have commas, spaces or underscores between its thousands."""
     grouped = re.fullmatch(r"([+-]?\d{1,3})((?:[,_' ]\d{3})+)(\.\d+)?", text)
     if grouped:
         text = grouped[1] + re.sub(r"\D", "", grouped[2]) + (grouped[3] or "")

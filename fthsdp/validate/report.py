@@ -30,7 +30,7 @@ class Tile(NamedTuple):
 
 
 def check_libraries() -> None:
-    """Raises ConfigError where a library of the report is missing: before hours of work, not after."""
+    """Raise ConfigError if a library of the report is missing, so that this is known before the runs."""
     try:
         import jinja2  # noqa: F401
         import plotly  # noqa: F401
@@ -88,7 +88,7 @@ def rendered(name: str, summary: Any, charts: dict[str, figures.Figure], job: Jo
 
 
 def _amount(value: float) -> str:
-    """Short enough for a table on a phone."""
+    """Format a number briefly enough for a table on a phone."""
     return f"{value / 1e6:,.1f}\N{NO-BREAK SPACE}M" if value >= 1e6 else f"{value:,.0f}"
 
 
@@ -120,7 +120,7 @@ def _data(value: Any) -> Any:
 
 
 def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, figures.Figure]:
-    """By the id of the element that each is drawn in."""
+    """Return the charts by the id of the element that each is drawn in."""
     if history is None:
         return {}
     charts = {

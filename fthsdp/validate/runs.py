@@ -96,7 +96,7 @@ class ResultCache:
         return None
 
     def put(self, task: Task, found: SeedResult) -> None:
-        """Raises OSError."""
+        """Store the result of a task. Raises OSError."""
         self._folder.mkdir(exist_ok=True)
         write_atomic(self._folder / f"{task.name}.json", msgspec.json.encode(found))
 

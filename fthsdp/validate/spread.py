@@ -52,7 +52,8 @@ def _gamma(size: float, normal: float) -> float:
 
 
 def mean_share(shares: Sequence[float]) -> Spread:
-    """Of a share that does not follow the number of failures in a run. One run gives no interval."""
+    """Return the mean and interval of a share that does not depend on the number of failures in a run. One
+    run gives no interval."""
     mean, runs = fmean(shares), len(shares)
     half = _STUDENT[: runs - 1][-1] * stdev(shares) / math.sqrt(runs) if runs > 1 else 1.0
     return Spread(mean, max(0.0, mean - half), min(1.0, mean + half))

@@ -49,7 +49,7 @@ class Swept(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def axis(job: Job, text: str) -> Axis:
-    """From "replicas=4,8" or "failures.mtbf_minutes=9,18". Raises ConfigError."""
+    """Parse a text such as "replicas=4,8" into a setting and its values. Raises ConfigError."""
     name, equals, values = text.partition("=")
     if not equals or not values:
         raise ConfigError(f"--vary {text} does not fit; write a setting and its values, as replicas=4,8,12")

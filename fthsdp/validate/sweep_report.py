@@ -68,7 +68,7 @@ def _memory(point: Point) -> float:
 
 
 def _curves(swept: Swept, trains: bool) -> Figure:
-    """Over the first setting; a curve for each combination of the others."""
+    """Return a chart over the first setting, with a curve for each combination of the others."""
     groups: dict[tuple[Any, ...], list[Point]] = {}
     for point in swept.points:
         groups.setdefault(point.values[1:], []).append(point)

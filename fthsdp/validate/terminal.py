@@ -57,7 +57,7 @@ class ProgressBar:
             self._bar.stop()
 
     def update(self, steps: int) -> None:
-        """So many steps are done."""
+        """Show that ``steps`` steps are done."""
         if self._first is None:
             self._first = steps
         now = time.monotonic()

@@ -53,7 +53,7 @@ def test_only_interrupting_jobs_are_taken_from_slurm_records(tmp_path):
         ("time,host,cause\n1,a,b\nsoon,a,b", 'record, line 3: time "soon" does not fit; write seconds'),
         ("time,host,cause\nnan,a,b", "record, line 2: time"),
         ("time,host,cause\n", "record has no failure in it"),
-        ("", "record, line 1: no column time"),
+        ("", "record is empty"),
     ],
 )
 def test_a_mistake_is_named_with_its_line(tmp_path, text, said):
