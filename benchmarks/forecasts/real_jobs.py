@@ -64,7 +64,10 @@ def start(folder: Path, kind: str, failures: int) -> list[subprocess.Popen[bytes
         port = free_port()
         node = [*FTHSDP, "node", f"127.0.0.1:{port}", "--", "train.py"]
         ports = ["--port", str(port), "--store-port", str(free_port())]
-        commands = [[*launch, "--ranks-per-node", "1", *ports], *[node] * (REPLICAS + failures)]
+        commands = [
+            [*launch, "--ranks-per-node", "1", "--interface", "lo", *ports],
+            *[node] * (REPLICAS + failures),
+        ]
     env = os.environ | {"FTHSDP_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
     with (folder / "output").open("ab") as log:
         return [subprocess.Popen(words, cwd=folder, env=env, stdout=log, stderr=log) for words in commands]

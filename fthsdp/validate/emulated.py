@@ -24,7 +24,7 @@ from faultinject.recorded import gap_seconds, period_seconds, replayed
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
 from faultinject.spares import broken_gpus, with_repairs
-from faultinject.vocabulary import Crash, GpuBroken, Pause
+from faultinject.vocabulary import Crash, GpuBroken, Hang, Pause
 from ftruntime.protocol.config import JobConfig
 
 from .job import GIB, Job
@@ -40,11 +40,11 @@ ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room
 
 def settings_of(job: Job, seed: int) -> RunSettings:
     """The emulation of one seed. Raises ConfigError for settings that cannot run, as time-outs."""
-    ranks, runtime = min(RANKS, job.ranks_per_replica), job.runtime
+    runtime = job.runtime
     state = sizes(job).state / GIB
     settings = RunSettings(
         replicas=job.layout.replicas,
-        ranks_per_replica=ranks,
+        ranks_per_replica=RANKS,
         min_replicas=job.min_replicas,
         steps=steps_of(job),
         seed=seed,
@@ -148,8 +148,14 @@ def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
         found = _interruptions(job, seed, _begin_seconds(job, seed), None)
     if job.recorded:
         found = _silent_first(found, 2 * settings_of(job, seed).job_config().timeouts.chunk)
-    ranks = min(RANKS, job.ranks_per_replica)
-    return (tuple(moved(fault, ranks) for fault in faults) for faults in found)
+        found = (tuple(map(_hang_in_training, faults)) for faults in found)
+    return (tuple(moved(fault, RANKS) for fault in faults) for faults in found)
+
+
+def _hang_in_training(fault: AnyFault) -> AnyFault:
+    """Keep a logged hang away from the leader. An emulated hang freezes a whole process, but a real rank that
+    hangs in training still runs the protocol on another thread, and so ends its replica."""
+    return replace(fault, rank=(fault.rank[0], 1)) if isinstance(fault, Hang) else fault
 
 
 def _silent_first(
