@@ -45,6 +45,7 @@ from .preflight import refuse_second
 from .processes import Process, raise_file_limit
 from .store import SupervisedStore
 
+RECORD_POLL_S: Final = 0.5
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 
 
@@ -148,11 +149,20 @@ class Job:
             on_error.pop_all()
         return begin_with
 
+    def _say_min_replicas(self, earlier_ns: int) -> None:
+        """Print the ``min_replicas`` that the script has chosen, once its ranks have recorded it anew."""
+        folder = self._options.folder
+        if _recorded_at(folder) == earlier_ns:
+            self._loop.after(RECORD_POLL_S, lambda: self._say_min_replicas(earlier_ns))
+        elif self._options.replicas > 1:
+            say(f"min_replicas is {_min_replicas(folder)}: with fewer replicas nobody trains")
+
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
         end."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: self._loop.call(self._signalled))
+        self._say_min_replicas(_recorded_at(self._options.folder))
         try:
             self._loop.run()
             self._errors.forward()
@@ -376,6 +386,14 @@ def _check(options: Options) -> None:
         raise ConfigError("--ranks-per-node needs the --interface at which nodes reach this host, as eth0")
     elif not os.environ.get("FTHSDP_TOKEN"):
         raise ConfigError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")
+
+
+def _recorded_at(folder: Path) -> int:
+    """Return when the ranks last recorded their configuration in ``folder``, in nanoseconds, or 0."""
+    try:
+        return (folder / "journals" / "job.json").stat().st_mtime_ns
+    except OSError:
+        return 0
 
 
 def _min_replicas(folder: Path) -> int:
