@@ -18,9 +18,10 @@ import click
 import pytest
 
 import faultinject
-from docs import variables
+from docs import reference, variables
 from faultinject import JobShape
 from fthsdp.cli import main
+from ftruntime.protocol import config
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted(
@@ -76,6 +77,12 @@ def test_every_documentation_page_is_checked():
 @pytest.mark.parametrize("page", DIAGRAMS["pages"](), ids=_id)
 def test_generated_documentation_is_up_to_date(page):
     assert DIAGRAMS["renewed"](_text(page)) == _text(page), "run: python docs/diagrams.py"
+
+
+@pytest.mark.parametrize("struct", [config.JobConfig, config.Timeouts, config.CatchUp, config.Ftar])
+def test_every_setting_is_documented(struct):
+    missing = [name for name, meaning in reference.meanings(struct).items() if not meaning]
+    assert not missing, f"give each a line in the docstring of {struct.__name__}"
 
 
 def test_every_environment_variable_is_documented():

@@ -26,19 +26,21 @@ StragglerPolicy: TypeAlias = Literal["ignore", "name", "ease", "replace"]
 
 
 class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Seconds. Each must outlive what it waits for: ``check`` holds the order.
+    """The timeouts of a job, in seconds. Each must outlast what it waits for, which ``check`` enforces.
 
-    chunk:           a ring neighbour makes no progress; after two of these it is accused
-    round:           a replica gives its round up (in two phases, design 3.3)
-    seal:            a rank of the own replica does not answer; the replica is broken then
-    close:           an observer closes an unfinished round; doubled for each consecutive close
-    lease:           a member that does not renew for this long is left out of plans
-    store:           an unanswered store request is looked into again
-    poll:            the head is read anew, in case the watch lost something
-    range:           one range of a fetch; more after a fetch for which all donors were too slow
+    chunk:           how long a ring neighbour may make no progress; after twice this time it is accused
+    round:           how long a replica tries to complete a round before it gives the round up (design 3.3)
+    seal:            how long a leader waits for its own ranks when it gives a round up; then its replica
+                     restarts
+    close:           how long a round may stay open before any leader closes it; it doubles with each close in
+                     a row
+    lease:           how long a replica may go without renewing its lease before plans leave it out
+    store:           how long a leader waits for the store's answer before it reads the store again
+    poll:            how often a leader reads the head, in case its watch has missed a change
+    range:           how long a donor may take for one range of a fetch; it grows if all donors were too slow
     start_grace:     how long the first plan waits for all replicas once ``min_replicas`` are there
     rollback_grace:  how long a rollback waits for all replicas (design 3.2)
-    linger:          how long those who have the last state wait for those who are away (design 3.7)
+    linger:          how long replicas that have the last state wait for those that are away (design 3.7)
     """
 
     chunk: float = 10.0
@@ -57,13 +59,15 @@ class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How a returning replica catches up (design 3.5).
 
-    mode:         ``tap`` (outside the ring) or ``zeros`` (a member that sends zeros; CPUs only)
-    window:       held steps after which a fetch begins again
-    donors:       at most this many donors serve one catcher
-    ranges:       into how many checksummed ranges a shard is cut
-    outstanding:  ranges asked of one donor at a time
-    tap_chunks:   finished chunks in flight to a catcher
-    fruitless:    catch-up rounds without any progress before unreachable holders are given up
+    mode:         how a catcher gets the running rounds' sums: from outside the ring (``tap``), or as a member
+                  that sends ``zeros`` (CPUs only)
+    window:       the most steps that a catcher holds; after that it fetches a newer state
+    donors:       the most donors that serve one catcher
+    ranges:       the number of checksummed ranges into which a shard is cut
+    outstanding:  the most ranges that are asked of one donor at a time
+    tap_chunks:   the most finished chunks that are in flight to a catcher
+    fruitless:    the number of catch-up rounds without progress after which unreachable holders of the state
+                  are given up
     """
 
     mode: CatchUpMode = "tap"
