@@ -13,6 +13,7 @@ can hold several descriptions, and the head says which one is in force.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ import msgspec
 
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import JobConfig, Origin
+from ftruntime.protocol.errors import ConfigError
 
 from .catalogue import BadCheckpoint, durable, manifest, recorded
 
@@ -53,7 +55,7 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
 
 def read_run(folder: Path, digest: str = "*") -> Run | None:
     """Return the description in ``folder`` that has ``digest``, by default the one written last, or None if
-    there is none. Raises BadCheckpoint."""
+    there is none. Raises BadCheckpoint if it is damaged, and ConfigError if its format is too new."""
     file = folder
     try:
         files = sorted(folder.glob(f"settings-{digest}.json"), key=lambda path: path.stat().st_mtime)
@@ -62,7 +64,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         file = files[-1]
         content = file.read_bytes()
         if why := refusal_of_json(content, FORMAT):
-            raise BadCheckpoint(f"{file}: {why}")
+            raise ConfigError(f"{file}: {why}")
         return msgspec.json.decode(content, type=Run)
     except (OSError, msgspec.MsgspecError) as error:
         raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
@@ -97,5 +99,5 @@ def _age(checkpoint: Path) -> tuple[int, int]:
     """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
     that a damaged file in an old checkpoint is no obstacle."""
     run = read_run(checkpoint.parent)
-    step = 0 if checkpoint.name == INITIAL else int(checkpoint.name.split("-")[1])
-    return (0 if run is None else run.number), step
+    named = re.match(r"step-(\d+)", checkpoint.name)
+    return (0 if run is None else run.number), (int(named[1]) if named else 0)

@@ -86,6 +86,10 @@ def history():
     quick = {"timeouts": {"store": 0.1}}
     launch("unsaved", "branch", until=16, lr=0.002, decay=0.1, blocked=True, config=quick)
     launch("rolled-back", "branch", until=17, lr=0.003, decay=0.1, save_last=False)
+    for file in Path("branch/checkpoints").glob("*/*"):
+        if file.is_file():
+            file.write_bytes(b"")
+    launch("undescribed", "branch", until=18, lr=0.003, decay=0.1)
 
 
 if __name__ == "__main__":

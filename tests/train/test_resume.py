@@ -108,3 +108,8 @@ def test_a_new_run_announces_the_steps_that_it_loses(history):
     said = history.said("rolled-back")
     assert "rolls back from step 16 to step 14" in said and history.steps("rolled-back") == [15, 16, 17]
     assert "steps 15 to 17 are not saved" in said, "save_last=False is no failure"
+
+
+def test_a_job_continues_although_its_descriptions_are_truncated(history):
+    assert "rolls back from step 17 to step 14" in history.said("undescribed")
+    assert history.steps("undescribed") == [15, 16, 17, 18]

@@ -3,7 +3,9 @@ present number of ranks."""
 
 from __future__ import annotations
 
+import contextlib
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +43,9 @@ def load_state(trainee: TorchTrainee, path: Path, position: int, ranks: int, all
     the replica must call it. Raises BadCheckpoint.
     """
     skip = "" if all_buffers else NOT_PERSISTENT
-    state = read_state(Names(trainee), path, copy_of(trainee), position, ranks, skip)
+    names = Names(trainee)
+    with _failing_together():
+        state = read_state(names, path, copy_of(trainee), position, ranks, skip)
     trainee.place.load(trainee.state(), state)
     trainee.installed()
 
@@ -54,15 +58,29 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
     entries = trainee.model.state_dict().items()
     own = {WRAPPERS.sub("", name): list(value.shape) for name, value in entries if torch.is_tensor(value)}
     shapes = {name: shape for of_rank in gathered(own) for name, shape in of_rank.items()}
+    with _failing_together():
+        metadata = _VerifyingReader(path).read_metadata()
     stored = {
         key.removeprefix("model."): list(entry.size)
-        for key, entry in _VerifyingReader(path).read_metadata().state_dict_metadata.items()
+        for key, entry in metadata.state_dict_metadata.items()
         if key.startswith("model.") and isinstance(entry, TensorStorageMetadata)
     }
     for name in sorted(shapes.keys() | stored.keys()):
         if shapes.get(name) != stored.get(name) and (name in shapes or not name.count("._extra_state.")):
             then, now = (found.get(name, "absent") for found in (stored, shapes))
             raise ConfigError(f"the model cannot change, and {name} was {then} and is {now}: {remedy}")
+
+
+@contextlib.contextmanager
+def _failing_together() -> Iterator[None]:
+    """Raise BadCheckpoint at all ranks of the replica if the block raises it at any."""
+    reason = ""
+    try:
+        yield
+    except BadCheckpoint as error:
+        reason = str(error)
+    if reason := next(filter(None, gathered(reason)), ""):
+        raise BadCheckpoint(reason)
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:

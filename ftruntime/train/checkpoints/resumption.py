@@ -13,6 +13,7 @@ process replace it only if it is still the head that the process has seen here (
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -123,14 +124,27 @@ class Resumption:
         running = any(member.replica != me.replica for member in view.leased)
         if heads:
             head = newest_of(heads)
-            run = read_run(folder_of(me.checkpoints, head.chain[0].lineage), head.job)
-            if run is None and noted is not None and head.job in noted.digests():
-                run = Run(noted)
-            return Found(head, run, running)
+            return Found(head, self._described(head, noted), running)
         if noted is None or not me.life:
             return Found()
-        # The store has lost the head, and other replicas may be about to rebuild it.
-        return Found(None, read_run(self._folder(noted), noted.digest()) or Run(noted), running)
+        # Either the store has lost the head and others may be about to rebuild it, or the job never began.
+        run = read_run(self._folder(noted), noted.digest()) or Run(noted)
+        return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
+
+    def _described(self, head: Head, noted: JobConfig | None) -> Run | None:
+        """Return the description of the run of ``head``. If it is missing or damaged, make one from the
+        ``noted`` configuration, and store it now, because a process with new settings overwrites that
+        note."""
+        assert self._me.checkpoints is not None, "without a folder no run is looked for"
+        folder = folder_of(self._me.checkpoints, head.chain[0].lineage)
+        if noted is None or head.job not in noted.digests():
+            return read_run(folder, head.job)
+        with contextlib.suppress(BadCheckpoint):
+            if (run := read_run(folder, head.job)) is not None:
+                return run
+        with contextlib.suppress(OSError):
+            write_run(folder, head.job, Run(noted))
+        return Run(noted)
 
     def _folder(self, config: JobConfig) -> Path:
         assert self._me.checkpoints is not None, "without a folder no run is found"
@@ -145,7 +159,8 @@ class Resumption:
     # -- the three ways to start -------------------------------------------------------------------
 
     def _begin(self) -> None:
-        me, run = self._me, self._found.run
+        me = self._me
+        run = self._found.run
         if run is not None:
             self._announce(self._changes(run))
         if me.begin_with is None:
@@ -162,8 +177,9 @@ class Resumption:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
     def _resume(self, run: Run) -> None:
-        head, running = self._found.head, self._found.running
+        head, _, running = self._found
         self._refuse_other_beginning(run)
+        # If an earlier release has recorded no settings of the script, the initial state shows them.
         loaded = run.script is None and self._load_initial_state(run, needed=False)
         if loaded:
             run = replace(run, script=self._script.before_edit(trained=run.config.origin.step > 0))
@@ -201,13 +217,14 @@ class Resumption:
 
     def _continue_from(self, path: Path, origin: Origin, run: Run | None) -> None:
         """Begin a new run with the checkpoint at ``path``, which ``run`` has written."""
-        me, script = self._me, self._script
+        me = self._me
+        script = self._script
         own = self._is_own(path)
         if own:
             refuse_other_model(self._trainee, path, NEW_JOB)
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
-        whole = own and run is not None and run.config.ranks_per_replica == me.ranks
-        load_state(self._trainee, path, me.position, me.ranks, all_buffers=whole)
+        all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
+        load_state(self._trainee, path, me.position, me.ranks, all_buffers)
         before = None if run is None else run.script
         edits = script_changes(before or script.before_edit(trained=True), script.values)
         script.impose({change.name for change in edits}, origin.step)
@@ -242,17 +259,15 @@ class Resumption:
             say(f"replica {self._me.replica}: the job changes {listed(changes)}")
 
     def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
-        """Load the initial state of ``run``. Unless it is ``needed``, return False if its folder is
-        missing."""
-        me, path = self._me, self._folder(run.config) / INITIAL
-        if not needed and not at_first_rank(me.position, path.exists):
-            return False
-        if not needed and run.config.ranks_per_replica != me.ranks:
-            return False
+        """Load the initial state of ``run``. Unless it is ``needed``, return False if it cannot be read."""
+        me = self._me
+        path = self._folder(run.config) / INITIAL
         try:
             refuse_other_model(self._trainee, path, NEW_JOB)
             load_state(self._trainee, path, me.position, me.ranks, all_buffers=True)
         except BadCheckpoint as error:
+            if not needed:
+                return False
             raise ConfigError(
                 f"replica {me.replica} needs the job's initial state: restore {error}"
             ) from None
@@ -280,7 +295,8 @@ class Resumption:
 
     def record(self, config: JobConfig) -> None:
         """Check the final ``config`` against the joined run, and store the description of the run."""
-        me, run = self._me, self._previous
+        me = self._me
+        run = self._previous
         if self.joins and run is not None:
             shared = {name: getattr(run.config, name) for name in SHARED_SETTINGS}
             if replace(config, **shared).digest() != run.config.digest():
