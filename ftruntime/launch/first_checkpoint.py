@@ -8,7 +8,7 @@ from typing import Final
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.object_path import location
-from ftruntime.checkpoints.runs import last_saved
+from ftruntime.checkpoints.runs import INITIAL, last_saved
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 
@@ -54,6 +54,16 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     durable(folder / GIVEN, str(given or "").encode())
     durable(folder / CHOSEN, str(path.resolve()).encode())
     return str(path.resolve())
+
+
+def loses_nothing(checkpoints: Path, begin_with: str) -> bool:
+    """Whether a job that begins with ``begin_with`` would leave no newer checkpoint in ``checkpoints``
+    unused."""
+    try:
+        last = last_saved(checkpoints)
+    except (BadCheckpoint, OSError):
+        return False
+    return last is None or last.name in (INITIAL, Path(begin_with).name)
 
 
 def forget_lost_store(folder: Path) -> None:

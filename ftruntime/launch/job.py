@@ -33,7 +33,7 @@ from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
 from .error_output import ErrorOutput
-from .first_checkpoint import first_checkpoint, forget_lost_store
+from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .gpu_loss import GpuLoss, LocalGpus
 from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
@@ -124,7 +124,8 @@ class Job:
             failure=(pool or self._ranks).take_failure,
         )
         self._adopts = resumes
-        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up)
+        founds = not (external or resumes) and loses_nothing(self._checkpoints, begin_with)
+        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
         self.loses_steps = False

@@ -1,16 +1,20 @@
-"""Tells the store what only a launcher knows: which lives have ended, and which replicas will not return."""
+"""Tells the store what only a launcher knows: which lives have ended, which replicas will not return, and
+whether the job is new."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.record import gone
-from ftruntime.stores import StoreCallbacks, Where, connect
+from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity
+
+from .leader_requests import tell_leader
 
 TICK_S: Final = 1.0
 READ_S: Final = 2.0  # for the last look at the store
@@ -27,6 +31,9 @@ class Absences:
 
     is_over:   returns whether the life with this number, of this replica, has certainly ended
     given_up:  returns the replicas that have no process and will not be restarted
+    founds:    whether a store that has had no head since this launch is certainly that of a new job. Only a
+               first life creates a job unasked, and all first lives may have failed before they joined, so
+               later ones are then told to create it
     """
 
     def __init__(
@@ -37,23 +44,39 @@ class Absences:
         job: str,
         is_over: Callable[[Replica, int], bool],
         given_up: Callable[[], list[Replica]],
+        founds: bool,
     ) -> None:
         self._loop = loop
         self._is_over = is_over
         self._given_up = given_up
         self._leases_are_clean = False
-        callbacks = StoreCallbacks(self._answered, None, lambda endpoints: None)
+        self._founds = founds
+        self._leaders: dict[Replica, RankEndpoint] = {}
+        self._tell = partial(tell_leader, loop, token, job)
+        callbacks = StoreCallbacks(self._answered, None, self._listed)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
         loop.soon(self._tick)
 
     def _tick(self) -> None:
         self._loop.after(TICK_S, self._tick)
-        if not self._leases_are_clean or self._given_up():
+        if self._founds or not self._leases_are_clean or self._given_up():
             self._client.ask(READ, s.Read(linearizable=True))
+
+    def _listed(self, ranks: tuple[RankEndpoint, ...]) -> None:
+        self._leaders |= {rank.replica: rank for rank in ranks if rank.position == 0}
+
+    def _found_job(self, view: s.View) -> None:
+        """Let the leaders that wait for the store's content create the job, if there has never been one."""
+        self._founds &= view.head is None and not any(record.seen for record in view.records)
+        for record in view.records if self._founds else ():
+            leader = self._leaders.get(record.member.replica)
+            if leader is not None and not self._is_over(leader.replica, leader.life):
+                self._tell(leader, "rebuild", lambda refusal: None)
 
     def _answered(self, call: int, view: s.Answer) -> None:
         if not isinstance(view, s.View):
             return
+        self._found_job(view)
         head = view.head
         stale = [] if head is None else [member for member in view.leased if self._has_ended(head, member)]
         self._leases_are_clean = not stale

@@ -54,6 +54,8 @@ def describe_rollback(head: Head) -> str:
     back = head.rollback
     assert back is not None, "only a rollback is announced"
     source = SOURCES.get(back.source, f"checkpoint {back.source}")
+    if back.source == "live" and back.to_lineage == head.chain[0].lineage:  # every new process holds it
+        source = SOURCES["initial"]
     why = f"no reachable replica holds step {back.from_step}, and it has no readable checkpoint"
     if head.sent_back:
         why = "an operator ordered it"

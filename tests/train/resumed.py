@@ -69,6 +69,7 @@ def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, **settings)
 
 
 def history():
+    launch("mistyped", replicas=2, until=2, lr=0.5, max_norm=-1)
     launch("first", replicas=2, until=2)
     launch("retimed", replicas=2, until=4, save_every=3, config={"timeouts": {"round": 70}})
     lower = {"lr": 0.001, "decay": 0.1}

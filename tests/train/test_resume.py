@@ -50,6 +50,11 @@ def cosine(rate, step):
     return pytest.approx(rate * (1 + math.cos(math.pi * step / 20)) / 2)
 
 
+def test_a_launch_in_which_no_rank_joined_does_not_block_the_next(history):
+    assert "max_norm is -1" in history.said("mistyped", 1)
+    assert history.said("first") and history.steps("first") == [1, 2]
+
+
 def test_a_finished_job_saves_its_last_step_without_save_every(history):
     assert history.said("first").splitlines()[-1].startswith("the job has ended, and step 2 is saved")
 
