@@ -26,7 +26,7 @@ from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 
 
-def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False, **arguments):
+def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False, uneven=False, **arguments):
     """An unseeded model with a scheduler. Each sample is its own number."""
 
     def note(**fields):
@@ -41,6 +41,8 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
     optimizer = torch.optim.AdamW(model.parameters(), lr, weight_decay=decay)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
     data = DataLoader(torch.arange(float(samples)).view(-1, 1), 2)
+    if uneven:  # as in pipeline stages, the ranks' configurations differ
+        arguments["config"] = {"ftar": {"chunk_bytes": 1024 << int(os.environ["RANK"])}}
     job = Trainer(model, optimizer, data, scheduler=scheduler, after_update=updated, audit=True, **arguments)
     for step in job.steps(until):
         for x in step:
@@ -69,6 +71,8 @@ def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, **settings)
 
 
 def history():
+    for until in (2, 4):
+        launch("uneven", "uneven", ranks=2, until=until, uneven=True)
     launch("mistyped", replicas=2, until=2, lr=0.5, max_norm=-1)
     launch("first", replicas=2, until=2)
     launch("retimed", replicas=2, until=4, save_every=3, config={"timeouts": {"round": 70}})

@@ -118,3 +118,7 @@ def test_a_new_run_announces_the_steps_that_it_loses(history):
 def test_a_job_continues_although_its_descriptions_are_truncated(history):
     assert "rolls back from step 17 to step 14" in history.said("undescribed")
     assert history.steps("undescribed") == [15, 16, 17, 18]
+
+
+def test_ranks_whose_configurations_differ_all_join_the_same_run(history):
+    assert "changes" not in history.said("uneven") and history.steps("uneven") == [1, 2, 3, 4]

@@ -61,7 +61,7 @@ def config_changes(old: JobConfig, new: JobConfig, ignored: Collection[str] = DE
     return [
         Change(name, shown(before[name]), shown(value), _config_kind(name))
         for name, value in _flattened(new)
-        if value != before[name] and name.partition(".")[0] not in ignored
+        if before[name] not in (value, None) and name.partition(".")[0] not in ignored
     ]
 
 

@@ -81,6 +81,8 @@ class Resumption:
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
         self._number = 0
         self._began_with = "" if me.begin_with is None else me.begin_with.name
+        # Buckets differ between ranks, and rank 0 describes a run. All ranks must decide alike (!).
+        self._requested = at_first_rank(me.position, lambda: requested)
         self.config = requested
         self.joins = False
         try:
@@ -151,7 +153,7 @@ class Resumption:
         return folder_of(self._me.checkpoints, beginning(config).lineage)
 
     def _changes(self, run: Run, least: Kind = Kind.OWN) -> list[Change]:
-        found = config_changes(run.config, self.config) + script_changes(
+        found = config_changes(run.config, self._requested) + script_changes(
             run.script or {}, self._script.values
         )
         return [change for change in found if change.kind >= least]
@@ -230,7 +232,7 @@ class Resumption:
         script.impose({change.name for change in edits}, origin.step)
         if me.position == 0 and own:
             say(f"replica {me.replica}: the job continues at step {origin.step}, from {path}")
-        self._announce(([] if run is None else config_changes(run.config, self.config)) + edits)
+        self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
         self._set_origin(origin)
         if run is not None:
             self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
@@ -297,7 +299,7 @@ class Resumption:
         """Check the final ``config`` against the joined run, and store the description of the run."""
         me = self._me
         run = self._previous
-        if self.joins and run is not None:
+        if self.joins and run is not None and me.position == 0:
             shared = {name: getattr(run.config, name) for name in SHARED_SETTINGS}
             if replace(config, **shared).digest() != run.config.digest():
                 changes = [c for c in config_changes(run.config, config, ()) if c.kind is Kind.STATE]

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds.feed import FeedState
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.optimizers import options, set_options
 from ftruntime.train.state.plain_values import unpack
@@ -132,8 +133,12 @@ def _options_of(trainee: TorchTrainee) -> dict[str, str]:
 
 
 def _plain_entries(trainee: TorchTrainee) -> dict[str, dict[Any, Any]]:
-    """Return the plain values of the schedulers and of the script's own objects, by object and key."""
-    found = {one.name: unpack(one.values) for one in trainee.content.objects}
+    """Return the plain values of the schedulers and of the script's own objects, by object and key.
+
+    The data's state is no setting: its feed fills it in later.
+    """
+    objects = (one for one in trainee.content.objects if not isinstance(one.target, FeedState))
+    found = {one.name: unpack(one.values) for one in objects}
     return {name: values for name, values in found.items() if isinstance(values, dict)}
 
 
