@@ -19,7 +19,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ids import Address, Position, Replica
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.protocol.plan import lineage_root
+from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Corpus
 
 from .cluster.consensus_store import StoreConfig
@@ -103,7 +103,7 @@ class Emulation:
         self.positions: Sequence[Position] = range(ranks) if crossing is None else crossing.positions
         self._look_every = max(1, ranks // 64)
         self.zombies: list[Process] = []  # leaders that are presumed dead
-        self._root = lineage_root(self.config.job, self.config.initial_digest)
+        self._root = beginning(self.config).lineage
         self._corpus = corpus or _corpus(settings, self.config.stream_count)
         self.read: Callable[[tuple[SampleRange, ...]], Samples] = lru_cache(maxsize=512)(self._read)
         self.storage = Storage()
@@ -283,6 +283,8 @@ class Emulation:
             "fidelity": self.settings.fidelity,
             "catch_up": c.catch_up.mode,
             "lineage_root": self._root,
+            **({"origin_step": c.origin.step} if c.origin.step else {}),
+            **({"origin_ledger": list(c.origin.ledger)} if c.origin.ledger else {}),
             "convergence_bound_s": restart + longest_stall + 5 * step_s,
             "progress_bound_s": restart + longest_stall + 2 * step_s,
             "stall_bound_s": longest_stall,
@@ -379,8 +381,11 @@ class Emulation:
     def make_device(self, replica: Replica, position: Position) -> FingerprintDevice:
         """A fresh device for a fresh process."""
         if self.settings.fidelity == "tensor":
-            return self._tensor_device(replica, position)
-        return FingerprintDevice(replica, position, self._shared, self._root)
+            device = self._tensor_device(replica, position)
+        else:
+            device = FingerprintDevice(replica, position, self._shared, self._root)
+        device.step = self.config.origin.step
+        return device
 
     def _tensor_device(self, replica: Replica, position: Position) -> FingerprintDevice:
         """Imports torch on demand. Relies on the devices of a life being created in order of position."""

@@ -13,6 +13,8 @@ from ..shape import JobShape
 from ..vocabulary import AnyFault, Hang, HangAtStart, Phase
 from .draw import draw_faults
 from .gpu_loss import LAST_ONSET_S, draw_gpu_losses, draw_policy
+from .outages import with_long_outage
+from .settings import draw_settings
 
 MAX_VIRTUAL_HOURS = 4.0  # by then a job whose faults are over has come to its last step
 AFTERWARDS = (60.0, 150.0, 300.0)  # seconds of training after the last onset; a restart takes 150 to 300
@@ -39,8 +41,22 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw_case(seed: int, number: int) -> Case:
-    """The case of this number: always the same one for a seed, whatever else was drawn before."""
+    """Return the case of this number, which depends only on the number and the seed."""
     r = Random(f"fthsdp/fuzz/{seed}/{number}")
+    case = _draw_shape_and_faults(r, number)
+    faults = with_long_outage(r, case.faults, case.shape, case.job["step_seconds"])
+    job = case.job
+    if faults != case.faults:  # half of these jobs train on until the outage is over
+        seconds = _last_onset(faults, job) + HANGS + r.choice((0.0, _longest(faults)))
+        job = {**job, "steps": math.ceil(seconds / job["step_seconds"])}
+    return Case(number=number, job=draw_settings(r, job, faults), faults=faults)
+
+
+def _longest(faults: tuple[AnyFault, ...]) -> float:
+    return max(getattr(fault, "duration", None) or 0.0 for fault in faults)
+
+
+def _draw_shape_and_faults(r: Random, number: int) -> Case:
     job = _draw_job(r)
     if number % GPU_LOSS_EVERY == GPU_LOSS_EVERY - 1:
         return _gpu_loss_case(r, number, job | draw_policy(r, job["replicas"]))

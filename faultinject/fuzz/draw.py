@@ -212,7 +212,7 @@ DRAW: dict[str, Callable[[Random, JobShape], Any]] = {
     "position": lambda r, shape: r.randrange(shape.ranks_per_replica),
     "gpus": lambda r, shape: (),  # every rank of a case stands for itself
     "period": lambda r, shape: r.choice((None, None, 2.0, 15.0)),
-    "probability": lambda r, shape: None,  # a lasting fault needs recompute_every, which cases do not set
+    "probability": lambda r, shape: None,  # a lasting fault needs recompute_every, which most cases lack
     "rate": lambda r, shape: r.choice((0.5, 0.9, 0.999, 1.001, 1.1, 2.0)),
     "jump": lambda r, shape: r.choice((-3600.0, -30.0, -0.5, 0.5, 30.0, 3600.0)),
     "share": lambda r, shape: r.choice((0.001, 0.05, 0.3, 0.9)),

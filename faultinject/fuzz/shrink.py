@@ -60,10 +60,25 @@ def _simpler(case: Case) -> Iterator[Case]:
     """Cases that are simpler in one thing, the most worthwhile first."""
     for faults in (*_fewer(case.faults), *_shorter(case.faults)):
         yield from _if_sound(msgspec.structs.replace(case, faults=faults))
+    for job in _fewer_settings(case.job):
+        yield from _if_sound(msgspec.structs.replace(case, job=job))
     for name, values in SIMPLER.items():
         for value in values[: values.index(case.job[name])] if case.job[name] in values else values:
             if name not in ("replicas", "ranks_per_replica", "min_replicas") or value < case.job[name]:
                 yield from _if_sound(msgspec.structs.replace(case, job=_with(case.job, name, value)))
+
+
+def _fewer_settings(job: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield ``job`` without all of its overrides, without half of them, and without each one."""
+    if job.get("agreed_end"):
+        yield {**job, "agreed_end": False}
+    overrides = job.get("overrides", {})
+    names = list(overrides)
+    half = len(names) // 2
+    for left_out in [names, names[:half], names[half:]] * (half > 1) + [[name] for name in names]:
+        kept = {name: value for name, value in overrides.items() if name not in left_out}
+        earlier = overrides["origin"].get("step", 0) if "origin" in left_out else 0
+        yield {**job, "overrides": kept, "steps": job["steps"] - earlier}
 
 
 def _with(job: dict[str, Any], name: str, value: Any) -> dict[str, Any]:
@@ -74,7 +89,7 @@ def _with(job: dict[str, Any], name: str, value: Any) -> dict[str, Any]:
 def _if_sound(case: Case) -> Iterator[Case]:
     job = case.job
     too_small = job.get("on_gpu_loss") == "shrink" and job["ranks_per_replica"] < 2
-    if too_small or job["samples_per_step"] % job.get("microbatch", 1):
+    if too_small or job["samples_per_step"] % job.get("microbatch", 1) or not _streams_fit(job):
         return
     try:
         check(case.schedule, case.shape)
@@ -82,6 +97,14 @@ def _if_sound(case: Case) -> Iterator[Case]:
         return  # it hits a rank that the smaller job has not
     if is_promised(case.faults, case.shape):
         yield case
+
+
+def _streams_fit(job: dict[str, Any]) -> bool:
+    """Whether the settings that list a number for each stream still have as many as the job has streams."""
+    overrides = job.get("overrides", {})
+    streams = overrides.get("streams") or job.get("streams") or 8 * job["replicas"]
+    lists = (overrides.get("stream_ends"), overrides.get("origin", {}).get("ledger"))
+    return all(len(numbers) == streams for numbers in lists if numbers)
 
 
 def _fewer(faults: tuple[AnyFault, ...]) -> Iterator[tuple[AnyFault, ...]]:

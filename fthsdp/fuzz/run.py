@@ -93,7 +93,9 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
     entries: list[Any] = []
     emulation = Emulation(settings_of(case), case.schedule, entries.append, corpus=Names(), points=True)
     labels, details, result = _carry_out(emulation, entries, seconds)
-    if not labels and emulation.step_reached < case.job["steps"]:
+    head = emulation.the_hub.store.head
+    out_of_data = head is not None and head.finished
+    if not labels and emulation.step_reached < case.job["steps"] and not out_of_data:
         labels, details = (STUCK,), (_stuck(emulation, case),)
     verdict = Verdict(
         number=case.number,

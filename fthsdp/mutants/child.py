@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
 from .bend import bend
 from .table import bent_sources, mutants
+from .witnesses import witnesses
 
 MOST_SECONDS = 10.0  # for one case; a mutant that makes a job loop counts as caught
 
@@ -20,6 +22,8 @@ class Hunted(msgspec.Struct, frozen=True):
     schedules, states, exhibits:  effort of each stage, up to the catch; 0: that stage did not run
     failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
     differed:         schedules of the budget that the mutant affects; only those ran. None: not determined
+    witnessed:        its stored witness caught it, after the drawn schedules had not
+    case:             the drawn case that caught it, as plain data
     """
 
     name: str
@@ -30,6 +34,8 @@ class Hunted(msgspec.Struct, frozen=True):
     failed: int = 0
     counted: int = 0
     differed: int | None = None
+    witnessed: bool = False
+    case: dict[str, Any] | None = None
 
 
 def hunt(
@@ -40,8 +46,8 @@ def hunt(
     counting: float = 0.0,
     worth: Sequence[int] | None = None,
 ) -> Hunted:
-    """Apply mutant ``name``, and run the campaign's first cases until one fails. If none does, explore small
-    jobs of at most ``states`` states each (0: none); then replay the museum's schedules.
+    """Apply mutant ``name``, and run the campaign's first cases until one fails. If none does, run its
+    witness; then explore small jobs of at most ``states`` states each (0: none); then replay the museum.
 
     counting: seconds to spend counting the failing schedules of the whole budget
     worth:    numbers of the schedules that the mutant affects; None: unknown
@@ -51,6 +57,8 @@ def hunt(
     bend(bent_sources(mutant))
     numbers = range(schedules) if worth is None else worth
     found = _hunt(name, seed, schedules, numbers)
+    if not found.labels:
+        found = _witnessed(found)
     if not found.labels and states:
         found = _explored(found, states)
     if not found.labels:
@@ -60,14 +68,27 @@ def hunt(
 
 
 def _hunt(name: str, seed: int, schedules: int, numbers: Sequence[int]) -> Hunted:
+    from faultinject.fuzz import draw_case
+
     from ..fuzz.campaign import judged
     from ..fuzz.run import many
 
     with many() as ran:
         for found in judged(seed, numbers, ran, MOST_SECONDS):
             if found.labels:
-                return Hunted(name, found.number + 1, found.labels)
+                case = msgspec.to_builtins(draw_case(seed, found.number))
+                return Hunted(name, found.number + 1, found.labels, case=case)
     return Hunted(name, schedules)
+
+
+def _witnessed(outlived: Hunted) -> Hunted:
+    from faultinject.fuzz import Case
+
+    from ..fuzz.run import judge
+
+    case = witnesses().get(outlived.name)
+    labels = () if case is None else judge(msgspec.convert(case, Case), MOST_SECONDS).labels
+    return msgspec.structs.replace(outlived, labels=labels, witnessed=bool(labels))
 
 
 def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], seconds: float) -> Hunted:
@@ -76,7 +97,7 @@ def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], s
 
     from ..fuzz.run import judge, many
 
-    failed = int(bool(found.labels) and not (found.states or found.exhibits))
+    failed = int(bool(found.labels) and not (found.witnessed or found.states or found.exhibits))
     counted, until = schedules, time.monotonic() + seconds
     with many() as ran:
         for number in numbers:

@@ -21,6 +21,7 @@ from .child import Hunted, hunt
 from .noticing import could_notice
 from .page import beside, page, survivors
 from .table import Mutant, StaleMutant, bent_sources, mutants
+from .witnesses import FILE, witnesses, write_witnesses
 
 SCHEDULES = 500
 WORTH = 4  # from this many mutants on, it pays to find first which schedules each one affects
@@ -28,7 +29,7 @@ STATES = 3_000  # of each job: most violations that an exploration finds come wi
 
 
 @click.command("mutants")
-@click.option("--schedules", type=int, default=SCHEDULES, show_default=True, help="Cases each must outlive.")
+@click.option("--schedules", type=int, default=SCHEDULES, show_default=True, help="Drawn cases; 0: none.")
 @click.option(
     "--states", type=int, default=STATES, show_default=True, help="Of each job that is explored; 0: none is."
 )
@@ -51,6 +52,7 @@ STATES = 3_000  # of each job: most violations that an exploration finds come wi
     callback=to_write,
     help="Write the table as this page, too.",
 )
+@click.option("--keep", is_flag=True, help="Store each drawn case that catches a mutant as its witness.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def hunt_all(
@@ -61,15 +63,16 @@ def hunt_all(
     jobs: int,
     only: tuple[str, ...],
     markdown: Path | None,
+    keep: bool,
     as_json: bool,
     quiet: bool,
 ) -> int:
     """Take safeguards out of the protocol, one at a time, and see whether a campaign notices.
 
-    Each mutant is run against the first cases of a campaign until one fails. If it passes them all, small
-    jobs are explored with it, in every order of events; then the museum's schedules are replayed. One that
-    passes all this survives: a hole in the search, unless its rule is guarded more than once and a mutant
-    without any of the guards is caught.
+    Each mutant is run against the first cases of a campaign until one fails. If it passes them all, its
+    witness is run: a stored case that has caught it before. Then small jobs are explored with it, in every
+    order of events, and the museum's schedules are replayed. One that passes all this survives: a hole in the
+    search, unless its rule is guarded more than once and a mutant without any of the guards is caught.
 
     Exit status: 0 all were caught, alone or in that way; 1 one survived; 2 bad input; 130 interrupted with
     Ctrl-C.
@@ -77,14 +80,14 @@ def hunt_all(
     \b
     Examples:
       fthsdp mutants --jobs 2
-      fthsdp mutants --only yes-without-acknowledgement --schedules 5000
+      fthsdp mutants --only yes-without-acknowledgement --schedules 5000 --keep
       fthsdp mutants --jobs 2 --schedules 1000 --count 600 --markdown benchmarks/suites/mutants.md
     """
     _check(schedules, states, jobs, seed)
     chosen = _chosen(only)
     found: list[Hunted] = []
     interrupted = False
-    if len(chosen) >= WORTH and not quiet:
+    if len(chosen) >= WORTH and schedules and not quiet:
         click.echo(f"finding out which of {schedules:,} schedules can notice which mutant", err=True)
     try:
         for hunted in _hunt_each(chosen, seed, schedules, states, counting, jobs):
@@ -96,6 +99,8 @@ def hunt_all(
     except BrokenProcessPool:
         raise UserError("a process died (out of memory?); lower --jobs") from None
     _tell(chosen, found, as_json)
+    if keep:
+        _keep(found)
     if markdown is not None:
         again = f"fthsdp mutants --seed {seed} --schedules {schedules} --states {states}"
         again += f" --count {counting:g}" * bool(counting) + f" --markdown {markdown}"
@@ -105,11 +110,18 @@ def hunt_all(
     return INTERRUPTED if interrupted else WRONG if survived else OK
 
 
+def _keep(found: list[Hunted]) -> None:
+    try:
+        write_witnesses(witnesses() | {hunted.name: hunted.case for hunted in found if hunted.case})
+    except OSError as error:
+        raise UserError(f"{FILE} cannot be written ({error.strerror}); use --keep in a checkout") from None
+
+
 def _check(schedules: int, states: int, jobs: int, seed: int) -> None:
     if states < 0:
         raise UserError(f"--states {states} does not fit; write 0 or more")
-    if schedules < 1:
-        raise UserError(f"--schedules {schedules} does not fit; write 1 or more")
+    if schedules < 0:
+        raise UserError(f"--schedules {schedules} does not fit; write 0 or more")
     if not 1 <= jobs <= 1024:
         raise UserError(f"--jobs {jobs} does not fit; write 1 to 1024, as {os.cpu_count() or 1}")
     if not 0 <= seed < 2**64:
@@ -139,7 +151,7 @@ def _hunt_each(
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(jobs, context, obey_the_parent, max_tasks_per_child=1)
     try:
-        worth = _worth(pool, chosen, seed, schedules, jobs) if len(chosen) >= WORTH else {}
+        worth = _worth(pool, chosen, seed, schedules, jobs) if len(chosen) >= WORTH and schedules else {}
         asked: list[Future[Hunted]] = [
             pool.submit(hunt, m.name, seed, schedules, states, counting, worth.get(m.name)) for m in chosen
         ]
@@ -192,7 +204,8 @@ def _one_line(hunted: Hunted) -> str:
 def _budget(hunted: Hunted) -> str:
     states = f", {hunted.states:,} states" if hunted.states else ""
     exhibits = f", {hunted.exhibits} exhibits" if hunted.exhibits else ""
-    return f"{hunted.schedules:,} schedules{states}{exhibits}"
+    witness = ", its witness" if hunted.witnessed else ""
+    return f"{hunted.schedules:,} schedules{witness}{states}{exhibits}"
 
 
 def _tell(chosen: list[Mutant], found: list[Hunted], as_json: bool) -> None:
@@ -202,6 +215,7 @@ def _tell(chosen: list[Mutant], found: list[Hunted], as_json: bool) -> None:
             {
                 "name": h.name,
                 "schedules": h.schedules,
+                "witnessed": h.witnessed,
                 "states": h.states,
                 "exhibits": h.exhibits,
                 "caught_by": list(h.labels),

@@ -44,6 +44,8 @@ def _row(mutant: Mutant, hunted: Hunted, found: Sequence[Hunted]) -> str:
 
 
 def _after(hunted: Hunted) -> str:
+    if hunted.witnessed:
+        return "its witness"
     if hunted.exhibits:
         return f"{hunted.exhibits} exhibits"
     return f"{hunted.states:,} states" if hunted.states else f"{hunted.schedules:,} schedules"
@@ -52,9 +54,10 @@ def _after(hunted: Hunted) -> str:
 INTRODUCTION = """\
 # Mutants: which safeguards are noticed when they are gone
 
-Each mutant takes one safeguard out of the protocol ([how](../docs/test.md#mutants)). It is run with the drawn
-schedules of a campaign until one fails, then in explorations of small jobs, then in the exhibits of the
-[museum](../faultinject/museum/README.md) and of [the emulator's museum](../emulator/museum/README.md).
+Each mutant takes one safeguard out of the protocol ([how](../../docs/test.md#mutants)). It is run with the
+drawn schedules of a campaign until one fails, then with its witness, in explorations of small jobs, and in
+the exhibits of the [museum](../../faultinject/museum/README.md) and of
+[the emulator's museum](../../emulator/museum/README.md).
 This page was written by
 
 ```sh

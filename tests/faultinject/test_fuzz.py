@@ -8,6 +8,7 @@ import pytest
 from faultinject import KINDS, JobShape, Phase, check, kind_of
 from faultinject.fuzz import Case, draw_case, is_promised, shrink
 from faultinject.fuzz.draw import JUST_THEN
+from faultinject.fuzz.settings import NOT_DRAWN
 from faultinject.points import POINTS
 from faultinject.vocabulary import (
     CorruptGradient,
@@ -51,6 +52,39 @@ def test_every_kind_phase_and_choice_is_drawn(cases):
     assert {fault.phase for fault in faults} == {None, *Phase}
     assert {case.job["replicas"] for case in cases} == {2, 3, 4}
     assert {case.job["catch_up"] for case in cases} == {"tap", "zeros"}
+
+
+def _settings(config, prefix=""):
+    """Flatten a configuration to its values by dotted path."""
+    flat = {}
+    for name, value in msgspec.structs.asdict(config).items():
+        table = isinstance(value, msgspec.Struct)
+        flat |= _settings(value, f"{name}.") if table else {prefix + name: value}
+    return flat
+
+
+def test_every_setting_of_a_job_is_drawn_with_more_than_one_value():
+    drawn = [_settings(settings_of(draw_case(0, number)).job_config()) for number in range(400)]
+    constant = {path for path in drawn[0] if len({config[path] for config in drawn}) == 1}
+    assert constant == set(NOT_DRAWN), "give a new setting its values in faultinject/fuzz/settings.py"
+
+
+def test_the_defaults_of_a_trainer_are_drawn_often(cases):
+    configs = [settings_of(case).job_config() for case in cases]
+    alike = [c for c in configs if (c.stragglers, c.compare_every, c.served_rounds) == ("ease", 100, 4)]
+    assert len(alike) > len(cases) / 4
+
+
+def test_some_outages_last_longer_than_the_bound_on_progress(cases):
+    longest = [max(getattr(fault, "duration", None) or 0 for fault in case.faults) for case in cases]
+    assert sum(seconds > 1200 for seconds in longest) > len(cases) / 20
+
+
+def test_shrinking_keeps_only_the_settings_that_the_failure_needs():
+    overrides = {"compare_every": 1, "origin": {"step": 5}, "batch": "constant", "stream_ends": [9] * 32}
+    case = msgspec.structs.replace(a_case([CRASH]), job={**ROOMY, "overrides": overrides})
+    small = shrink(case, lambda case: settings_of(case).job_config().batch == "constant")
+    assert (small.job["overrides"], small.job["steps"]) == ({"batch": "constant"}, 15)
 
 
 def test_a_case_uses_only_a_subset_of_the_fault_kinds(cases):

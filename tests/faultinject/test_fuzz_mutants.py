@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from faultinject.fuzz import draw_case
+from faultinject.fuzz import Case, draw_case
 from fthsdp.cli import main
 from fthsdp.fuzz.run import judge
 from fthsdp.mutants import command
@@ -20,6 +20,7 @@ from fthsdp.mutants.child import Hunted, hunt
 from fthsdp.mutants.differences import place_of
 from fthsdp.mutants.page import page, survivors
 from fthsdp.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants, source_of
+from fthsdp.mutants.witnesses import witnesses
 
 
 def run(*args):
@@ -64,6 +65,7 @@ def test_a_short_hunt_catches_one_mutant_and_misses_another():
     assert caught == {
         "name": "cursors-of-the-head",
         "schedules": 14,
+        "witnessed": False,
         "states": 0,
         "exhibits": 0,
         "caught_by": ["exactly_once"],
@@ -85,7 +87,7 @@ def test_exploration_catches_a_mutant_that_no_schedule_catches():
 
 @pytest.mark.slow
 def test_a_mutant_that_prevents_the_explorations_start_counts_as_caught():
-    result = run("--only", "leases-are-ignored", "--schedules", 1, "--states", 300, "--json")
+    result = run("--only", "nobody-is-presumed", "--schedules", 1, "--states", 300, "--json")
     assert result.exit_code == 0, result.output
     (row,) = json.loads(result.stdout)["mutants"]
     assert row["caught_by"] == ["explored: the job does not come to where the exploration starts"]
@@ -95,7 +97,7 @@ def test_a_mutant_that_prevents_the_explorations_start_counts_as_caught():
 def test_explorations_that_also_fail_without_a_mutant_catch_none(monkeypatch):
     answers = {300: (1, "it breaks")}  # by the states that are asked for: what another process can be sent
     monkeypatch.setattr("fthsdp.mutants.explored.caught_by_exploring", answers.get)
-    result = run("--only", "leases-are-ignored", "--schedules", 1, "--states", 300, "-q")
+    result = run("--only", "nobody-is-presumed", "--schedules", 1, "--states", 300, "-q")
     assert result.exit_code == 2 and result.stdout == ""
     assert "explorations fail without any mutant (it breaks): fix that first" in result.stderr
 
@@ -112,7 +114,7 @@ def test_the_command_exits_with_0_when_all_mutants_are_caught():
 @pytest.mark.parametrize(
     "args, told",
     [
-        (["--schedules", "0"], "--schedules 0 does not fit"),
+        (["--schedules", "-1"], "--schedules -1 does not fit"),
         (["--states", "-1"], "--states -1 does not fit"),
         (["--jobs", "0"], "--jobs 0 does not fit"),
         (["--seed", "-1"], "--seed -1 does not fit"),
@@ -188,3 +190,17 @@ def test_a_page_that_cannot_be_written_is_refused_before_the_hunt(tmp_path, monk
     result = run("--only", "cursors-of-the-head", "--markdown", tmp_path / "no" / "page.md")
     assert result.exit_code == 2 and result.stderr.count("\n") == 1
     assert f"there is no folder {tmp_path / 'no'}; make it" in result.stderr
+
+
+@pytest.mark.slow
+def test_a_witness_catches_its_mutant_without_any_drawn_case():
+    result = run("--only", "grows-while-nobody-trains", "--schedules", 0, "--states", 0, "--json")
+    (row,) = json.loads(result.stdout)["mutants"]
+    assert (result.exit_code, row["witnessed"], row["caught_by"]) == (0, True, ["shrinking"])
+
+
+@pytest.mark.slow
+def test_every_witness_belongs_to_a_mutant_and_passes_without_it():
+    assert set(witnesses()) <= {mutant.name for mutant in mutants()}
+    cases = {json.dumps(case): name for name, case in witnesses().items()}
+    assert [name for case, name in cases.items() if judge(msgspec.json.decode(case, type=Case)).labels] == []

@@ -1,0 +1,48 @@
+"""Makes some cases last: an outage that is longer than the bound on progress, with a short fault inside it.
+
+Only then does a job that waits for the end of an outage, although it could train, violate an invariant.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+import msgspec
+
+from ..shape import JobShape
+from ..vocabulary import AnyFault
+from .draw import PARTING, fault_of_kind
+from .promised import is_promised
+
+LONG_S: Final = (1200.0, 3000.0)  # the bound on progress is 900 to 1,200 s, depending on the timeouts
+LENGTHENED: Final = 0.08  # the chance that a fault of the case becomes long
+ADDED: Final = 0.06  # the chance that a long stall and a short fault are added
+# These leave a replica alive and leased, so that only the protocol can leave it out.
+STALLS: Final = ("loader_stuck", "loader_stuck", "partition", "link_flap")
+
+
+def with_long_outage(
+    r: Random, faults: tuple[AnyFault, ...], shape: JobShape, step_seconds: float
+) -> tuple[AnyFault, ...]:
+    """Return ``faults``, in some cases with one that lasts longer than the bound on progress."""
+    chance = r.random()
+    lasting = [i for i, fault in enumerate(faults) if getattr(fault, "duration", None)]
+    changed = faults
+    if chance < LENGTHENED and lasting:
+        i = r.choice(lasting)
+        changed = (*faults[:i], _long(r, faults[i]), *faults[i + 1 :])
+    elif LENGTHENED <= chance < LENGTHENED + ADDED:
+        at = round(r.uniform(0.0, 60.0), 1)
+        stall = _at(fault_of_kind(r, r.choice(STALLS), shape, 60.0, step_seconds), at)
+        short = fault_of_kind(r, r.choice(PARTING), shape, 60.0, step_seconds)
+        changed = (*faults[:1], _long(r, stall), _at(short, round(at + r.uniform(0.0, 4 * step_seconds), 1)))
+    return changed if is_promised(changed, shape) else faults
+
+
+def _long(r: Random, fault: AnyFault) -> AnyFault:
+    return msgspec.structs.replace(fault, duration=round(r.uniform(*LONG_S), 1))
+
+
+def _at(fault: AnyFault, at: float) -> AnyFault:
+    return msgspec.structs.replace(fault, at=at, step=None, phase=None, point=None)

@@ -1,0 +1,143 @@
+"""Draws the settings of ``JobConfig`` that the shape of a case does not fix already.
+
+A third of the cases keeps the protocol's defaults, a third has those of a ``Trainer``, and a third has some
+settings at random on top of either. A setting is withdrawn where the job would rightly stop under it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, Final
+
+from ..vocabulary import AnyFault, kind_of
+
+Job = dict[str, Any]
+SETTING_ON: Final = 0.2  # the chance of each setting, in a case that has random ones
+OF_A_TRAINER: Final = {"stragglers": "ease", "compare_every": 100, "served_rounds": 4}
+
+# The values of each setting, by its path in ``JobConfig``. Any choice of timeouts keeps their order.
+VALUES: Final[dict[str, Sequence[Any]]] = {
+    "job": ("another",),
+    "initial_digest": ("0123abcd",),
+    "max_stream_lag": (1, 16),
+    "scalars": (0,),
+    "checkpoints_kept": (1, 2),
+    "milestone_every": (2, 10),
+    "save_last": (True, False),
+    "on_unreadable": ("wait",),
+    "checksum_every": (1, 3),
+    "compare_every": (1, 3, 100),
+    "recompute_every": (1, 4),
+    "duplicate_every": (1, 4),
+    "not_finite": ("exclude",),
+    "max_skipped": (8,),
+    "chain_limit": (128,),
+    "trail": (False,),
+    "batch": ("constant",),
+    "stragglers": ("name", "ease", "replace"),
+    "slow_factor": (1.05, 2.0),
+    "slow_seconds": (0.05, 5.0),
+    "served_rounds": (1, 4),
+    "origin.step": (1, 1000),
+    "ftar.retries": (0, 1, 6),
+    "ftar.tier": ("rack", "zone", "building"),
+    "catch_up.window": (4, 16),
+    "catch_up.donors": (1, 2),
+    "catch_up.ranges": (2, 24),
+    "catch_up.outstanding": (1, 4),
+    "catch_up.tap_chunks": (1, 2),
+    "catch_up.fruitless": (1, 5),
+    "timeouts.round": (75.0,),
+    "timeouts.seal": (3.0, 30.0),
+    "timeouts.close": (90.0, 180.0),
+    "timeouts.lease": (80.0, 150.0),
+    "timeouts.store": (0.5, 8.0),
+    "timeouts.poll": (2.0, 30.0),
+    "timeouts.range": (5.0, 30.0),
+    "timeouts.start_grace": (5.0, 100.0),
+    "timeouts.rollback_grace": (30.0, 300.0),
+    "timeouts.linger": (20.0, 400.0),
+}
+
+# Settings that cases cannot have, each with the reason.
+NOT_DRAWN: Final = {
+    "ftar.sums": "emulated ranks have only the protocol's ring",
+    "ftar.wire_dtype": "it needs ftar.sums ftar",
+    "replaces": "it names the stopped job that a second submission takes over, and a case is one submission",
+}
+
+CORRUPTS_STATE: Final = ("corrupt_parameter", "corrupt_optimizer")
+# The kinds of faults under which a job may stop by design if it has the setting.
+STOPS_UNDER: Final = {
+    "compare_every": CORRUPTS_STATE,  # without a majority the replicas exit for good
+    "on_unreadable": ("checkpoint_damaged",),  # the job waits for an operator
+    "trail": ("store_restored_old",),  # without it, a store that came back older may go unnoticed
+}
+
+
+def draw_settings(r: Random, job: Job, faults: Sequence[AnyFault]) -> Job:
+    """Return ``job`` with further settings, under which it must survive ``faults``."""
+    kind = r.choice(("plain", "trainer", "random"))
+    drawn: Job = dict(OF_A_TRAINER) if kind == "trainer" or (kind == "random" and r.random() < 0.5) else {}
+    if kind == "random":
+        drawn |= {path: r.choice(values) for path, values in VALUES.items() if r.random() < SETTING_ON}
+        for draw in DEPENDENT:
+            if r.random() < SETTING_ON:
+                drawn |= draw(r, job | drawn)
+    kinds = {kind_of(fault) for fault in faults}
+    has_majority = len(faults) == 1 and job["replicas"] > 2 and drawn.get("stragglers") is None
+    for path, stopping in STOPS_UNDER.items():
+        if not kinds.isdisjoint(stopping) and not (path == "compare_every" and has_majority):
+            drawn.pop(path, None)
+    if drawn.get("scalars") == 0:
+        drawn.pop("max_skipped", None)  # it needs the norm
+    if not job["checkpoint_every"]:
+        drawn.pop("milestone_every", None)
+    ends = kind != "plain" and r.random() < 0.5  # a real job is asked for a number of steps
+    steps = job["steps"] + drawn.get("origin.step", 0)
+    return {**job, "steps": steps, "agreed_end": ends, "overrides": _nested(job.get("overrides", {}), drawn)}
+
+
+def _streams(job: Job) -> int:
+    return int(job.get("streams") or 8 * job["replicas"])
+
+
+def _microbatch(r: Random, job: Job) -> Job:
+    return (
+        {"microbatch": r.choice((2, 4))} if job["samples_per_step"] == 8 and "microbatch" not in job else {}
+    )
+
+
+def _ledger(r: Random, job: Job) -> Job:
+    """The job begins with a checkpoint of another one, whose streams are unequally far."""
+    return {"origin.ledger": [job["samples_per_step"] * r.randrange(5) for _ in range(_streams(job))]}
+
+
+def _stream_ends(r: Random, job: Job) -> Job:
+    """The data runs out near the last step, and not in all streams at once."""
+    streams = _streams(job)
+    each = job["steps"] * job["replicas"] * job["samples_per_step"] // streams + 1
+    begins = job.get("origin.ledger", [0] * streams)
+    return {"stream_ends": [begin + r.randint(1, 2 * each) for begin in begins]}
+
+
+# Settings whose values depend on others, in the order in which they are drawn.
+DEPENDENT: Final[tuple[Callable[[Random, Job], Job], ...]] = (
+    lambda r, job: {"streams": job.get("streams") or job["replicas"] + r.randrange(3)},
+    _microbatch,
+    _ledger,
+    _stream_ends,
+)
+
+
+def _nested(overrides: Job, drawn: Job) -> Job:
+    """Add the values of ``drawn``, whose keys are dotted paths, to a copy of ``overrides``."""
+    nested = dict(overrides)
+    for path, value in drawn.items():
+        table, _, name = path.rpartition(".")
+        if table:
+            nested[table] = {**nested.get(table, {}), name: value}
+        else:
+            nested[name] = value
+    return nested
