@@ -16,6 +16,7 @@ from faultinject import AnyFault, Phase, Schedule, check
 from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import messages as m
+from ftruntime.protocol.batch import passes
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ids import Address, Position, Replica
 from ftruntime.protocol.ledger import SampleRange
@@ -266,6 +267,7 @@ class Emulation:
     def _meta(self) -> dict[str, object]:
         c, t = self.config, self.config.timeouts
         stretch = math.ceil(c.replicas / c.min_replicas) if c.batch == "constant" else 1
+        stretch *= math.ceil(passes(c, 0))  # every check is due in step 0
         step_s = stretch * self.settings.step_seconds
         longest_stall = 2 * stretch * t.close + t.lease + t.rollback_grace
         restart = 400.0 + 2 * STORAGE_S

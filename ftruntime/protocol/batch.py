@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from .config import JobConfig
-from .ids import Replica
+from .ids import Replica, Step
 from .ledger import Ledger, SampleRange, assign, shorten
 from .shrink import ShrunkLayout
 
@@ -107,6 +107,13 @@ def stretch(
     costs = sample_costs({}, layouts)
     longest = max((sample_count(ranges) * costs.get(r, 1.0) for r, ranges in dealt.items()), default=0.0)
     return max(1.0, longest / config.samples_per_step)
+
+
+def passes(config: JobConfig, step: Step) -> float:
+    """Return how many times its usual work a replica does in ``step``, with the checks that are due there.
+    Timeouts grow by this factor too."""
+    recomputes = config.recompute_every > 0 and step % config.recompute_every == 0
+    return 1 + config.duplicates(step) + recomputes * config.microbatch / config.samples_per_step
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:

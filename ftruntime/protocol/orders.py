@@ -11,7 +11,7 @@ import math
 from typing import NamedTuple
 
 from . import messages as m
-from .batch import stretch
+from .batch import passes, stretch
 from .catch_up_path import CatchUpPath
 from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
@@ -374,11 +374,12 @@ class Orders:
         out.append(Note("begin", plan.round, plan.reason))
 
     def _patience_s(self, head: Head, plan: Plan) -> float:
-        """Extra seconds to wait for contributors that have more samples than usual or are known to be
+        """Extra seconds to wait for contributors that have more work than usual or are known to be
         slow."""
         config = self._config
         layouts = self.session.client.members.layouts(plan.contributors)
-        seconds = 2 * config.timeouts.chunk * (stretch(config, plan.ranges_by_replica(), layouts) - 1)
+        longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
+        seconds = 2 * config.timeouts.chunk * (longer - 1)
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))

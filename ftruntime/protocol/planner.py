@@ -11,7 +11,7 @@ from functools import cached_property
 
 import msgspec
 
-from .batch import Ranges, deal, sample_count, stretch
+from .batch import Ranges, deal, passes, sample_count, stretch
 from .blame import is_stalled
 from .config import JobConfig
 from .head import Head, Penalty
@@ -129,7 +129,8 @@ def make_plan(
     ranges = tuple(owned[m.replica] for m in contributors)
     samples = sum(map(sample_count, ranges))
     divisor, lr_factor = _divisor(config, samples), _lr_factor(config, samples)
-    longer = stretch(config, owned, layouts) + stragglers.lateness_s(owned) / config.timeouts.round
+    longer = stretch(config, owned, layouts) * passes(config, base.step)
+    longer += stragglers.lateness_s(owned) / config.timeouts.round
     others, penalised = _others(head, members, contributors), _penalised(head, members)
     catchers = tuple(_joining(config, head, base, r, contributors, tapping, penalised) for r in others)
     zeros = tuple(c.member for c in catchers if c.zeros)
