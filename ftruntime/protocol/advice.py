@@ -22,9 +22,13 @@ def rest(config: JobConfig, head: Head) -> float:
     """Retry backoff: seconds that a round must stay open before a no vote may close it early.
 
     Without it, a link that fails immediately in every round would cause hundreds of retries a second.
+    If gradients are not retained, each retry queues a whole step on every device, so the longest backoff
+    applies at once.
     """
     if head.plan.kind is not Kind.TRAIN or head.closes < FREE_RETRIES:
         return 0.0
+    if config.gradient_retention == "none":
+        return config.timeouts.chunk
     doublings = min(head.closes - FREE_RETRIES, RESTS)
     return config.timeouts.chunk / float(1 << (RESTS - doublings))
 
