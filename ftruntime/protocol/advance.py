@@ -183,6 +183,8 @@ def _left_out(
     missed = frozenset().union(*accused_by.values())
     guilty = [m for m in head.plan.ring() if m.replica in out or _fails_its_hosts(m, missed, head, members)]
     guilty += [member for member in _spoilt_alone(head, members) if member not in guilty]
+    if not accused_by:  # a stalled contributor stays the suspect
+        guilty += [m for m in head.plan.contributors if m.replica in stalled and m not in guilty]
     return punish(penalties, guilty, head.round), quarrels(earlier, accused_by, live)
 
 

@@ -48,7 +48,10 @@ def should_close(
     if waited:
         return True
     if head.plan.kind is Kind.TRAIN:
-        return rested and _nobody_can_finish(head, members)
+        stalled = not members.stalled(head).isdisjoint(head.plan.contributors)  # planned for want of others
+        return rested and (
+            _nobody_can_finish(head, members) or (stalled and _better_plan(config, head, me, members))
+        )
     return _better_plan(config, head, me, members)
 
 
@@ -77,7 +80,7 @@ def _all_ready(config: JobConfig, head: Head, members: Members) -> bool:
 
 
 def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) -> bool:
-    """Whether closing this catch-up-only round would change the plan or start a rollback."""
+    """Whether closing the open round would change the plan or start a rollback."""
     if head.round == 1 and not _all_ready(config, head, members):
         return False  # at startup, ``waited`` decides when to proceed without the missing replicas
     result = advance(config, head, head.round, Fate.CLOSED, me, members)
