@@ -92,6 +92,8 @@ def draw_settings(r: Random, job: Job, faults: Sequence[AnyFault]) -> Job:
             drawn.pop(path, None)
     if drawn.get("scalars") == 0:
         drawn.pop("max_skipped", None)  # it needs the norm
+    if "origin.step" in drawn:  # a job that continues from a checkpoint keeps its random numbers
+        drawn["random_key"] = "4567cdef"
     if not job["checkpoint_every"]:
         drawn.pop("milestone_every", None)
     ends = kind != "plain" and r.random() < 0.5  # a real job is asked for a number of steps
