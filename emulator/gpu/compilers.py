@@ -48,11 +48,12 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
     def backend(graph: Any, inputs: list[Any]) -> Any:
         return compile_graph(machine, graph, inputs)
 
-    @torch.compiler.disable
     @wraps(_flex.flex_attention)
-    def attention(*args: Any, **kwargs: Any) -> Any:
+    def uncompiled(*args: Any, **kwargs: Any) -> Any:
         return _flex_attention(machine, *args, **kwargs)
 
+    disable: Any = torch.compiler.disable
+    attention = disable(uncompiled)
     if eager:
         torch.compiler.set_stance("force_eager")
     # What Dynamo cannot trace on a mock says nothing about a GPU, and so runs eagerly.

@@ -116,7 +116,8 @@ def case_a_shell_script_starts_ranks_with_torchrun_and_they_join_uneven_inputs()
 
 
 def case_a_child_runs_the_rehearsed_trainer_and_its_race_can_be_ignored():
-    child = f"env LOCAL_RANK=0 {sys.executable} {EXAMPLE} --steps 1 --mistake event"
+    variables = "RANK=0 LOCAL_RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
+    child = f"env {variables} {sys.executable} {EXAMPLE} --steps 1 --mistake event"
     rehearse(f"--ignore-race rehearse.py -- {child}", 0, "in miniature", "mention rehearse.py were ignored")
 
 

@@ -233,6 +233,34 @@ def case_compiled_code_has_the_memory_of_fused_kernels():
     assert ["Inductor planned" in said[0], "small tensors" in said[1]] == [True, True]
 
 
+def case_a_sharded_and_compiled_layer_trains_without_a_refusal():
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+    class Layer(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.norm = nn.RMSNorm(1024)
+            self.project = nn.Linear(1024, 1024)
+
+        def forward(self, x):
+            q = self.project(self.norm(x)).unflatten(2, (8, 128)).transpose(1, 2)
+            return x + F.scaled_dot_product_attention(q, q, q, is_causal=True).transpose(1, 2).flatten(2)
+
+    said = []
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    machine.on_substitute = lambda part, instead: said.append(instead)
+    model = nn.Sequential(nn.Embedding(512, 1024), Layer(), nn.Linear(1024, 512)).cuda()
+    model[1].compile(fullgraph=True)
+    for part in (model[1], model):
+        fully_shard(part, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    optimizer = torch.optim.AdamW(model.parameters())
+    for _ in range(2):
+        tokens = torch.randint(512, (8, 512), device="cuda")
+        F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten()).backward()
+        optimizer.step()
+    assert said == ["Inductor planned the buffers, and its kernels were skipped"] and not machine.races, said
+
+
 def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
     import triton
 
