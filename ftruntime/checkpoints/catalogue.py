@@ -34,7 +34,7 @@ from ftruntime.formats import refusal, refusal_of_json
 from ftruntime.protocol.head import MILESTONE, Checkpoint
 from ftruntime.protocol.ids import Lineage, Step
 
-from .object_path import ObjectPath
+from .object_path import as_object
 
 RECORDED = "recorded.json"
 WITHDRAWN = "withdrawn"
@@ -82,8 +82,8 @@ def durable(path: Path, *parts: Any) -> None:
     The temporary name is random: replicas in containers with equal process ids may write the same file at
     once (!).
     """
-    if isinstance(path, ObjectPath):
-        path.write_bytes(b"".join(parts))
+    if (remote := as_object(path)) is not None:
+        remote.write_bytes(b"".join(parts))
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}.new")
@@ -102,8 +102,8 @@ def durable(path: Path, *parts: Any) -> None:
 def create_once(path: Path, content: bytes) -> None:
     """Write ``content`` to ``path`` unless that exists. Of several writers the first wins. Raises OSError."""
     with contextlib.suppress(FileExistsError):
-        if isinstance(path, ObjectPath):
-            path.write_bytes(content, exclusive=True)
+        if (remote := as_object(path)) is not None:
+            remote.write_bytes(content, exclusive=True)
             return
         offer = path.with_name(f"offer-{secrets.token_hex(8)}")
         durable(offer, content)
@@ -145,8 +145,8 @@ def delete(path: Path) -> None:
     """Delete a checkpoint. Its marker goes first, so that a half-deleted checkpoint is never taken as
     valid."""
     (path / RECORDED).unlink(missing_ok=True)
-    if isinstance(path, ObjectPath):
-        path.remove_all()
+    if (remote := as_object(path)) is not None:
+        remote.remove_all()
     else:
         shutil.rmtree(path, ignore_errors=True)
 

@@ -147,6 +147,11 @@ class ObjectPath:
             store.rm(self.url, recursive=True)
 
 
+def as_object(path: object) -> ObjectPath | None:
+    """Return a result of ``location`` under its real type if it is in an object store, and otherwise None."""
+    return path if isinstance(path, ObjectPath) else None
+
+
 def is_url(text: object) -> bool:
     """Whether ``text`` begins with a scheme, also after ``Path`` has merged its two slashes."""
     return _URL.fullmatch(str(text)) is not None

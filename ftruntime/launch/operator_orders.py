@@ -111,8 +111,10 @@ class Operator:
         count = sample_count(samples)
         print(f"the {count} samples of steps {first} to {last} are skipped from now on")
         # While the job is on its way back, the plan still shows the state that it gives up.
-        states = [c for c in (head.plan.base, *head.checkpoints) if c.step <= head.end.step]
-        clean = [state.step for state in states if sample_count(ahead(state.ledger, samples)) == count]
+        ledgers = {c.step: c.ledger for c in head.checkpoints}
+        if head.plan.base.step <= head.end.step:
+            ledgers[head.plan.base.step] = head.plan.base.ledger
+        clean = [step for step, ledger in ledgers.items() if sample_count(ahead(ledger, samples)) == count]
         if head.end.step not in clean and len(head.chain) > 1:
             where = self._folder or self._at.store
             command = f"fthsdp tell {where} go-back {max(clean, default=0)}"

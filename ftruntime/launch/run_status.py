@@ -84,8 +84,8 @@ class RunStatus:
         if saved is not None and saved["time"] is None:
             with contextlib.suppress(OSError):
                 for marker in (folder / "checkpoints").glob(f"*/{saved['name']}/{RECORDED}"):
-                    saved["time"] = marker.stat().st_mtime
-                    saved["age_seconds"] = max(0.0, time.time() - saved["time"])
+                    recorded_at = marker.stat().st_mtime
+                    saved.update(time=recorded_at, age_seconds=max(0.0, time.time() - recorded_at))
 
 
 def _notice_silence(found: dict[str, Any]) -> None:
