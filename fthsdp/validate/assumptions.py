@@ -37,7 +37,7 @@ def assumptions(job: Job) -> list[Assumption]:
         ("GPUs", f"{cluster.gpus:,}", "cluster.gpus"),
         ("replicas", f"{job.layout.replicas}", "layout.replicas"),
         ("min_replicas", f"{job.min_replicas}", "layout.min_replicas"),
-        ("parameters", f"{model.parameters / 1e9:,.4g} billion", "model.parameters"),
+        ("parameters", f"{model.parameters:,.0f}", "model.parameters"),
         ("weights and optimizer", f"{state_bytes_per_parameter(job):.3g} bytes each", "model.state_bytes"),
         ("gradient buckets", f"{model.buckets}", "model.buckets"),
         ("microbatches", f"{job.runtime.microbatches}", "runtime.microbatches"),

@@ -98,7 +98,7 @@ def _layout(folder: Folder, typed: Mapping[str, Any]) -> tuple[Figures, int, int
 
 
 def _source(folder: Folder) -> Source:
-    return Source("measured", f"{'rehearsal' if folder.planning else 'run'} in {folder.path}")
+    return Source("measured", f"folder {folder.path}")
 
 
 def _settings(folder: Folder, replicas: int) -> Figures:

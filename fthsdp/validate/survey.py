@@ -55,7 +55,7 @@ class _Down(NamedTuple):
     at: float
     replica: int
     seconds: float
-    host: int = 0
+    host: tuple[int, int] = (0, 0)  # Its number in the replica and in the log.
     out_seconds: float = 0.0
 
 
@@ -78,7 +78,7 @@ def _of_log(
         for at, (replica, host), event in placed(events, *size, seed=0, begin=0.0, scale=scale):
             if event.effect != "flap":
                 boot_s = fmean(BOOT_SECONDS) if event.effect == "reboot" else 0.0
-                yield _Down(at, replica, away_s + boot_s, host, event.out_seconds(repair_s))
+                yield _Down(at, replica, away_s + boot_s, (host, event.host), event.out_seconds(repair_s))
 
     period_s = period_seconds(events, scale)
     if all(event.effect == "flap" for event in events):
@@ -134,9 +134,9 @@ def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
 def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
     """Return the most hosts that are out at once, and the seconds for which hosts are out in all.
 
-    A host of the job that fails while it is out is the same host, and needs no second spare.
+    A logged host that fails while it is out needs no second spare.
     """
-    back_at: dict[tuple[int, int], float] = {}
+    back_at: dict[tuple[int, tuple[int, int]], float] = {}
     changes: list[tuple[float, int]] = []
     seconds = 0.0
     for down in downs:
