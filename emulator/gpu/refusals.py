@@ -144,7 +144,7 @@ def check_for_nccl(call: str, tensors: list[Tensor]) -> None:
     for tensor in tensors:
         if tensor.dtype in NCCL_LACKS:
             raise TypeError(f"Input tensor data type is not supported for NCCL process group: {tensor.dtype}")
-        if call.startswith(("all_reduce", "broadcast", "send/recv")) and not _is_dense(tensor):
+        if call.startswith(("all_reduce", "broadcast")) and not _is_dense(tensor):
             raise ValueError(f"Tensors must be contiguous: {call} got the strides {tensor.stride()}")
 
 
