@@ -12,6 +12,8 @@ replica that catches up does not run it at all.
 from __future__ import annotations
 
 import os
+import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -280,6 +282,7 @@ class Trainer:
         return f"rank {self.me.replica}/{self.me.position} of {self.config.job}"
 
     def _attempt(self, work: Work, guards: Guards) -> Iterator[Step]:
+        loop_thread = threading.get_ident()
         self._failures.working(self._name, work)
         with record_function("fthsdp.warm-up" if work.plan is None else "fthsdp.compute"):
             work.corpus_digest = self._feed.digest(work.ranges) if self._process.audit else 0
@@ -290,16 +293,18 @@ class Trainer:
                     yield step
                 except GeneratorExit:  # a break, or an exception in the body
                     if work.plan is not None:
-                        self._leave_early()
+                        self._leave_early(loop_thread)
                     raise
                 finally:
                     self._work = None
             self._body.complete(work, step)
 
-    def _leave_early(self) -> None:
+    def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
         self._left_early = True
         self._process.pause(True, final=True)
+        if sys.is_finalizing() or threading.get_ident() != loop_thread:
+            return  # the loop was only collected as garbage, and the driver could not answer
         with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
             self._process.freeze_state()
 

@@ -30,6 +30,18 @@ def test_a_shared_validation_loss_stops_all_replicas_at_one_step(tmp_path):
     assert (weight, bias, metrics["sample"]) == pytest.approx((30 / 10, 2, 10 / 4))
 
 
+def test_a_script_exits_although_it_still_holds_its_unfinished_loop(tmp_path):
+    script = """
+import torch
+from fthsdp import Trainer
+model = torch.nn.Linear(1, 1)
+data = torch.utils.data.DataLoader(torch.ones(4, 1))
+steps = Trainer(model, torch.optim.SGD(model.parameters()), data, warm_up=False).steps(2)
+next(steps)
+"""
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=100)
+
+
 def test_after_breaks_at_different_steps_only_the_last_replica_is_main(tmp_path):
     first, second = results_of("break", 1, tmp_path)
     assert first["step"] < second["step"]
