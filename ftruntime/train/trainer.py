@@ -260,7 +260,6 @@ class Trainer:
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
         self._started = True
-        Trainer._has_joined.add(self._membership)
         self._feed.until = until or 0
         self._process.pause_watchdogs(self._standalone is not None)
         alone = self.me.replicas == self.me.ranks == 1
@@ -270,6 +269,7 @@ class Trainer:
                 yield from self._attempt(work, guards)
         self._process.stop()
         self._ended = True
+        Trainer._has_joined.add(self._membership)
         self._failures.finished(self._name, self.step)
         self._close()
 
@@ -302,6 +302,7 @@ class Trainer:
     def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
         self._left_early = True
+        Trainer._has_joined.add(self._membership)
         self._process.pause(True, final=True)
         if sys.is_finalizing() or threading.get_ident() != loop_thread:
             return  # the loop was only collected as garbage, and the driver could not answer
