@@ -33,14 +33,14 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import pytest
 
-from conformance.checker.going_back import GoingBack
-
 from .checker.constant_batch import ConstantBatch
+from .checker.going_back import GoingBack
 from .checker.run import ALL
 from .checker.shrinking import Shrinking
 from .processes import Pool
 
-GUARANTEES: Final = dict(enumerate([one.name for one in (*ALL, ConstantBatch, Shrinking, GoingBack)], 1))
+_LATER_GUARANTEES: Final = (ConstantBatch.name, Shrinking.name, GoingBack.name)
+GUARANTEES: Final = dict(enumerate([*(one.name for one in ALL), *_LATER_GUARANTEES], 1))
 RUN_AGAIN: Final = ": run the test again"  # ends the reason of a skip that a certificate cannot rest on
 NOT_RUN: Final = "not run: "  # prefix of the reason of a skip that the environment caused
 DOES_NOT_APPLY: Final = "does not apply: "  # prefix for a capability that this kind of back end cannot have

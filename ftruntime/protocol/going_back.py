@@ -64,7 +64,7 @@ def describe_rollback(head: Head) -> str:
 
 def saved_step(head: Head) -> Step:
     """Return the step at which the job would continue if all of its processes ended now."""
-    return max(c.step for c in (head.chain[0], *head.checkpoints))
+    return max([head.chain[0].step, *(checkpoint.step for checkpoint in head.checkpoints)])
 
 
 def describe_saved(head: Head) -> str:

@@ -1,6 +1,7 @@
 """What a rank says about the transport of its gradients."""
 
 import resource
+from importlib.util import find_spec
 
 import pytest
 
@@ -12,8 +13,8 @@ TCP = [ucx.Transport("tcp", "eth0"), ucx.Transport("ud_verbs", "mlx5_0:1")]
 RDMA = [*TCP, ucx.Transport("rc_mlx5", "mlx5_0:1"), ucx.Transport("dc_mlx5", "mlx5_0:1")]
 
 
+@pytest.mark.skipif(find_spec("nixl") is None, reason="needs nixl")
 def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
-    pytest.importorskip("nixl")
     library = ucx_library()
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     assert ucx.describe(ucx.transports(library)) == "TCP on lo"
