@@ -19,7 +19,7 @@ from ..job.commands import Command, Life, Report
 # Messages between ranks of different replicas.
 Across = (
     m.Join | m.Chunk | m.Ack | m.Probe | m.Waiting | m.Tap | m.TapAck | m.TapEnd
-    | m.RangeRequest | m.RangeData | m.NotHere | m.Checksums
+    | m.RangeRequest | m.RangeData | m.NotHere | m.Checksums | m.UpdateSettings
 )  # fmt: skip
 AnyRequest = s.Read | s.Cas | s.Put | s.Renew | s.Expire
 

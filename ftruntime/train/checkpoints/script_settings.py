@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.feeds.feed import FeedState
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.optimizers import options, set_options
 from ftruntime.train.state.plain_values import unpack
@@ -135,9 +134,9 @@ def _options_of(trainee: TorchTrainee) -> dict[str, str]:
 def _plain_entries(trainee: TorchTrainee) -> dict[str, dict[Any, Any]]:
     """Return the plain values of the schedulers and of the script's own objects, by object and key.
 
-    The data's state is no setting: its feed fills it in later.
+    An object that fills in its own values later, as a feed's state does, sets ``holds_settings`` to False.
     """
-    objects = (one for one in trainee.content.objects if not isinstance(one.target, FeedState))
+    objects = (one for one in trainee.content.objects if getattr(one.target, "holds_settings", True))
     found = {one.name: unpack(one.values) for one in objects}
     return {name: values for name, values in found.items() if isinstance(values, dict)}
 

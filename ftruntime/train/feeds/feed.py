@@ -51,6 +51,8 @@ class FeedState:
     """The constants that map ledger positions to samples. They are saved in checkpoints, so that a job with
     other numbers of replicas or ranks can continue at the same sample."""
 
+    holds_settings = False  # the script does not choose these, so a difference is no edit
+
     def __init__(self, *names: str) -> None:
         self.values = dict.fromkeys(names, 0)
 
