@@ -10,6 +10,7 @@ import pytest
 from ftruntime.driver.process import AGAIN
 from ftruntime.launch import launcher, node_pool
 from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
+from ftruntime.protocol.head import Steering
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.store import HeadChanged, LeaseChanged
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
@@ -48,7 +49,8 @@ class ShrinkingSite(Site):
     def registers(self):
         lives = {r: self.launcher.life(r) for r in (0, 1)}
         incarnations = [(life + 1, f"{r}/{life}/nonce") for r, life in lives.items()]
-        self.launcher._watched(HeadChanged(SimpleNamespace(incarnations=incarnations)))
+        head = SimpleNamespace(incarnations=incarnations, finished=False, steering=Steering())
+        self.launcher._watched(HeadChanged(head))
         for r, life in lives.items():
             self.launcher._watched(LeaseChanged(MemberId(r, life + 1), True))
 
