@@ -239,9 +239,10 @@ def test_a_fast_wall_clock_run_lengthens_the_timeouts_for_answers():
 
 
 def test_settings_shared_with_a_real_job_have_its_types_and_defaults():
-    """The default of ``min_replicas`` differs, and both defaults are released."""
+    """The default of ``min_replicas`` differs, and both defaults are released. An emulated job has no
+    operator, so by default it does not wait for an unreadable checkpoint."""
     own, real = get_type_hints(RunSettings), get_type_hints(JobConfig)
     shared = [name for name in SAME_NAME if name != "min_replicas"]
     assert len(shared) >= 14
     assert {name: own[name] for name in shared} == {name: real[name] for name in shared}
-    assert RunSettings(min_replicas=1, step_seconds=1).job_config() == JobConfig()
+    assert RunSettings(min_replicas=1, step_seconds=1).job_config() == JobConfig(on_unreadable="skip")
