@@ -190,6 +190,7 @@ def main() -> None:
       fthsdp launch --replicas 3 -- train.py          train with real processes
       fthsdp node head:29650 -- train.py              offer this host to a launcher
       fthsdp status runs/mine                         the live status of a training job
+      fthsdp checkpoints runs/mine                    which steps are saved?
       fthsdp tell runs/mine leave --replica 2         take a replica out between two steps
       fthsdp run --mock-gpu h100:8 -- train.py        rehearse a CUDA program without a GPU
       fthsdp check runs/mine                          did all invariants hold in it?

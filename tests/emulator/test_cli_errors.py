@@ -91,8 +91,8 @@ def test_an_unknown_command_lists_the_existing_ones():
     result = CliRunner().invoke(main, ["emulat"])
     assert (result.exit_code, result.stderr) == (
         2,
-        "fthsdp: no command 'emulat'; there are: emulate, replay, validate, sweep, fuzz, faults, explore, "
-        "conformance, run, launch, node, status, tell, check, mutants\n",
+        "fthsdp: no command 'emulat'; there are: emulate, replay, validate, sweep, crashtest, fuzz, faults, "
+        "explore, conformance, run, launch, node, status, checkpoints, tell, check, mutants\n",
     )
 
 
