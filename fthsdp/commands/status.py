@@ -107,9 +107,12 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
         "lost so far": f"{sum(found['lost_seconds'].values()):,.1f} s",
         **({"spare hosts": str(found["spares"]["count"])} if found.get("spares") else {}),
     }
+    states = [replica["state"] for replica in found["replicas"]]
+    if found["status"] == "stalled":  # the plan still names its contributors, but they do not train
+        states = ["waiting" if state == "up" else state for state in states]
     tables = (text.failure_table(found), text.replica_rows(found))
     return {
-        "states": [replica["state"] for replica in found["replicas"]],
+        "states": states,
         "title": "; ".join([f"job {found['job']}: {found['status']}", *text.remarks(found)]),
         "status": found["status"],
         "step": found["step"],

@@ -86,6 +86,7 @@ def test_a_job_whose_leaders_are_all_silent_is_stalled(tmp_path):
     with contextlib.closing(Claim(tmp_path / "store")):
         found = RunStatus(str(tmp_path), "job").read()
     assert found["status"] == "stalled" and "no replica has reported for" in found["waits"][-1]
+    assert command.frame(found)["states"] == ["waiting", "absent"], "the page draws no replica as training"
 
 
 def test_a_full_disk_is_named(tmp_path):
