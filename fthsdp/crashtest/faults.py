@@ -41,7 +41,6 @@ FOR_TRAINER: Final = (
     *"store_lost_answer gpu_lost".split(),
 )
 FOR_REPLICAS: Final = ("message_delay", "partition", "link_flap")
-FOR_ELASTIC_LIBRARY: Final = ("crash", "out_of_memory", "pause")
 NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
 RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
 FIRST_POINT: Final = "compute.launch"
@@ -117,7 +116,7 @@ class Menu:
         self._saves = sorted({step for step, point, _ in common if point == SAVING and step})
         often = Counter(point for _, point in {(step, point) for step, point, _ in common})
         # A plain job has nothing to resume from before its first save.
-        first = self._saves[0] if self._saves and not history.is_numbered else 1
+        first = self._saves[0] if self._saves and self._trainer is None else 1
         self._onsets = sorted(
             each
             for each in common
@@ -128,14 +127,12 @@ class Menu:
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
         )
-        possible = self._possible_kinds(history) + (["hang"] if "hang" in only and self._trainer else [])
+        possible = self._possible_kinds() + (["hang"] if "hang" in only and self._trainer else [])
         self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
 
-    def _possible_kinds(self, history: History) -> list[str]:
+    def _possible_kinds(self) -> list[str]:
         if not self._onsets:
             return []
-        if self._trainer is None and history.is_numbered:
-            return list(FOR_ELASTIC_LIBRARY)
         kinds = list(FOR_ANY_JOB)
         if self._trainer is not None:
             own = [*FOR_TRAINER, *(FOR_REPLICAS if self.shape.replicas > 1 else ())]

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
-from .records import SKETCH, AnyRecord, Attempt, Batch, Configured, Dropped, Range, Update
+from .records import SKETCH, AnyRecord, Attempt, Batch, Configured, Range, Update
 
 Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
 
@@ -127,11 +127,6 @@ class History:
     all_steps: list[Step]
     trainer: Configured | None
 
-    @property
-    def is_numbered(self) -> bool:
-        """Whether the job counts its steps itself, and may train with fewer replicas."""
-        return any(step.view.first.step >= 0 for step in self.steps)
-
 
 def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None) -> History:
     """Build the history of a run. Without ``undisturbed``, a restarted plain job counts as beginning anew."""
@@ -167,8 +162,6 @@ def _collect(records: Sequence[AnyRecord]) -> list[Step]:
     for place, record in enumerate(records):
         if isinstance(record, Batch):
             pending[record.pid].append(record)
-        elif isinstance(record, Dropped):
-            pending.pop(record.pid, None)
         elif isinstance(record, Attempt):
             pending[record.pid] = []
             attempts[record.base, record.replica].append((record, pending[record.pid]))

@@ -99,7 +99,7 @@ class Judge:
 
     def _recovered_steps(self, run: Run, history: History) -> list[Step]:
         """Return the steps that show a recovery: after a fault, or in a plain job after a real resume."""
-        if history.is_numbered:
+        if history.trainer is not None:
             places = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
             first = next(places, len(run.records))
             return [step for step in history.steps if step.place > first]
@@ -114,7 +114,7 @@ class Judge:
         """Return the steps before the first for which an elastic job was rightly given other samples."""
         trainer = history.trainer
         if trainer is None:
-            return [] if history.is_numbered else history.steps
+            return history.steps
 
         def same_plan(step: Step) -> bool:
             if step.number >= len(self.expected.steps):
@@ -130,9 +130,7 @@ class Judge:
 
     def _broken_promises(self, run: Run, history: History) -> Iterator[Finding]:
         expected = sum((step.samples for step in self.expected.steps), Counter[int]())
-        if history.trainer is None:
-            yield from _repeats(history, max(expected.values(), default=1))
-            return
+        assert history.trainer is not None, "any other job must train the same steps"
         yield from _ledger_faults(history)
         shares = {ranges: rows for step in self.expected.steps for ranges, rows in step.shares.items()}
         for step in history.steps:
@@ -243,16 +241,3 @@ def _ledger_faults(history: History) -> Iterator[Finding]:
                 text = f"the job {what} samples {low} to {high - 1} of stream {stream}"
                 yield Finding(Aspect.SAMPLES, step.number, text)
             cursors[stream] = start + count
-
-
-def _repeats(history: History, allowed: int) -> Iterator[Finding]:
-    """Find samples that are trained more often than any is in the undisturbed job."""
-    seen: Counter[int] = Counter()
-    total = sum((step.samples for step in history.steps), Counter[int]())
-    for step in history.steps:
-        seen += step.samples
-        if again := Counter(row for row in step.samples if seen[row] > allowed):
-            earlier = [each for each in history.steps if each.number < step.number]
-            extra = sum(max(0, count - allowed) for count in total.values())
-            text = f"{again.total()} samples are trained again: {whereabouts(again, earlier, step.number)}"
-            yield Finding(Aspect.SAMPLES, step.number, f"{text}. In all, {extra} samples are repeated")

@@ -111,10 +111,6 @@ class Batch(Record, kw_only=True):
     rows: list[int]
 
 
-class Dropped(Record, kw_only=True):
-    """The batches since the process's last update will not be trained."""
-
-
 class Update(Record, kw_only=True):
     """One update at one rank. All state is recorded as it was before the update.
 
@@ -171,9 +167,7 @@ class Refused(Record, kw_only=True):
     path: str
 
 
-AnyRecord: TypeAlias = (
-    Configured | Reached | Attempt | Batch | Dropped | Update | Wrote | Saved | Struck | Refused
-)
+AnyRecord: TypeAlias = Configured | Reached | Attempt | Batch | Update | Wrote | Saved | Struck | Refused
 
 
 def append(descriptor: int, record: Record) -> None:

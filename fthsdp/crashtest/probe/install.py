@@ -5,13 +5,11 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from ..records import SETTINGS_VARIABLE, Dropped, ProbeSettings
+from ..records import SETTINGS_VARIABLE, ProbeSettings
 from .alignment import align_loaders, align_trainer
 from .files import FileProbe
 from .imports import when_imported
@@ -50,18 +48,10 @@ def install() -> None:
             align_trainer()
 
     when_imported("ftruntime.train.trainer", observe_trainer)
-    when_imported("torchft.manager", lambda: _observe_torchft(recorder, training))
+    when_imported(
+        "torchft.manager", lambda: wrap(sys.modules["torchft.manager"].Manager, "__init__", _refuse)
+    )
 
 
-def _observe_torchft(recorder: Recorder, training: TrainingProbe) -> None:
-    """Ask torchft's manager for the step's number, and whether this replica's gradient is part of it."""
-
-    def should_commit(decide: Callable[..., bool], manager: Any, /, *args: Any, **kwargs: Any) -> bool:
-        commits = decide(manager, *args, **kwargs)
-        if not (commits and manager.is_participating()):
-            recorder.write(Dropped())
-        training.numbered = True
-        training.step = manager.current_step() - commits
-        return commits
-
-    wrap(sys.modules["torchft.manager"].Manager, "should_commit", should_commit)
+def _refuse(*unused: object, **more: object) -> None:
+    raise RuntimeError("the crash test cannot tell which samples a job with torchft has trained")

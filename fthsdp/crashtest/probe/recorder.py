@@ -30,7 +30,7 @@ class Recorder:
 
     def address(self) -> tuple[int, int]:
         """Return replica and position. They are looked up each time, since a process may fork its ranks."""
-        replica = os.environ.get("FTHSDP_REPLICA") or os.environ.get("REPLICA_GROUP_ID") or 0
+        replica = os.environ.get("FTHSDP_REPLICA") or 0
         if dist.is_initialized():
             self._position = dist.get_rank()
             self._world = dist.get_world_size()

@@ -41,7 +41,6 @@ class TrainingProbe:
     counts:    whether the present batch will be trained
     step:      updates that the state contains; -1 after a restart, until the weights tell
     index:     of this process's latest update
-    numbered:  a library has set ``step``, and it is reliable
     """
 
     def __init__(self, recorder: Recorder, injector: Injector) -> None:
@@ -53,7 +52,6 @@ class TrainingProbe:
         self.counts: Callable[[], bool] = lambda: True
         self.step = -1 if recorder.struck_before else 0
         self.index = -1
-        self.numbered = False
         self.coarse = False
         self._inside = threading.local()
         self._calls = 0
@@ -151,10 +149,6 @@ class TrainingProbe:
         self.finder.record_gradients(update, optimizer)
         update.random = self._random
         update.coarse |= self.coarse
-        if self.numbered:
-            update.step = self.step
-            update.base = str(self.step)
-            update.lineage = str(self.step + 1)
         self._recorder.write(update)
         self.reached("apply.done")
         self._random = 0
