@@ -35,6 +35,8 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
 
     def updated(update):
         note(step=update.step, lr=update.lr, decay=optimizer.param_groups[0]["weight_decay"])
+        if update.is_main:
+            note(committed=update.samples)
 
     torch.seed()
     model = torch.nn.Linear(1, width)

@@ -86,7 +86,9 @@ def test_the_checker_judges_the_latest_run_of_a_folder(history):
 def test_no_sample_is_trained_twice_over_all_runs(history):
     names = ("first", "retimed", "reshaped", "moved", "copied", "branch", "orphan")
     samples = [sample for name in names for batch in history.noted(name, "samples") for sample in batch]
-    assert len(samples) == len(set(samples)) == 2 * (4 + 4 + 4 + 6 + 2 + 2 + 2)
+    committed = [count for name in names for count in history.noted(name, "committed")]
+    assert len(committed) == 14, "a step is smaller if a replica is still restoring, so its size is not fixed"
+    assert len(samples) == len(set(samples)) == sum(committed)
 
 
 def test_another_model_and_other_data_are_refused_by_name(history):
