@@ -332,7 +332,7 @@ def test_two_hundred_reconfigurations_leak_no_resources(ring, loop):
     assert descriptors <= before[0] and threads <= before[1]
     for one in members.all.values():
         assert len(one.grants.reserved) + len(one.grants.spare) <= len(ids), "slots do not pile up"
-        assert len(one._windows) <= len(ids) and len(one._early) <= communicators.EARLY_WORDS
+        assert len(one._windows) <= len(ids) and len(one._early) <= communicators.MAX_EARLY_MESSAGES
 
 
 @both_loops
