@@ -69,7 +69,8 @@ def loses_nothing(checkpoints: Path, begin_with: str) -> bool:
 def forget_lost_store(folder: Path) -> None:
     """If the store's folder is gone, move aside what belonged to it, so that the job continues from its
     checkpoints instead of waiting for the store's content. Raises OSError."""
-    if (folder / "store").exists() or not (folder / "journals" / "job.json").exists():
+    has_run = (folder / "journals" / "job.json").exists() and any(folder.glob("journals/*.log"))
+    if (folder / "store").exists() or not has_run:
         return
     aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
     aside.mkdir()
