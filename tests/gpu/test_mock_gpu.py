@@ -29,7 +29,8 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cases", ["device_cases", "command_cases", "memory_cases"])
-def test_programs_run_on_mock_gpus(cases):
+def test_programs_run_on_mock_gpus(cases, monkeypatch):
+    monkeypatch.delenv("TRITON_INTERPRET", raising=False)  # conftest.py sets it for FTAR (docs/rehearse.md)
     command = [sys.executable, "-m", f"tests.gpu.{cases}"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stderr
