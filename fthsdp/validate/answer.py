@@ -33,6 +33,7 @@ from .survey import Survey, survey
 
 SCHEMA = 1
 TRAINING_TIME = "effective training time"  # name of the check that compares it with what is asked for
+LONGEST_STALL = "longest stall"
 
 
 class Lever(msgspec.Struct, frozen=True):
@@ -119,9 +120,10 @@ def answer(
     emulated = _effective(job, runs)
     effective, lost = _with_long_term_losses(job, emulated, _lost(job, runs, emulated))
     compared = _compared(job, emulated, lost)
+    stall = _stall_check(job, [*runs, *bursts])
     accepted = [
         _effective_check(job, effective, lost, runs),
-        _stall_check(job, [*runs, *bursts]),
+        stall,
         _lost_steps_check(job, runs, bursts),
         _safety_check(runs, drill, bursts),
     ]
@@ -139,7 +141,7 @@ def answer(
         stalls=sorted(stall.seconds for run in runs for stall in run.history.stalls),
         catch_ups=sorted(seconds for run in runs for seconds in run.history.catch_ups),
         systems=compared,
-        plan=plan(job, effective, lost, compared),
+        plan=plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used),
         parts=parts(runs),
         levers=_levers(lost),
         invariants=_invariants([*runs, drill, *bursts]),
@@ -220,9 +222,8 @@ def _burst_lines(job: Job, bursts: Sequence[SeedResult]) -> list[str]:
     period = f"In {duration_text(found.seconds)} of this job's failures"
     if not found.worst:
         return [f"{period}, no two replicas are down at once."]
-    lines = [
-        f"{period}, all replicas are down at once {found.outages:,} times. The worst bursts were emulated:"
-    ]
+    outages = f"are down at once {found.outages:,} times" if found.outages else "are never down at once"
+    lines = [f"{period}, all replicas {outages}. The worst bursts were emulated:"]
     for burst, run in zip(found.worst, bursts, strict=False):
         down = f"{burst.replicas} of {job.layout.replicas} replicas are down"
         stall = duration_text(max((each.seconds for each in run.history.stalls), default=0.0))
@@ -310,7 +311,7 @@ def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
     longest = max((stall.seconds for run in runs for stall in run.history.stalls), default=0.0)
     limit = job.accept.longest_stall_seconds
     return Check(
-        name="longest stall",
+        name=LONGEST_STALL,
         ok=longest <= limit,
         used=longest,
         limit=limit,
@@ -323,6 +324,11 @@ def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
 def _stall_remedy(job: Job, seconds: float) -> str:
     if seconds < job.runtime.timeouts.get("close", Timeouts().close):
         return "a shorter runtime.timeouts.chunk finds what hangs sooner"
+    left = job.layout.replicas - max((burst.replicas for burst in survey(job).worst), default=0)
+    if 0 < left < job.min_replicas:
+        return (
+            f"set layout.min_replicas to {left}, which the worst burst leaves, or raise accept.longest_stall"
+        )
     return "use more replicas or a lower layout.min_replicas, or raise accept.longest_stall"
 
 

@@ -32,6 +32,7 @@ def assumptions(job: Job) -> list[Assumption]:
         ("repair", duration_text(_repair_seconds(job)), "failures.repair_hours"),
         ("spare hosts", f"{spares_held(job):,}", "layout.spare_hosts"),
         ("maintenance", f"{job.plan.maintenance_hours:g} h a month", "plan.maintenance_hours"),
+        ("checkpoints", f"every {every:,} steps" if every else "none", "runtime.checkpoint_every"),
         ("activations", f"{model.activations_gib:,.1f} GiB", "model.activations_gib"),
         ("training needed", f"{job.plan.days:g} days", "plan.days"),
         ("GPUs", f"{cluster.gpus:,}", "cluster.gpus"),
@@ -43,8 +44,8 @@ def assumptions(job: Job) -> list[Assumption]:
         ("microbatches", f"{job.runtime.microbatches}", "runtime.microbatches"),
         ("GPU memory", f"{cluster.hbm_gib:.4g} GiB", "cluster.hbm_gib"),
         ("GPUs of a host", f"{cluster.gpus_per_host}", "cluster.gpus_per_host"),
+        ("buildings", f"{min(cluster.buildings, job.layout.replicas)}", "cluster.buildings"),
         ("network of a GPU", f"{cluster.nic_gbps:g} Gbit/s", "cluster.nic_gbps"),
-        ("checkpoints", f"every {every:,} steps" if every else "none", "runtime.checkpoint_every"),
         ("storage", f"{job.checkpoints.storage_gbytes:,g} GB/s", "checkpoints.storage_gbytes"),
     )
     return [Assumption(name, value, key, job.source_of(key)) for name, value, key in figures]
@@ -53,5 +54,6 @@ def assumptions(job: Job) -> list[Assumption]:
 def _repair_seconds(job: Job) -> float:
     """Return the mean time for which a host that needs a spare is out."""
     usual = 3600 * job.failures.repair_hours
-    times = [seconds for event in job.recorded if (seconds := event.out_seconds(usual))]
+    out = (event for event in job.recorded if event.repair_seconds == 0 or event.out_seconds(usual))
+    times = [event.out_seconds(usual) for event in out]
     return sum(times) / len(times) if times else usual

@@ -85,7 +85,7 @@ def systems(found: Answer) -> Figure:
 
 
 def _inside(share: float) -> str:
-    return f"{share:.0%}" if share >= 0.04 else ""
+    return f"{share:.1%}" if share >= 0.06 else ""
 
 
 def waterfall(found: Answer) -> Figure:

@@ -74,13 +74,24 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     storage_tb: float = 0.0
 
 
-def plan(job: Job, effective: Spread, lost: Mapping[str, float], systems: list[System]) -> Plan:
-    """The plan for a job that trains ``effective`` of the time and loses ``lost`` to each cause."""
+def plan(
+    job: Job,
+    effective: Spread,
+    lost: Mapping[str, float],
+    systems: list[System],
+    *,
+    go: bool = True,
+    longest_stall_s: float = 0.0,
+) -> Plan:
+    """Return the plan for a job that trains ``effective`` of the time and loses ``lost`` to each cause.
+
+    ``go`` is the verdict on the job as it is. No worse assumption is accepted where that is not.
+    """
     return Plan(
         days=job.plan.days,
         bills=[_bill(job, system) for system in systems],
         spare_hosts=spares_needed(job),
-        worse=list(_worse(job, effective, lost)),
+        worse=list(_worse(job, effective, lost, go, longest_stall_s)),
         sizes=list(_sizes(job, lost)),
         maintenance=_maintenance(job),
         building=_building(job),
@@ -110,18 +121,20 @@ def _bill(job: Job, system: System) -> Bill:
     return Bill(system.name, days, gpu_hours - trained, cost)
 
 
-def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[Worse]:
+def _worse(
+    job: Job, effective: Spread, lost: Mapping[str, float], go: bool, longest_stall_s: float
+) -> Iterator[Worse]:
     """Yield the training time under worse assumptions. Each loss grows in proportion to the failure rate and
     to its own duration."""
     away = lost[AWAY]
     stalls = stalled_share(lost)
     unsure = effective.mean - effective.low
-    for what, more, rate in (
-        ("as in the job file", 0.0, 1),
-        ("twice as many failures", away + stalls, 2),
-        ("restarts take twice as long", away, 1),
-        ("stalls take twice as long", stalls, 1),
-        ("all three", 3 * (away + stalls), 2),
+    for what, more, rate, stall_s in (
+        ("as in the job file", 0.0, 1, longest_stall_s),
+        ("twice as many failures", away + stalls, 2, longest_stall_s),
+        ("restarts take twice as long", away, 1, longest_stall_s),
+        ("stalls take twice as long", stalls, 1, 2 * longest_stall_s),
+        ("all three", 3 * (away + stalls), 2, 2 * longest_stall_s),
     ):
         factor = (away + stalls + more) / (away + stalls) if away + stalls else 1.0
         mean = max(0.0, effective.mean - more)
@@ -131,8 +144,10 @@ def _worse(job: Job, effective: Spread, lost: Mapping[str, float]) -> Iterator[W
             needed -= max(0, spares_needed(job) - spares)
         if spares is not None and spares < needed:
             yield Worse(f"{what} (only with {needed:,} spare hosts)", mean, low, False)
+        elif stall_s > job.accept.longest_stall_seconds:
+            yield Worse(f"{what} (with a stall of {stall_s:,.0f} s)", mean, low, False)
         else:
-            yield Worse(what, mean, low, low >= job.accept.effective_training_time)
+            yield Worse(what, mean, low, go and low >= job.accept.effective_training_time)
 
 
 def _sizes(job: Job, lost: Mapping[str, float]) -> Iterator[Size]:

@@ -13,7 +13,7 @@ from ftruntime.observe.serve import style
 from ftruntime.protocol.errors import ConfigError
 
 from . import figures
-from .answer import Answer, median_of
+from .answer import LONGEST_STALL, Answer, median_of
 from .history import DOWN, History
 from .job import Job
 from .lanes import Lanes
@@ -145,7 +145,7 @@ def _tiles(found: Answer) -> list[Tile]:
     if found.effective is None:
         return [gib]
     mean, low, high = found.effective.mean, found.effective.low, found.effective.high
-    longest = max(found.stalls, default=0.0)
+    longest = next(check.used for check in found.acceptance if check.name == LONGEST_STALL)
     return [
         Tile(f"{mean:.1%}", f"of the time trains; 95 % sure: {low:.1%} to {high:.1%}", "effective.mean"),
         Tile(f"{longest:,.0f} s", "all replicas waited, at worst"),

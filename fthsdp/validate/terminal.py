@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LINE_SECONDS = 5.0  # wall time between the lines where there is no terminal
 NO_GPU = "No GPU has run this runtime yet."
-MAIN_ASSUMPTIONS = 7  # This many stand in the first lines.
+MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
 LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
 
 
@@ -144,10 +144,11 @@ def _cost_text(found: Answer) -> str:
     bill = plan.bills[-1]
     prices = found.job.plan
     gpus = f"{24 * bill.days * plan.paid_gpus:,.0f} GPU-hours ({plan.paid_gpus:,} GPUs with spares)"
-    storage = f"{plan.storage_tb:,.1f} TB of checkpoints"
+    storage = f"{plan.storage_tb:,.1f} TB of checkpoints" if plan.storage_tb else "no checkpoints"
     if bill.cost is None:
         return f"{gpus} and {storage}; set plan.gpu_hour_price for a sum"
-    storage += f" at {prices.storage_price:g} a month"
+    if plan.storage_tb:
+        storage += f" at {prices.storage_price:g} a month" if prices.storage_price else " without a price"
     return f"{bill.cost:,.0f} for {gpus} at {prices.gpu_hour_price:g} each, and {storage}"
 
 

@@ -47,6 +47,19 @@ def test_each_missed_criterion_gives_a_no_go_with_its_reason(runs, drill, reason
     assert not found.go and reason in " ".join(found.reasons)
 
 
+def test_no_worse_assumption_is_accepted_for_a_job_that_is_not():
+    found = _answer(*GOOD, run(3, rolled_back=2))
+    assert _answer(*GOOD).plan.worse[0].go
+    assert not any(each.go for each in found.plan.worse)
+
+
+def test_a_stall_that_would_pass_its_limit_at_twice_the_length_is_named():
+    job = changed(PAPER, "accept.effective_training_time", 0.5)
+    worse = _answer(*GOOD, run(3, stall=100.0), job=job).plan.worse
+    assert [each.go for each in worse] == [True, True, True, False, False]
+    assert worse[3].what == "stalls take twice as long (with a stall of 200 s)"
+
+
 def test_published_failure_rates_reproduce_the_published_figures():
     synchronous, memory, published, limit, ours = systems(PAPER, 0.95, 0.04, 1080.0)
     assert synchronous.effective == pytest.approx(0.44, rel=0.1)

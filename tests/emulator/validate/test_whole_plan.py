@@ -14,6 +14,8 @@ from fthsdp.validate.capacity import capacity, spare_hosts, storage
 from fthsdp.validate.emulated import faults_of
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
+from fthsdp.validate.lanes import Lanes
+from fthsdp.validate.report import page
 from fthsdp.validate.seed import run_seed
 from fthsdp.validate.sizes import fetch_seconds, host_bytes, network_of
 from fthsdp.validate.survey import survey
@@ -54,6 +56,14 @@ def test_the_run_of_the_worst_burst_goes_back_to_a_checkpoint(tmp_path):
     burst = run_seed(*tasks_of(_logged(tmp_path, HOURLY + POWER_CUT), None)[-1])
     assert burst.rolled_back > 0 and not burst.failures
     assert max(stall.seconds for stall in burst.history.stalls) > 300
+
+
+def test_the_stall_of_a_burst_is_shown_with_the_min_replicas_that_avoids_it(tmp_path):
+    cut = [(8 * DAY + 1800, host, "power loss") for host in range(3, 1400, 128)]
+    job = _logged(tmp_path, HOURLY + cut)
+    found = answer(job, capacity(job), GOOD, run(), [run(stall=400.0)])
+    assert "set layout.min_replicas to 1, which the worst burst leaves" in " ".join(found.reasons)
+    assert "<b>400 s</b>" in page(found, None, Lanes(), "")
 
 
 def test_drawn_power_cuts_are_surveyed_over_the_planned_days():
