@@ -64,5 +64,5 @@ def _run_hidden_sitecustomize() -> None:
 
 if __name__ == "sitecustomize":
     sys.meta_path.insert(0, AfterImport("torch", _join_rehearsal))
-    sys.meta_path.insert(0, AfterImport("ftruntime.train.trainer", lambda: _after_trainer[0]()))
+    sys.meta_path.insert(0, AfterImport("ftruntime.train.job", lambda: _after_trainer[0]()))
     _run_hidden_sitecustomize()

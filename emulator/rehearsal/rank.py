@@ -93,13 +93,13 @@ def _install(rehearsal: Rehearsal) -> Machine:
 
 
 def _adapt_trainer(rehearsal: Rehearsal, machine: Machine) -> None:
-    from ftruntime.train.trainer import Trainer
+    from ftruntime.train.job import Job
 
     from .execution import RehearsedExecution
 
     RehearsedExecution.rehearsal = rehearsal
     RehearsedExecution.machine = machine
-    Trainer.execution = RehearsedExecution
+    Job.execution = RehearsedExecution
 
 
 def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:

@@ -67,32 +67,33 @@ class Arguments:
 
     model: nn.Module | Sequence[nn.Module]
     optimizer: Any
-    source: Any
     data: Any
-    epochs: int | None
-    max_damaged: int
     accumulation: int | Mapping[int, int] | None
-    samples_per_step: int | None
     batch: str | None
     lr: Schedule | None
     scheduler: Any
     max_norm: float
     state: Mapping[str, Stateful | dict[str, Any]] | None
-    others: Sequence[Stateful]
     values_bytes: int
     buffers: Mapping[str, str] | None
     before_update: UpdateHook | None
     after_update: UpdateHook | None
     save_every: int
     save_last: bool | None
-    mesh: DeviceMesh | None
     job: str
     config: Mapping[str, Any] | None
     warm_up: bool
-    offload: bool
     audit: bool
     metrics: Sequence[str]
-    losses: Mapping[str, TrainedBy] | None
+    # A plain ``Job`` lacks these.
+    source: Any = None
+    epochs: int | None = None
+    max_damaged: int = 0
+    samples_per_step: int | None = None
+    others: Sequence[Stateful] = ()
+    mesh: DeviceMesh | None = None
+    offload: bool = False
+    losses: Mapping[str, TrainedBy] | None = None
 
     def __post_init__(self) -> None:
         for name in ("lr", "before_update", "after_update"):

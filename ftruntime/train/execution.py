@@ -1,4 +1,4 @@
-"""Connects a Trainer to its job. A rehearsal on mock GPUs puts a subclass in ``Trainer.execution``."""
+"""Connects a Trainer to its job. A rehearsal on mock GPUs puts a subclass in ``Job.execution``."""
 
 from __future__ import annotations
 

@@ -11,37 +11,16 @@ replica that catches up does not run it at all.
 
 from __future__ import annotations
 
-import os
-import sys
-import threading
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
-from functools import cached_property
-from typing import Any, ClassVar
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.profiler import record_function
-
-from ftruntime.driver import Work
-from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
-from .audit import audit_facts
-from .execution import Execution
-from .feeds import feed_of
-from .feeds.ramp import Ramp
+from .job import Inspected, Job
 from .loop.forms import DataForm, SourceForm
-from .loop.guards import Guards, refuse_ddp
-from .loop.step import Step, check_metrics
-from .membership.environment import Environment, environment
-from .membership.failure_report import FailureReport
-from .membership.life_numbers import counted
-from .membership.process_group import replica_mesh
-from .membership.standalone import TIMEOUTS, Standalone, launched
-from .membership.stop_order import order_stop
+from .loop.guards import Guards, StateGuards, refuse_ddp
 from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
 from .model.stand_in import trained
@@ -51,12 +30,11 @@ from .state.buffers import Buffers
 from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .state.optimizers import Optimizers
-from .state.seeds import random_state_kept
 from .state.trainee import TorchTrainee
-from .update import Schedule, Update, UpdateHook, UpdateHooks
+from .update import Schedule, UpdateHook
 
 
-class Trainer:
+class Trainer(Job):
     """Trains a model as one rank of one replica of a job. Raises ConfigError for what cannot work.
 
     model:             A module, or a list of this rank's pipeline stages.
@@ -96,12 +74,6 @@ class Trainer:
                        trains.
     """
 
-    execution: ClassVar[type[Execution]] = Execution
-    _work: Work | None = None  # while the body runs
-    _guards: Guards | None = None  # once the loop has begun
-    _left_early = _ended = False
-    _has_joined: ClassVar[set[tuple[str, int]]] = set()  # the stores and replicas of this process's loops
-
     def __init__(
         self,
         model: nn.Module | Sequence[nn.Module],
@@ -134,37 +106,9 @@ class Trainer:
         metrics: Sequence[str] = (),
         losses: Mapping[str, TrainedBy] | None = None,
     ) -> None:
-        given = Arguments(**{name: value for name, value in locals().items() if name != "self"})
-        if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
-            replica_mesh()
-        self._failures = FailureReport()
-        self._feed = feed_of(source if data is None else data, epochs=epochs, max_damaged=max_damaged)
-        self._ends = epochs is not None
-        self._started = False
-        self._metrics = given.metric_names
-        settings = given.settings()
-        self.me = self._find_job(settings)
-        if self._standalone is None and self._membership in Trainer._has_joined:
-            raise ConfigError(
-                "the script makes a second Trainer, and a launch runs one job: choose the phase by "
-                "step.number in one loop, or launch the script once for each phase (docs/train.md)"
-            )
-        self._failures.shrink_rules = self.me.layouts if self.me.missing else None
-        script = self._script(given, settings)
-        self.layout = script.layout
-        self._buffers = script.buffers
-        self._process = _process_of(self.me, script)
-        self.trainee = self._trainee(given, script)
-        self._process.prepare(self.trainee, self.execution)
-        self._body = self._process.body
-        self.config = self._process.config
-        self.driver = self._process.drivers[0]
-        if audit:
-            whole = self.driver.device.state.trainee is self.trainee and not self.me.missing
-            self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
+        self._begin(Arguments(**{name: value for name, value in locals().items() if name != "self"}))
 
-    def _script(self, given: Arguments, settings: dict[str, Any]) -> Script:
-        """Inspect the model and the optimizer. All ranks of the replica call it together."""
+    def _inspect(self, given: Arguments) -> Inspected:
         model = one_module(given.model)
         optimizers = Optimizers(given.optimizer)
         refuse_ddp(model)
@@ -173,227 +117,15 @@ class Trainer:
         layout.check_short_batches(given.epochs is not None or given.max_damaged > 0)
         if layout.stages == 1:
             check_distinct_names(model)
-        ramp = None
-        accumulation = given.accumulation
-        if isinstance(accumulation, Mapping):
-            ramp = Ramp(accumulation)
-            accumulation = ramp.most
-            self._feed.set_ramp(ramp)
         buffers = Buffers(model, given.buffers or {}, device_of(model))
         form = SourceForm if callable(getattr(given.source, "tokens", None)) else DataForm
-        return Script(
-            model=model,
-            optimizers=optimizers,
-            mesh=given.mesh,
-            layout=layout,
-            feed=self._feed,
-            buffers=buffers,
-            hooks=UpdateHooks(given.lr, given.before_update, given.after_update),
-            settings=settings,
-            samples_per_step=given.samples_per_step,
-            accumulation=accumulation,
-            ramp=ramp,
-            max_norm=given.max_norm,
-            form=form(layout, buffers, device_of(model), given.metric_names),
-            warm_up=given.warm_up,
-            offload=given.offload,
-            audit=given.audit,
-            standalone=self._standalone is not None,
-            epochs=given.epochs,
-        )
+        return Inspected(model, optimizers, layout, buffers, form, TorchTrainee)
 
-    def _trainee(self, given: Arguments, script: Script) -> TorchTrainee:
-        return TorchTrainee(
-            self._process.updated,
-            given.optimizer,
-            given.scheduler,
-            others=[*given.others, *filter(None, [self._feed.state])],
-            max_norm=given.max_norm,
-            offload=given.offload,
-            state=given.state,
-            totals=script.form.totals,
-            hooks=self._process.hooks,
-            values_bytes=given.values_bytes,
-            losses=given.losses,
-        )
+    def _process_of(self, script: Script) -> RankProcess:
+        me = self.me
+        if me.layouts is None:
+            return RankProcess(me, script)
+        return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
 
-    def _find_job(self, settings: dict[str, Any]) -> Environment:
-        saves = bool(settings["checkpoint_every"] or settings.get("save_last"))
-        self._standalone = None if launched() else Standalone(settings["job"], saves)
-        if self._standalone is None:
-            return counted(environment(), settings["job"])
-        settings.update(timeouts=TIMEOUTS, min_replicas=1)
-        return environment(self._standalone.variables)
-
-    @property
-    def step(self) -> int:
-        """The number of updates that the state contains."""
-        return self.driver.device.state.step
-
-    @property
-    def last_update(self) -> Update | None:
-        """The newest update that this process has applied, or None if it has applied none."""
-        return self.trainee.last_update
-
-    @property
-    def is_main(self) -> bool:
-        """Whether this is the one rank of the job that should export the model after the loop.
-
-        After a ``break`` it is false if other replicas train on, and finding that out takes up to a step.
-        """
-        return self._is_main_after_break if self._left_early else self._process.is_main()
-
-    @cached_property
-    def _is_main_after_break(self) -> bool:
-        with self.pause():
-            return self._process.is_main_after_break()
-
-    def steps(self, until: int | None = None) -> Iterator[Step]:
-        """Yield attempts at steps, until the state has ``until`` updates or all ``epochs`` are trained.
-
-        The loop ends when all replicas have the last state, or when ``timeouts.linger`` has passed.
-        """
-        if until is None and not self._ends:
-            raise ConfigError("the job has no end: give steps(until=), or give the Trainer epochs=")
-        if until is not None and until < 1:
-            raise ConfigError(f"until is {until}: a job ends with step 1 at the earliest")
-        if self._started:
-            raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
-        self._started = True
-        self._feed.until = until or 0
-        self._process.pause_watchdogs(self._standalone is not None)
-        alone = self.me.replicas == self.me.ranks == 1
-        with closing(Guards(self.trainee, self._body, alone)) as guards:
-            self._guards = guards
-            for work in self._process.works(until or 0):
-                yield from self._attempt(work, guards)
-        self._process.stop()
-        self._ended = True
-        Trainer._has_joined.add(self._membership)
-        self._failures.finished(self._name, self.step)
-        self._close()
-
-    @property
-    def _membership(self) -> tuple[str, int]:
-        return str(self.me.store), self.me.replica
-
-    @property
-    def _name(self) -> str:
-        return f"rank {self.me.replica}/{self.me.position} of {self.config.job}"
-
-    def _attempt(self, work: Work, guards: Guards) -> Iterator[Step]:
-        loop_thread = threading.get_ident()
-        self._failures.working(self._name, work)
-        with record_function("fthsdp.warm-up" if work.plan is None else "fthsdp.compute"):
-            work.corpus_digest = self._feed.digest(work.ranges) if self._process.audit else 0
-            step = self._body.begin(work, self.config)
-            with guards.watching(step):
-                self._work = work
-                try:
-                    yield step
-                except GeneratorExit:  # a break, or an exception in the body
-                    if work.plan is not None:
-                        self._leave_early(loop_thread)
-                    raise
-                finally:
-                    self._work = None
-            self._body.complete(work, step)
-
-    def _leave_early(self, loop_thread: int) -> None:
-        """Stop training at this replica. It serves its state until it exits, while the script goes on."""
-        self._left_early = True
-        Trainer._has_joined.add(self._membership)
-        self._process.pause(True, final=True)
-        if sys.is_finalizing() or threading.get_ident() != loop_thread:
-            return  # the loop was only collected as garbage, and the driver could not answer
-        with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
-            self._process.freeze_state()
-
-    def _close(self) -> None:
-        self._feed.close()
-        if self._standalone is not None:
-            self._standalone.close()
-
-    def stop(self) -> None:
-        """End the whole job after the step that it is training now. All ranks of a replica must call it.
-
-        One replica is enough, and the call may be in the loop's body or in a hook. The loop then ends at all
-        replicas as it does at ``until``, with one state and one main rank. A warm-up's call has no effect.
-        """
-        if self._guards is None or self._left_early:
-            raise ConfigError(
-                "job.stop() is called outside the loop: call it in the body or in a hook, without break"
-            )
-        if not (self._ended or self._in_warm_up) and self.me.position == 0:
-            order_stop(self.driver)
-
-    @property
-    def _in_warm_up(self) -> bool:
-        return self._work is not None and (self._work.plan is None or self._work.discarded)
-
-    def share(self, **values: Tensor | float) -> None:
-        """Give values that only this replica knows, such as a validation loss, to all replicas.
-
-        They appear in ``update.metrics`` of the next update that this replica contributes to, averaged over
-        the ranks that have shared them. The Trainer must have their names in ``metrics``.
-        """
-        if self.trainee.updating:
-            raise ConfigError("job.share() is called in an update: call it in the loop's body")
-        check_metrics(values, self._metrics, self.trainee.losses)
-        if not self._in_warm_up:
-            self._body.shared.add({name: float(value) for name, value in values.items()})
-
-    @contextmanager
-    def pause(self) -> Iterator[None]:
-        """Suspend this replica for long work, such as an evaluation. All ranks of the replica must enter it.
-
-        The other replicas train on, nothing times out, and afterwards this replica catches up. Returning
-        replicas and checkpoints get a copy of the state from before the pause. The script may swap weights
-        inside, but must put them back. Random numbers and changes of buffers inside do not affect the
-        training.
-        """
-        if self.trainee.updating:
-            raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
-        work = self._work
-        already = self.driver.watchdog.paused
-        began_s = time.monotonic()
-        self._process.pause_watchdogs(True)
-        in_round = work is not None and work.plan is not None and not already
-        if in_round:
-            self._process.pause(True)
-        try:
-            with random_state_kept(self.trainee.device), self._state_protected():
-                yield
-        finally:
-            self._process.pause_watchdogs(already)
-            if work is not None and in_round:
-                work.began_s += time.monotonic() - began_s  # it has not computed slowly
-                self._process.pause(False)
-
-    @contextmanager
-    def _state_protected(self) -> Iterator[None]:
-        """Hide the state from the driver during the block, and restore it afterwards. Raises ConfigError."""
-        if self._guards is None or self._ended or self._left_early or self.trainee.is_frozen:
-            yield
-            return
-        self._guards.check_state()
-        self._body.gradients.reshard()
-        buffers = self._buffers.snapshot()
-        frozen = self._process.freeze_state()
-        try:
-            yield
-        finally:
-            self._buffers.revert(buffers)
-            changed = self.trainee.thaw() if frozen else ""
-        self._body.after_pause()
-        if changed:
-            raise ConfigError(
-                f"the script changed {changed} in job.pause() and did not put it back: restore it before the "
-                "pause ends, or change it in after_update="
-            )
-
-
-def _process_of(me: Environment, script: Script) -> RankProcess:
-    if me.layouts is None:
-        return RankProcess(me, script)
-    return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
+    def _make_guards(self) -> StateGuards:
+        return Guards(self.trainee, self._body, alone=self.me.replicas == self.me.ranks == 1)

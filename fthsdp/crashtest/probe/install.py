@@ -47,7 +47,7 @@ def install() -> None:
         if settings.aligned:
             align_trainer()
 
-    when_imported("ftruntime.train.trainer", observe_trainer)
+    when_imported("ftruntime.train.job", observe_trainer)
     when_imported(
         "torchft.manager", lambda: wrap(sys.modules["torchft.manager"].Manager, "__init__", _refuse)
     )

@@ -16,10 +16,11 @@ from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
+from ftruntime.train.arguments import Arguments
 from ftruntime.train.execution import Execution
+from ftruntime.train.job import Job
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.shrink import shrunk
-from ftruntime.train.trainer import Trainer
 
 from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update
 from .files import FileProbe
@@ -50,32 +51,31 @@ class TrainerProbe:
 
     def install(self) -> None:
         ObservedDriver.probe = self
-        Trainer.execution = ObservedExecution
+        Job.execution = ObservedExecution
         vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
-        wrap(Trainer, "__init__", self._create)
-        wrap(Trainer, "steps", self._steps)
+        wrap(Job, "_begin", self._create)
+        wrap(Job, "steps", self._steps)
 
-    def _create(self, create: Callable[..., None], job: Trainer, /, *args: Any, **kwargs: Any) -> None:
+    def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
         self._training.managed = True
         self._files.step = lambda: -1  # the initial state is no checkpoint of a step
-        create(job, *args, **kwargs)
+        create(job, given)
         self._files.step = lambda: job.step or -1
         for name in ("apply", "apply_in_turn"):
             wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
         config = job.config
         self.recorder.whole_ranks = config.ranks_per_replica
-        source = kwargs.get("source", args[2] if len(args) > 2 else None)
         configured = Configured(
             replicas=config.replicas,
             ranks=config.ranks_per_replica,
             launched=launched(),
-            seeds_by_lineage=hasattr(source, "tokens"),
+            seeds_by_lineage=hasattr(given.source, "tokens"),
             constant_batch=config.batch == "constant",
             stream_ends=config.stream_ends,
         )
         self.recorder.write(configured)
 
-    def _steps(self, steps: Callable[..., Any], job: Trainer, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    def _steps(self, steps: Callable[..., Any], job: Job, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
         with closing(steps(job, *args, **kwargs)) as attempts:
             for step in attempts:
                 self._training.counts = lambda step=step: step.batch_samples > 0  # type: ignore[misc]
@@ -86,7 +86,7 @@ class TrainerProbe:
                 yield step
                 self._draws |= random_state_digest() != before
 
-    def _apply(self, job: Trainer, apply: Callable[..., None], sums: Any, plan: Plan, *more: Any) -> None:
+    def _apply(self, job: Job, apply: Callable[..., None], sums: Any, plan: Plan, *more: Any) -> None:
         if self._training.applying is not None:  # one of the two methods calls the other
             apply(sums, plan, *more)
             return

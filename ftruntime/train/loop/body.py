@@ -17,7 +17,6 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 from .forms import Attempt, LoopForm
 from .gather_waits import GatherWaits
-from .gradients import Gradients
 from .shared_values import SharedValues
 from .step import Step
 
@@ -31,7 +30,7 @@ class Body:
         self._feed = feed
         self._form = form
         self.model, self.groups = self._computed()
-        self.gradients = Gradients(self.model, self.groups, trainee.place, layout, trainee.losses)
+        self.gradients = form.collector(self.model, self.groups, trainee.place, layout, trainee.losses)
         self._waits: GatherWaits | None = None
         self._for_second_pass: list[Batch] | None = None
         self.shared = SharedValues()

@@ -55,9 +55,11 @@ class LoopForm(Protocol):
 
     totals:        the format of the buckets that follow the gradients, or None if there are none
     adopts_state:  whether replicas that were initialised differently load the first one's state
+    collector:     the class that collects the gradients
     """
 
     totals: TotalsFormat | None
+    collector: type[Gradients]
     adopts_state: bool
 
     def begin(self, attempt: Attempt) -> Step:
@@ -74,6 +76,7 @@ class DataForm:
     """The form in which the script reports each loss with its weight."""
 
     adopts_state = True
+    collector = Gradients
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]
@@ -118,6 +121,7 @@ class SourceForm:
 
     totals: TotalsFormat | None = None
     adopts_state = False
+    collector = Gradients
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]

@@ -11,7 +11,7 @@ way there (``loss_scale``).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import groupby
 
@@ -56,8 +56,7 @@ class Gradients:
             raise ConfigError(
                 "losses= does not work in a pipeline, whose schedule runs backward: add them up"
             )
-        check_model(model, groups, layout)
-        _broadcast_copies(model, layout)
+        self._prepare(model, groups, layout)
         self._model = model
         self._groups = groups
         self._place = place
@@ -84,6 +83,14 @@ class Gradients:
                 group.module.set_gradient_divide_factor(1.0)
                 group.module.set_force_sum_reduction_for_comms(True)
                 group.module.set_all_reduce_hook(partial(self._reduced, bucket))
+
+    def _prepare(self, model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> None:
+        check_model(model, groups, layout)
+        _broadcast_copies(model, layout)
+
+    def submit(self, gradients: Mapping[str, Tensor | None], scale: Number) -> None:
+        """See ``Step.submit``."""
+        raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
 
     def begin(self, work: Work) -> None:
         """Drop all earlier gradients, and collect the next ones for ``work``."""

@@ -41,7 +41,39 @@ def refuse_ddp(model: nn.Module) -> None:
         raise ConfigError(NO_DDP)
 
 
-class Guards:
+class StateGuards:
+    """Raises ConfigError if the script changes the state of ``trainee`` outside an update."""
+
+    def __init__(self, trainee: TorchTrainee) -> None:
+        self._trainee = trainee
+
+    @contextmanager
+    def watching(self, step: Step) -> Iterator[None]:
+        """Watch the block, which is the body of ``step``."""
+        with self._steps_refused():
+            yield
+        self.check_state()
+
+    def _steps_refused(self) -> ExitStack:
+        stack = ExitStack()
+        for optimizer in self._trainee.optimizers.all:
+            if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a wrapper may skip Optimizer.__init__
+                stack.enter_context(optimizer.register_step_pre_hook(_refuse_step))
+        return stack
+
+    def check_state(self) -> None:
+        """Refuse a change of the state since the last update."""
+        if found := self._trainee.content.changed():
+            what, remedy = found
+            raise ConfigError(
+                f"the script changed {what} outside an update, so replicas would differ: {remedy}"
+            )
+
+    def close(self) -> None:
+        """Stop watching."""
+
+
+class Guards(StateGuards):
     """Watches the script that trains ``trainee`` until ``close``, and raises ConfigError for forbidden lines.
 
     ``alone`` says that the job has one rank. Its gradients are then those that the update uses, so the body
@@ -49,7 +81,7 @@ class Guards:
     """
 
     def __init__(self, trainee: TorchTrainee, body: Body, alone: bool) -> None:
-        self._trainee = trainee
+        super().__init__(trainee)
         self._model = model = body.model
         self._gradients = body.gradients
         groups = body.groups
@@ -130,10 +162,7 @@ class Guards:
         self._step = step
         step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms
-        with ExitStack() as stack:
-            for optimizer in self._trainee.optimizers.all:
-                if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a wrapper may skip Optimizer.__init__
-                    stack.enter_context(optimizer.register_step_pre_hook(_refuse_step))
+        with self._steps_refused() as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
@@ -190,14 +219,6 @@ class Guards:
             f"the gradient of {self._names[param]} was changed before replicas summed it: replace clipping "
             "by max_norm=, and do the rest in before_update="
         )
-
-    def check_state(self) -> None:
-        """Refuse a change of the state since the last update."""
-        if found := self._trainee.content.changed():
-            what, remedy = found
-            raise ConfigError(
-                f"the script changed {what} outside an update, so replicas would differ: {remedy}"
-            )
 
     def close(self) -> None:
         for handle in self._handles:

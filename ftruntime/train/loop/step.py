@@ -93,6 +93,14 @@ class Step:
         """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
         raise needs_data("step.record()")
 
+    def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
+        """Hand a ``Job`` the gradients of its shards by name, with None for zeros. They are copied at once.
+
+        Times ``scale``, they must be the gradients of the sum of all losses that the replica's ranks record
+        in this step. Each shard is submitted once. With several calls, replicas sum the first shards early.
+        """
+        raise needs_data("step.submit()")
+
     def log(self, weight: Tensor | float | None = None, **values: Tensor | float) -> None:
         """Report metrics that are means over ``weight`` items, or by default over the microbatch's samples.
 
@@ -279,6 +287,10 @@ class WeightedStep(Step):
         self._add(loss_sum, weight)
         self._report(self._taken)
         self._unreported = False
+
+    def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
+        """See ``Step.submit``."""
+        self._gradients.submit(gradients, scale)
 
     def _pending(self) -> list[int]:
         """Return the number of samples in each microbatch that was taken and has no loss yet."""

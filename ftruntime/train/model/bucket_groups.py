@@ -98,6 +98,11 @@ def groups_of(model: nn.Module) -> list[Group]:
     return _padded(groups, device_of(model))
 
 
+def plain_groups(params: list[nn.Parameter], device: torch.device) -> list[Group]:
+    """Return buckets for ``params``, the last ones first. All ranks of the replica call it together."""
+    return _padded(list(_plain(params)), device)
+
+
 def _padded(groups: list[Group], device: torch.device) -> list[Group]:
     """Append empty buckets until all pipeline stages have equally many, as the event logs assume."""
     only_nccl = dist.is_initialized() and "cpu" not in dist.get_backend_config()

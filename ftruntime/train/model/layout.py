@@ -89,7 +89,7 @@ class ReplicaLayout:
         inside = self.spanned(param.device_mesh) if isinstance(param, DTensor) else []
         return [dim for dim in self.dims if dim.name != "pp" and dim not in inside]
 
-    def copies(self, param: Tensor) -> int:
+    def copies(self, param: Tensor) -> float:
         """Return how many ranks of the replica hold this rank's shard of ``param``."""
         sizes = [len(dim.ranks) for dim in self.outside(param)]
         if isinstance(param, DTensor):

@@ -116,10 +116,13 @@ class Buffers:
     """Tracks the buffers of ``model`` under ``rules``, which maps name patterns to the rules above.
 
     All ranks of a replica construct it together. ``elements``, the length of the float32 vector of changes,
-    is equal at all of them. Raises ConfigError.
+    is equal at all of them. ``sharded`` says that ranks hold different parts of a model without DTensors.
+    Raises ConfigError.
     """
 
-    def __init__(self, model: nn.Module, rules: Mapping[str, str], device: torch.device) -> None:
+    def __init__(
+        self, model: nn.Module, rules: Mapping[str, str], device: torch.device, sharded: bool = False
+    ) -> None:
         self._rules = rules
         self._modules = [(WRAPPERS.sub("", f"{name}.").lstrip("."), m) for name, m in model.named_modules()]
         for pattern, rule in rules.items():
@@ -129,7 +132,8 @@ class Buffers:
         self._constant = [buffer for buffer in self._all if buffer.rule == "constant"]
         # A large constant that no state_dict has, as a rotary cache, follows from the model's configuration.
         self._stored = [b for b in self._all if b.persistent or b.rule != "constant"]
-        starts, holders = _agree(self._stored, any(isinstance(p, DTensor) for p in model.parameters()))
+        sharded = sharded or any(isinstance(p, DTensor) for p in model.parameters())
+        starts, holders = _agree(self._stored, sharded)
         self.elements = len(holders)
         self._holders = holders.to(device)
         self._weights: dict[str, float] = {}

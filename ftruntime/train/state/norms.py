@@ -13,7 +13,7 @@ from ftruntime.train.model.bucket_groups import Group
 
 
 class Copies(Protocol):
-    def copies(self, param: Tensor) -> int:
+    def copies(self, param: Tensor) -> float:
         """Return how many positions of a replica hold this rank's shard of ``param``."""
 
 
@@ -22,7 +22,7 @@ class SquareNorm:
 
     def __init__(self, groups: Sequence[Group], place: ComputeMemory, layout: Copies) -> None:
         self._place = place
-        self._spans: dict[int, list[tuple[int, slice]]] = {}  # by number of copies: bucket, and bytes of it
+        self._spans: dict[float, list[tuple[int, slice]]] = {}  # by number of copies: bucket, and bytes of it
         for bucket, group in enumerate(groups):
             runs = [
                 (n, next(run).start) for n, run in groupby(group.pieces, lambda p: layout.copies(p.param))

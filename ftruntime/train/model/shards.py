@@ -1,0 +1,92 @@
+"""Presents the shards that a framework trains at one rank as a module, and the ranks as a layout.
+
+The runtime does not know how the shards of different ranks fit together. Their names therefore begin with the
+rank, so that a checkpoint keeps all of them, and loads only into a replica of the same layout.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from ftruntime.protocol.errors import ConfigError
+
+from .bucket_groups import TYPES, Group, device_of, plain_groups
+from .layout import ReplicaLayout
+from .replica_collectives import gathered
+
+
+class Shards(nn.Module):
+    """Holds the ``trained`` tensors, and the buffers and frozen parameters of ``model``. Raises ConfigError.
+
+    ``duplicates`` names the trained tensors that another rank counts in the norm of the gradient.
+    """
+
+    def __init__(
+        self, trained: Mapping[str, Tensor], duplicates: Collection[str], model: nn.Module | None
+    ) -> None:
+        super().__init__()
+        _check(trained, duplicates)
+        self.trained: dict[str, Any] = dict(trained)
+        self.duplicates = {trained[name] for name in duplicates}
+        model = model or nn.Module()
+        frozen = {f"frozen.{name}": p for name, p in model.named_parameters() if not p.requires_grad}
+        rank = os.environ.get("RANK", "0")
+        self._parameters |= {f"rank{rank}.{name}": tensor for name, tensor in (self.trained | frozen).items()}
+        for name, module in model.named_modules(prefix="model"):
+            if module._buffers:
+                self._modules[name] = _with_buffers_of(module)
+
+    def groups(self) -> list[Group]:
+        return plain_groups(list(self.trained.values()), device_of(self))
+
+
+class ShardLayout(ReplicaLayout):
+    """The layout of a replica whose ranks each say which share of its samples they read, as ``data_rank``.
+
+    All ranks construct it together. Raises ConfigError.
+    """
+
+    def __init__(self, shards: Shards, data_rank: int | None, position: int, ranks: int) -> None:
+        super().__init__(shards, None, position, ranks)
+        self._duplicates = shards.duplicates
+        self.batch_index = self.seed_offset = position if data_rank is None else data_rank
+        shares = gathered(self.batch_index)
+        self.batch_ranks = self.data_ranks = len(set(shares))
+        if set(shares) != set(range(self.batch_ranks)):
+            raise ConfigError(
+                f"the ranks give data_rank={sorted(set(shares))}: number the shares of one replica from 0"
+            )
+        self.counts_samples = shares.index(self.batch_index) == position
+
+    def copies(self, param: Tensor) -> float:
+        return math.inf if param in self._duplicates else 1
+
+
+def _with_buffers_of(module: nn.Module) -> nn.Module:
+    """Return an empty module that shares the table of buffers with ``module``, which may replace them."""
+    twin = nn.Module()
+    twin._buffers = module._buffers
+    twin._non_persistent_buffers_set = module._non_persistent_buffers_set
+    return twin
+
+
+def _check(trained: Mapping[str, Tensor], duplicates: Collection[str]) -> None:
+    if not isinstance(trained, Mapping) or not trained:
+        given = "empty" if isinstance(trained, Mapping) else f"a {type(trained).__name__}"
+        raise ConfigError(f"shards is {given}: give a dict of this rank's trained tensors by name")
+    first: dict[Tensor, str] = {}
+    for name, shard in trained.items():
+        if not isinstance(shard, Tensor) or isinstance(shard, DTensor) or not shard.is_leaf:
+            raise ConfigError(f"shard {name} is no plain leaf tensor: give the local tensor, detached")
+        if shard.dtype not in TYPES:
+            raise ConfigError(f"shard {name} is {shard.dtype}: give float32 or bfloat16 master weights")
+        if first.setdefault(shard, name) != name:
+            raise ConfigError(f"shards {first[shard]} and {name} are one tensor: give it once")
+    for name in sorted(set(duplicates) - trained.keys()):
+        raise ConfigError(f"duplicates has {name!r}, which is no shard: give names of shards")

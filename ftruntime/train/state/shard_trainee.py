@@ -1,0 +1,75 @@
+"""Lets a framework apply the summed gradients to its shards, and recompute what follows from them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import optim
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.plan import Plan
+from ftruntime.train.update import Update, UpdateHook
+
+from .trainee import ALL_VIEWS, TorchTrainee
+
+
+class ShardTrainee(TorchTrainee):
+    """A trainee whose update is the function ``apply``. ``Job`` documents that and ``refresh``."""
+
+    _coming: Update
+
+    def __init__(
+        self, apply: UpdateHook | None, refresh: Callable[[], object] | None, /, *args: Any, **kwargs: Any
+    ) -> None:
+        for name, callback in (("apply", apply), ("refresh", refresh)):
+            if callback is not None and not callable(callback):
+                raise ConfigError(f"{name} is {callback!r}: it must be a function")
+        super().__init__(*args, **kwargs)
+        self._apply = apply
+        self._refresh = refresh
+
+    def installed(self) -> None:
+        super().installed()
+        if self._refresh is not None:
+            self._refresh()
+            self.content.accept_writes()
+
+    def apply_in_turn(
+        self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
+    ) -> None:
+        """Wait for the whole copy, since a framework changes the state in an unknown order."""
+        free(ALL_VIEWS)
+        self.apply(sums, plan, scalars)
+
+    def _describe(self, *args: Any) -> Update:
+        self._coming = super()._describe(*args)
+        return self._coming
+
+    def _step(self, step: Callable[[], None], lr_factor: float) -> None:
+        def apply() -> None:
+            assert self._apply is not None
+            self._apply(self._coming)
+
+        super()._step(step if self._apply is None else apply, lr_factor)
+
+
+class NoOptimizer(optim.Optimizer):
+    """Stands in for the optimizer of a job whose ``apply`` does all the work.
+
+    Raises ConfigError if the job's ``arguments`` need an optimizer.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], apply: UpdateHook | None) -> None:
+        if apply is None:
+            raise ConfigError("the job has neither an optimizer nor apply=: give it one of them")
+        scales = arguments["batch"] == "elastic" and (arguments["config"] or {}).get("lr_scaling") != "none"
+        if arguments["lr"] is not None or scales:
+            raise ConfigError(
+                "lr= and batch='elastic' set the rate of an optimizer, and the job has none: keep the batch "
+                "constant, and choose the rate in apply="
+            )
+        super().__init__([{"params": []}], {})
+
+    def step(self, closure: Any = None) -> Any:
+        """Do nothing."""
