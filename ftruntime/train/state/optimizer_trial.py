@@ -7,7 +7,8 @@ computes is kept: the optimizers initialise themselves again in their first real
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, Final
 
@@ -90,7 +91,7 @@ class Trial:
         self._fills: dict[int, Tensor | float] = {}
         self._remember()
         device = local(updated[0]).device if updated else torch.device("cpu")
-        with random_state_kept(device):
+        with random_state_kept(device), _without_hooks(optimizers):
             seed_all(device, "trial")
             self._step(torch.zeros_like, self._choose_fill)
             groups = zip(optimizers.param_groups, self._group_numbers, strict=True)
@@ -243,6 +244,21 @@ class Trial:
         }
         states = Counter(map(self._cells.is_state, self._outlines))
         self.only_tensors = len(self.usual) == states[True]
+
+
+@contextmanager
+def _without_hooks(optimizers: Optimizers) -> Iterator[None]:
+    """Hide the step hooks of ``optimizers`` inside the block, since what a hook does cannot be undone."""
+    names = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+    tables = [getattr(one, name, {}) for one in optimizers.all for name in names]
+    hooks = [dict(table) for table in tables]
+    for table in tables:
+        table.clear()
+    try:
+        yield
+    finally:
+        for table, before in zip(tables, hooks, strict=True):
+            table.update(before)
 
 
 def _no_number(cell: Cell, path: str, tensor: Tensor) -> int:
