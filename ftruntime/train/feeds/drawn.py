@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -47,4 +48,4 @@ class RandomBatches(Feed):
 
     def _drawn(self, stream: int, index: int) -> Any:
         with seeded(self._seed, stream, index):
-            return self._draw()
+            return copy.deepcopy(self._draw())  # the function may fill the same tensors again

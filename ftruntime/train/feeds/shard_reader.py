@@ -39,12 +39,16 @@ class ShardReader:
         self._iterator: Iterator[Any] | None = None
 
     def get(self, number: int) -> tuple[Any, int]:
-        """Return the content and the epoch of batch ``number``. The caller may modify the content."""
+        """Return the content and the epoch of batch ``number``.
+
+        The content is a copy. The caller may modify it, and the loader may fill the same tensors again while
+        the caller reads the other microbatches of its step (!).
+        """
         if number not in self._recent and number != self._number:
             self._seek(number)
-        if number in self._recent:
-            return copy.deepcopy(self._recent[number])
-        return self._next(), self._epoch
+        if number not in self._recent:
+            self._next()
+        return copy.deepcopy(self._recent[number])
 
     def _seek(self, number: int) -> None:
         if number < self._number:
