@@ -1,38 +1,41 @@
 """Compares many optimizers under the Trainer with a plain loop, through a kill and a resume.
 
-    pip install --no-deps timm torchao bitsandbytes schedulefree prodigyopt
-    python benchmarks/training/optimizers.py [--only PATTERN]
+    pip install --no-deps timm torchao bitsandbytes schedulefree prodigyopt muon-optimizer
+    python benchmarks/training/optimizers.py [--only PATTERN] [--together N] [--results FILE]
 
-Each optimizer that the Trainer accepts gets a small network of its own, and all of them train in one job of
-two replicas. One replica is killed and fetches the state from the other. The job then ends, and is continued
-from its checkpoint. The table gives each optimizer's distance from the plain loop, relative to the distance
-that the plain loop has moved.
+Each optimizer trains a small network in a job of two replicas. One replica is killed, fetches the state from
+the other while that one evaluates in a pause, and trains on alone. The job then ends, and is continued from
+its checkpoint. The table gives the distance from the plain loop, relative to the distance that the plain loop
+has moved. The ranks are forked from this process, so that the libraries are imported once.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import importlib.util
 import json
+import multiprocessing
 import os
 import re
-import subprocess
+import signal
 import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
+from ftruntime.launch.job import Job, Options
 from ftruntime.train.state.trainee import TorchTrainee
 
 BATCH = 4
@@ -40,6 +43,8 @@ WIDTH = 64  # 8-bit optimizers quantise tensors from 4,096 elements on
 KILLED_AT = 3
 RESUMED_AT = 8
 STEPS = 13
+PATIENCE_S = 120
+FORK = multiprocessing.get_context("fork")
 Maker = Callable[[nn.Module], Any]
 
 
@@ -125,75 +130,121 @@ def plain_loop(make: Maker) -> tuple[torch.Tensor, float]:
     return flat(network), float((flat(network) - start).norm())
 
 
-def train(makers: dict[str, Maker], until: int) -> None:
-    """Train as one replica of the job. Each replica writes its last parameters."""
-    names = json.loads(Path("names.json").read_text())
-    networks, optimizers = zip(*(build(makers[name]) for name in names), strict=True)
+def train(makers: Sequence[Maker], until: int) -> None:
+    """Train one network for each optimizer, as one replica, and write the last parameters."""
+    networks, optimizers = zip(*map(build, makers), strict=True)
     replica = os.environ["FTHSDP_REPLICA"]
-    job = Trainer(nn.ModuleList(networks), optimizers, loader(), batch="constant", save_every=RESUMED_AT)
+    returned = Path("killed").exists()
+    job = Trainer(nn.ModuleList(networks), optimizers, loader(), batch="constant")
     for step in job.steps(until):
-        if replica == "1" and step.number == KILLED_AT and not Path("killed").exists():
+        if replica == "1" and step.number >= KILLED_AT and not returned:
             Path("killed").touch()
-            os.kill(os.getpid(), 9)
-        if replica == "1" and step.warm_up and Path("killed").exists():
+            os.kill(os.getpid(), signal.SIGKILL)
+        if replica == "1" and returned and not step.warm_up:
             Path("back").touch()
-        if step.number == KILLED_AT + 1 and step.first_attempt and replica == "0":
+        if replica == "0" and step.number == KILLED_AT + 1 and step.first_attempt:
             with job.pause():
-                deadline = time.monotonic() + 300
-                while not Path("back").exists() and time.monotonic() < deadline:
-                    time.sleep(0.1)
+                evaluate(optimizers)
         for x in step:
             step.backward(torch.stack([loss_of(network, x) for network in networks]).sum())
     torch.save([flat(network) for network in networks], f"end-{until}-{replica}.pt")
 
 
-def screen(makers: dict[str, Maker]) -> tuple[dict[str, tuple[torch.Tensor, float]], dict[str, str]]:
-    """Return the plain loop's result for each optimizer that both loops accept, and why the others fail."""
-    plain = {}
-    failed = {}
-    for name, make in makers.items():
-        try:
-            result = plain_loop(make)
-        except Exception as error:
-            failed[name] = f"fails in the plain loop: {type(error).__name__}"
-            continue
-        try:
-            TorchTrainee(*build(make))
-            plain[name] = result
-        except ConfigError as error:
-            failed[name] = f"refused: {error}"
-    return plain, failed
+def evaluate(optimizers: Sequence[Any]) -> None:
+    """Keep schedule-free optimizers in their evaluation mode until the killed replica trains again."""
+    schedule_free = [optimizer for optimizer in optimizers if hasattr(optimizer, "eval")]
+    for optimizer in schedule_free:
+        optimizer.eval()
+    deadline = time.monotonic() + PATIENCE_S
+    while not Path("back").exists():
+        assert time.monotonic() < deadline, "the killed replica returns"
+        time.sleep(0.05)
+    for optimizer in schedule_free:
+        optimizer.train()
 
 
-def run_job(names: list[str]) -> list[list[torch.Tensor]]:
-    """Return the last parameters of each network, for each replica."""
+class ForkedRank:
+    """Runs ``script`` in a fork of the launcher, in place of its ``command``."""
+
+    def __init__(
+        self, script: Callable[[], None], command: list[str], environment: dict[str, str], stderr: IO[bytes]
+    ) -> None:
+        def run() -> None:
+            os.environ.update(environment)
+            os.dup2(stderr.fileno(), 2)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            script()
+
+        self._process = FORK.Process(target=run)
+        self._process.start()
+        self.pid = self._process.pid or 0
+        self.terminate = self._process.terminate
+        self.kill = self._process.kill
+
+    def poll(self) -> int | None:
+        return self._process.exitcode
+
+    def wait(self, timeout: float, /) -> int:
+        self._process.join(timeout)
+        return self._process.exitcode or 0
+
+
+def launch(makers: Sequence[Maker], until: int, folder: str) -> None:
+    os.chdir(folder)
+    options = Options((__file__,), replicas=2, rest=0.0, tries=2)
+    Job(options, partial(ForkedRank, partial(train, makers, until))).run()
+
+
+def screen(make: Maker) -> tuple[torch.Tensor, float] | str:
+    """Return the result of the plain loop, or why one of the loops does not accept the optimizer."""
+    try:
+        result = plain_loop(make)
+    except Exception as error:
+        return f"fails in the plain loop ({type(error).__name__})"
+    try:
+        TorchTrainee(*build(make))
+    except ConfigError as error:
+        return f"refused: {error}"
+    return result
+
+
+def compare(makers: dict[str, Maker]) -> dict[str, str]:
+    """Train with all ``makers`` in one job, and return the verdict on each."""
+    screened = {name: screen(make) for name, make in makers.items()}
+    results = {name: found for name, found in screened.items() if isinstance(found, str)}
+    plain = {name: found for name, found in screened.items() if not isinstance(found, str)}
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "names.json").write_text(json.dumps(names))
-        for until in (RESUMED_AT, STEPS):
-            launch = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--"]
-            script = [str(Path(__file__).resolve()), "--train", str(until)]
-            subprocess.run([*launch, *script], cwd=folder, check=True, stdout=sys.stderr)
-        assert Path(folder, "back").exists(), "a replica was killed and has returned"
-        return [torch.load(Path(folder, f"end-{STEPS}-{replica}.pt")) for replica in (0, 1)]
+        for until in (RESUMED_AT, STEPS) if plain else ():
+            launcher = FORK.Process(target=launch, args=([makers[name] for name in plain], until, folder))
+            launcher.start()
+            launcher.join()
+            files = list(Path(folder).glob(f"end-{until}-*.pt"))
+            if len(files) < 2 or not Path(folder, "back").exists():
+                return results | dict.fromkeys(plain, "the job has failed")
+        for at, (name, (expected, moved)) in enumerate(plain.items()):
+            error = max(float((torch.load(file)[at] - expected).norm()) for file in files) / moved
+            results[name] = "equal to the bit" if error == 0 else f"differs by {error:.1e}"
+    return results
 
 
 def main() -> None:
-    """Print the table, or train as a replica."""
+    """Compare the optimizers that have no result yet, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", default="", help="a regular expression for the names of optimizers")
-    parser.add_argument("--train", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--together", type=int, default=1, help="optimizers in one job (default: 1)")
+    parser.add_argument("--results", type=Path, help="a JSON file in which results are kept between runs")
     args = parser.parse_args()
     warnings.simplefilter("ignore")
+    torch.set_num_threads(1)  # a fork must find no pool of threads
     torch.compiler.set_stance("force_eager")  # torchao and Kron would compile for minutes
     makers = timm_optimizers() | dict(other_optimizers())
-    if args.train:
-        train(makers, args.train)
-        return
-    plain, results = screen({name: make for name, make in makers.items() if re.search(args.only, name)})
-    print(f"{len(plain)} optimizers are accepted; the others: {results}", file=sys.stderr)
-    for (name, (expected, moved)), *ends in zip(plain.items(), *run_job(list(plain)), strict=True):
-        error = max(float((end - expected).norm()) for end in ends) / moved
-        results[name] = "equal to the bit" if error == 0 else f"differs by {error:.1e}"
+    results = json.loads(args.results.read_text()) if args.results and args.results.exists() else {}
+    names = [name for name in makers if re.search(args.only, name) and name not in results]
+    for start in range(0, len(names), args.together):
+        gc.freeze()  # or else each fork copies the heap when it collects garbage
+        results |= compare({name: makers[name] for name in names[start : start + args.together]})
+        if args.results:
+            args.results.write_text(json.dumps(results))
     print("| result | count | optimizers |\n|---|---|---|")
     for result in sorted(set(results.values())):
         names = [name for name in results if results[name] == result]
