@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from ftruntime.protocol.errors import ConfigError
 
     from .arguments import Config
-    from .feeds import Mixture, RandomBatches, SampleError, Sharded, TokenFile
+    from .feeds import Mixture, RandomBatches, Repeated, SampleError, Sharded, TokenFile
     from .loop.step import Step
     from .membership.process_group import replica_mesh
     from .model.accelerator import local_device
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 # Lazy, so that reading the environment does not import torch.
 _LAZY = {
-    **dict.fromkeys(("Mixture", "RandomBatches", "SampleError", "Sharded", "TokenFile"), ".feeds"),
+    **dict.fromkeys(
+        ("Mixture", "RandomBatches", "Repeated", "SampleError", "Sharded", "TokenFile"), ".feeds"
+    ),
     "Config": ".arguments",
     "ConfigError": "ftruntime.protocol.errors",
     **dict.fromkeys(("JobSize", "job_size"), ".size"),
@@ -35,6 +37,7 @@ __all__ = [
     "JobSize",
     "Mixture",
     "RandomBatches",
+    "Repeated",
     "SampleError",
     "Sharded",
     "Step",

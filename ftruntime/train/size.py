@@ -57,6 +57,5 @@ def job_size(data: Any = None, accumulation: int = 1, mesh: DeviceMesh | None = 
     if not feed.batch:
         raise ConfigError("the data has no batch size: give job_size a DataLoader")
     batch = feed.batch * data_ranks * accumulation
-    return JobSize(
-        replicas, data_ranks, batch, -(-feed.epoch_size // batch) if isinstance(feed, IndexedFeed) else 0
-    )
+    steps = -(-feed.epoch_size // batch) * feed.repeats if isinstance(feed, IndexedFeed) else 0
+    return JobSize(replicas, data_ranks, batch, steps)

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from ftruntime.data.order import shuffled
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.feeds import Mixture, RandomBatches, SampleError, TokenFile, feed_of
+from ftruntime.train.feeds import Mixture, RandomBatches, Repeated, SampleError, TokenFile, feed_of
 from tests.data.fed import FedJob
 from tests.data.jobs import ToldSource
 
@@ -253,3 +253,11 @@ def test_refusals_name_the_remedy_in_one_line(attempt, message):
     with pytest.raises(ConfigError, match=message) as raised:
         attempt()
     assert "\n" not in str(raised.value)
+
+
+def test_repeated_data_gives_successive_steps_the_same_batch_whichever_replicas_train():
+    make = lambda: Repeated(DataLoader(range(30), 2), 2)  # noqa: E731
+    job = FedJob(make, replicas=3, epochs=1, config={"batch": "constant"})
+    steps = [job.step(present) for present in ([0, 1, 2], [1], [0, 2], [0, 1, 2], [2], [0, 1])]
+    samples = [sorted(int(x) for batch in step if batch.samples for x in batch.content) for step in steps]
+    assert samples[::2] == samples[1::2] == [list(range(start, min(start + 12, 30))) for start in (0, 12, 24)]

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.testing import assert_close  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
-from fthsdp import ConfigError, JobSize, Trainer, job_size  # noqa: E402
+from fthsdp import ConfigError, JobSize, RandomBatches, Repeated, Sharded, Trainer, job_size  # noqa: E402
 from ftruntime.train.feeds.ramp import Ramp  # noqa: E402
 
 from .scripts import loader, loss_of, network, train, two_optimizers  # noqa: E402
@@ -217,6 +217,42 @@ def test_a_batch_ramps_up_and_every_sample_is_trained_once():
     steps = indices_trained(DataLoader(range(23), 2), epochs=1, accumulation={0: 1, 2: 2, 3: 4})
     assert list(map(len, steps)) == [1, 1, 2, 4, 4]
     assert [index for step in steps for batch in step for index in batch] == list(range(23))
+
+
+def test_repeated_batches_are_trained_in_successive_steps_with_the_same_random_numbers():
+    data = Repeated(DataLoader(range(5), 2), 2)
+    model = nn.Linear(1, 1)
+    seen = {}
+    for step in Trainer(model, torch.optim.SGD(model.parameters()), data, epochs=1, batch="constant").steps():
+        for x in step:
+            seen[step.number] = x.tolist(), torch.rand(()).item()
+            step.backward(model(x.float()[:, None]).mean())
+    steps = list(seen.values())
+    assert steps[::2] == steps[1::2] and len({draw for _, draw in steps}) == 3
+    assert [batch for batch, _ in steps[::2]] == [[0, 1], [2, 3], [4]]
+    assert job_size(data).steps_per_epoch == 6
+
+
+def test_repeated_batches_with_an_elastic_batch_are_refused():
+    with pytest.raises(ConfigError, match='batch="constant"'):
+        indices_trained(Repeated(DataLoader(range(5), 2), 2), 1)
+
+
+def test_microbatches_stay_apart_if_the_loader_fills_one_tensor_again_and_again():
+    buffer = torch.zeros(2)
+    stream = Sharded(lambda shard, shards: (buffer.fill_(n) for n in range(9)), 2)
+    assert indices_trained(stream, 2, accumulation=2) == [[[0, 0], [1, 1]], [[2, 2], [3, 3]]]
+    ((first, second),) = indices_trained(RandomBatches(buffer.normal_, 2), 1, accumulation=2)
+    assert first != second
+
+
+def test_step_hooks_of_the_optimizer_run_only_in_real_updates():
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters())
+    calls = []
+    optimizer.register_step_post_hook(lambda *unused: calls.append(1))
+    train(model, optimizer, until=2)
+    assert len(calls) == 2
 
 
 def test_the_filled_slots_of_a_ramp_number_the_samples_of_all_replicas_in_order():

@@ -7,6 +7,7 @@ from .damage import SampleError
 from .drawn import RandomBatches
 from .feed import Batch, Feed, Share
 from .mixture import Mixture
+from .repeated import Repeated
 from .shards import Sharded
 from .token_file import TokenFile
 
@@ -15,6 +16,7 @@ __all__ = [
     "Feed",
     "Mixture",
     "RandomBatches",
+    "Repeated",
     "SampleError",
     "Sharded",
     "Share",

@@ -14,6 +14,7 @@ from ftruntime.protocol.errors import ConfigError
 from .feed import Feed
 from .indexed import IndexedFeed
 from .iterated import IteratedFeed
+from .repeated import Repeated
 from .shards import Sharded, is_hugging_face, shard_of
 from .source import SourceFeed
 
@@ -47,6 +48,14 @@ def feed_of(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
 def _choose(data: Any, epochs: int | None, max_damaged: int) -> Feed:
     if isinstance(data, Feed):
         return data
+    if isinstance(data, Repeated):
+        feed = _choose(data.data, epochs, max_damaged)
+        if not isinstance(feed, IndexedFeed):
+            raise ConfigError(
+                "Repeated needs map-style data: give it a DataLoader over a dataset with a length"
+            )
+        feed.repeats *= data.times
+        return feed
     if isinstance(data, Sharded):
         return IteratedFeed(data)
     if callable(getattr(data, "tokens", None)):

@@ -30,12 +30,14 @@ class Batch(NamedTuple):
               rank's collectives in step with the others
     epoch:    the epoch of the first sample, counted from 0
     damaged:  the samples that were skipped because they could not be read
+    repeated: if several steps train this batch, the number of its first sample, which then seeds it
     """
 
     content: Any
     samples: int
     epoch: int = 0
     damaged: tuple[int | SampleId, ...] = ()
+    repeated: int | None = None
 
 
 class Share(NamedTuple):

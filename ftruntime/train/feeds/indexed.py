@@ -27,6 +27,7 @@ from .feed import Batch, Feed, FeedState, Share, with_identity
 from .mixture import Mixture
 from .prefetch import Prefetcher
 from .ramp import Ramp
+from .repeated import sample_in, slots_for
 from .samplers import Order, order_of
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
@@ -37,9 +38,10 @@ _BATCH_ATTEMPTS = 4
 
 class IndexedFeed(Feed):
     """Reads a map-style dataset by index. It takes the dataset, order, collate function and worker settings
-    from ``loader``, but never iterates over that loader."""
+    from ``loader``, but never iterates over that loader. Each batch is trained in ``repeats`` steps."""
 
     state: FeedState
+    repeats = 1
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
         self._loader = loader
@@ -72,7 +74,11 @@ class IndexedFeed(Feed):
         saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
         identity = f"{order.size} samples (content {content}, {order.name}, seed {order.seed})"
-        slots = self._total
+        self._global_batch = config.replicas * config.samples_per_step
+        slots = slots_for(self._total, self._global_batch, self.repeats)
+        if self.repeats > 1:
+            self._check_repeats(config)
+            identity += f", batches of {self._global_batch} repeated {self.repeats} times"
         if self._ramp is not None:
             self._ramp.replicas = config.replicas
             self._ramp.microbatch = self.batch * ranks
@@ -80,8 +86,8 @@ class IndexedFeed(Feed):
             identity += f", ramp {self._ramp.stages} of {config.replicas} x {self._ramp.microbatch}"
         order_id = int(fingerprint(identity)[:12], 16)
         self._striping = Striping(config.stream_count, saved["block"] or config.samples_per_step)
-        if self._ramp is not None and self._striping.block != config.samples_per_step:
-            raise ConfigError("the checkpoint was trained with another batch: give the ramp that its job had")
+        if (self._ramp is not None or self.repeats > 1) and self._striping.block != config.samples_per_step:
+            raise ConfigError("the checkpoint was trained with another batch: give the one that its job had")
         if config.origin.ledger and saved["order"] != order_id:
             self._check_other_data(config, identity)
         elif saved["total"] and (not self._total or slots > saved["total"]):
@@ -94,6 +100,14 @@ class IndexedFeed(Feed):
         if self._total:
             config = replace(config, stream_ends=self._striping.ends(slots))
         return with_identity(config, identity)
+
+    def _check_repeats(self, config: JobConfig) -> None:
+        if self._ramp is not None:
+            raise ConfigError("Repeated data cannot ramp up: give accumulation= one number")
+        if config.batch != "constant":
+            raise ConfigError(
+                'Repeated data needs the same batch in each step: give the Trainer batch="constant"'
+            )
 
     def _check_other_data(self, config: JobConfig, identity: str) -> None:
         """Warn that the checkpoint was trained on other data; reading still continues at its position. Raises
@@ -129,6 +143,10 @@ class IndexedFeed(Feed):
             if batch is None:
                 raise SampleError("the first samples of the data are all unreadable: check its storage")
         batches = [batch for batch, _ in results]
+        if self.repeats > 1:
+            batches = [
+                b._replace(repeated=min(n, default=None)) for b, n in zip(batches, wanted, strict=True)
+            ]
         if self._agreement is not None:
             self._agreement.check(batches)
         return batches
@@ -150,6 +168,8 @@ class IndexedFeed(Feed):
     def _numbers(self, ranges: Iterable[SampleRange]) -> Iterator[Numbers]:
         for stream, start in self._microbatches(ranges):
             numbers = (self._striping.number(stream, index) for index in range(start, start + self.batch))
+            if self.repeats > 1:
+                numbers = (sample_in(slot, self._global_batch, self.repeats) for slot in numbers)
             if self.is_trained(stream, start):
                 filled = numbers if self._ramp is None else map(self._ramp.samples_before, numbers)
                 yield tuple(number for number in filled if not self._total or number < self._total)

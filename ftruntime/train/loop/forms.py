@@ -94,6 +94,8 @@ class DataForm:
 
         def seed(index: int) -> None:
             key = keys[index] if index < len(keys) else (self._layout.seed_offset, -number, index)
+            if (first := attempt.batches[index].repeated) is not None:
+                key = (key[0], -1, first)
             seed_all(self._device, attempt.config.random_key or attempt.config.initial_digest, *key)
 
         seed(0)
