@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_c
 from ..errors import ScheduleError, shown
 from . import kernel_log, kubernetes, slurm
 from .columns import find_columns, header_names, rows_of
+from .host_lists import hosts_in
+from .pauses import without_pauses
 from .repairs import Failure, Paired, paired
 from .rows import Hints, Row, RowFilter, listed, printable
 from .table import Table, find_table, likely_header, objects, table_of, text_of
@@ -26,6 +29,7 @@ MOST_EVENTS = 1_000_000
 # Rows of a host that follow each other sooner are one failure: its GPUs, or the same error again and again.
 SAME_FAILURE_SECONDS = 600.0
 MOST_CAUSES = 200  # The rarest causes beyond this number are only counted.
+MOST_UNDATED = 0.05  # If a larger share of the failures has no time, the others do not show the rate.
 NO_HINTS = Hints()
 _DMESG = re.compile(r"\s*\[(?: *\d+\.\d+\] |[A-Z][a-z]{2} )")  # It begins with "[", as JSON does.
 
@@ -65,6 +69,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     columns:   for a table, the columns that were used in each role
     rows:      all rows below the header. Each is one of ``failures``, ``filtered`` out by the user, one of
                ``others`` that are no failure, ``undated``, one of ``ends`` of a failure, or ``repeated``
+    listed:    the rows that were added because a row names several hosts
+    pauses:    the seconds of each pause that was cut out (``pauses.py``)
     first:     the date of the first failure, if the times are dates
     days:      the time from the first failure to the last
     hosts:     the number of hosts that failed; each of the ``hostless`` failures counts as another host
@@ -86,6 +92,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     ends: int = 0
     columns: dict[str, list[str]] = {}
     causes: list[CauseCount] = []
+    listed: int = 0
+    pauses: list[float] = []
 
 
 class _Log(NamedTuple):
@@ -106,7 +114,8 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
     row_filter = RowFilter(hints)
     try:
         log = _parse(text, hints, row_filter)
-        rows = [row for row in log.rows if row.cause]
+        caused = [row for row in log.rows if row.cause]
+        rows = _for_each_host(caused) if log.kind == "table" else caused
         dated = _dated(rows, times, log)
         pairs = _paired(dated, hints)
     except ScheduleError as error:
@@ -115,7 +124,7 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
     counts = Counter(failure.cause for failure in pairs.failures)
     readings = {cause: read_cause(cause, hints.causes) for cause in counts}
     struck = [replace(f, effect=e) for f in pairs.failures if (e := readings[f.cause].effect) != "ignore"]
-    kept = _without_repeats(struck)
+    kept, pauses = without_pauses(_without_repeats(struck))
     if not kept:
         remedy = "check failures.trace_keep and trace_drop" if row_filter.removed else "there must be one"
         raise ScheduleError(f"{path} has no failure in it; {remedy}")
@@ -127,7 +136,7 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         kind=log.kind,
         rows=len(log.rows) + row_filter.removed,
         failures=len(events),
-        others=len(log.rows) - len(rows) + len(pairs.failures) - len(struck),
+        others=len(log.rows) - len(caused) + len(pairs.failures) - len(struck),
         undated=len(rows) - len(dated),
         repeated=len(struck) - len(kept),
         first=_date(kept[0].seconds),
@@ -139,6 +148,8 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         ends=pairs.ends,
         columns=_used_columns(log, pairs),
         causes=causes,
+        listed=len(rows) - len(caused),
+        pauses=pauses,
     )
 
 
@@ -191,11 +202,25 @@ def _from_table(table: Table, hints: Hints, row_filter: RowFilter) -> _Log:
     return _Log("table", rows_of(row_filter.table(table), places), columns)
 
 
+def _for_each_host(rows: Sequence[Row]) -> list[Row]:
+    """Repeat a row that names several hosts for each of them. Raises ScheduleError."""
+    each = (row._replace(host=host) for row in rows for host in hosts_in(row.host))
+    found = list(islice(each, len(rows) + MOST_EVENTS))
+    if len(found) == len(rows) + MOST_EVENTS:
+        remedy = "if these hosts did not all fail, set failures.trace_columns: {host: []}"
+        raise ScheduleError(f"line {found[-1].line}: its lists name over {MOST_EVENTS:,} hosts; {remedy}")
+    return found
+
+
 def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[Failure]:
     """Read the times of the rows, and sort those that have one. Starts and ends share a unit and an order."""
     ended = [row for row in rows if row.end]
     cells = [*((row.line, row.time) for row in rows), *((row.line, row.end) for row in ended)]
     seconds = read_times(cells, times, " ".join(log.columns.get("time", ["time"])))
+    undated = [row.line for row, start in zip(rows, seconds, strict=False) if start is None]
+    if len(undated) > max(2, MOST_UNDATED * len(rows)):
+        what = f"{len(undated):,} of {len(rows):,} failures have no time, and the rate would be too low"
+        raise ScheduleError(f"line {undated[0]}: {what}; fill them in, or set failures.trace_drop")
     ends = iter(seconds[len(rows) :])
     repair_column = " ".join(log.columns.get("repair", []))
     failures = []

@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -157,7 +158,12 @@ def _with_log(job: Job, base: Path) -> Job:
         gap_seconds(events)
     except ScheduleError as error:
         raise ConfigError(str(error)) from None
-    job = msgspec.structs.replace(job, recorded=events, read=found)
+    repairs = [event.repair_seconds for event in events if event.repair_seconds is not None]
+    if repairs and "failures.repair_hours" not in job.sources:
+        # A repair that the log does not time is not taken to be quicker than those that it does.
+        hours = max(failures.repair_hours, fmean(repairs) / 3600)
+        failures = msgspec.structs.replace(failures, repair_hours=hours)
+    job = msgspec.structs.replace(job, failures=failures, recorded=events, read=found)
     return msgspec.structs.replace(job, sources=job.sources | log_sources(job))
 
 

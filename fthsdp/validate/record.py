@@ -59,6 +59,14 @@ def reading(job: Job) -> list[str]:
     lines.append(
         f"  {found.failures:,} failures of {found.hosts:,} hosts in {period}{since}: {rate_text(a_day)} a day"
     )
+    if found.listed:
+        lines.append(
+            f"  rows that list several hosts add {found.listed:,}; if only one of them failed, set "
+            "failures.trace_columns: {host: []}"
+        )
+    if found.pauses:
+        pauses = ", ".join(map(duration_text, found.pauses[-SHOWN_CAUSES:]))
+        lines.append(f"  pauses that outlast the rest of the log were cut out ({pauses}); check its dates")
     if found.hostless:
         lines.append(f"  {found.hostless:,} name no single host: each strikes one at random")
     return [*lines, *(f"  {line}" for line in (*_causes(found), _repairs(job), _scaled(job, a_day)))]
@@ -87,7 +95,7 @@ def _causes(found: Found) -> Iterator[str]:
 
 def _repairs(job: Job) -> str:
     times = [event.repair_seconds for event in job.recorded if event.repair_seconds is not None]
-    usual = f"{job.failures.repair_hours:g} h (failures.repair_hours)"
+    usual = f"{job.failures.repair_hours:.4g} h (failures.repair_hours)"
     if not times:
         return f"the log does not say how long repairs take: each is taken to last {usual}"
     others = f"; other repairs are taken to last {usual}" if len(times) < len(job.recorded) else ""

@@ -11,16 +11,18 @@ from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate.answer import answer
 from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spares_needed, waiting_share
 from fthsdp.validate.capacity import capacity, spare_hosts, storage
-from fthsdp.validate.emulated import faults_of
+from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.lanes import Lanes
+from fthsdp.validate.record import reading
 from fthsdp.validate.report import page
 from fthsdp.validate.seed import run_seed
 from fthsdp.validate.sizes import fetch_seconds, host_bytes, network_of
 from fthsdp.validate.survey import survey
 from fthsdp.validate.terminal import basis, decision, headline
 from fthsdp.validate.validate import tasks_of
+from ftruntime.protocol.errors import ConfigError
 
 from .made_up import GOOD, PAPER, run
 
@@ -151,3 +153,50 @@ def test_the_first_lines_have_what_a_decision_needs():
         "restart 10 min (typed)" in lines["Assumptions"] and "repair 24 h (default)" in lines["Assumptions"]
     )
     assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run this runtime")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        [(-56 * 365 * DAY, 1, "fan")],
+        [(-56 * 365 * DAY, 1, "fan"), (36 * 365 * DAY, 1, "fan")],
+        [(time + month * 90 * DAY, host, cause) for month in (1, 2) for time, host, cause in HOURLY],
+    ],
+    ids=["a wrong year", "two wrong years", "logs of three seasons"],
+)
+def test_a_long_pause_in_the_log_does_not_lower_the_rate(tmp_path, more):
+    job = _logged(tmp_path, HOURLY + more)
+    assert mtbf_seconds(job) == pytest.approx(3600)
+    assert "pauses that outlast the rest of the log were cut out" in " ".join(reading(job))
+
+
+def test_the_calm_between_bursts_is_no_pause(tmp_path):
+    bursts = [(day * DAY + 60 * n, n, "fan") for day in (0, 100) for n in range(40)]
+    assert _logged(tmp_path, bursts).read.pauses == []
+
+
+def test_a_log_with_many_undated_failures_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="line 242: 20 of 260 failures have no time"):
+        _logged(tmp_path, HOURLY + [("", n, "fan") for n in range(20)])
+
+
+@pytest.mark.parametrize(
+    "cell, hosts",
+    [("n[001-064]", 64), ('"n[1-3,7].dc,m9"', 5), ("a1;a2", 2), ('"n1, top shelf"', 1), ("rack 1 slot 2", 1)],
+)
+def test_every_host_of_a_list_needs_a_spare(tmp_path, cell, hosts):
+    job = _logged(tmp_path, [*HOURLY, (DAY, cell, "power supply")])
+    assert survey(job).most_hosts_out == hosts
+
+
+def test_an_endless_list_of_hosts_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr("faultinject.records.read.MOST_EVENTS", 1000)
+    with pytest.raises(ConfigError, match="line 242: its lists name over 1,000 hosts"):
+        _logged(tmp_path, [*HOURLY, (DAY, "n[0-999999999]", "fan")])
+
+
+def test_a_repair_without_an_end_takes_as_long_as_the_others(tmp_path):
+    rows = [(DAY * n, n, "fan", DAY * (n + 10) if n % 2 else "") for n in range(40)]
+    header = "time,host,cause,end"
+    assert spares_needed(_logged(tmp_path, rows, header=header)) == 17
+    assert spares_needed(_logged(tmp_path, rows, "failures.repair_hours=1", header=header)) == 10
