@@ -1,7 +1,7 @@
 """Compares many optimizers under the Trainer with a plain loop, through a kill and a resume.
 
-    pip install --no-deps timm torchao bitsandbytes schedulefree prodigyopt muon-optimizer
-    python benchmarks/training/optimizers.py [--only PATTERN] [--together N] [--results FILE]
+    pip install --no-deps timm torchao bitsandbytes schedulefree prodigyopt muon-optimizer opt_einsum
+    python -m benchmarks.training.optimizers [--only PATTERN] [--together N] [--results FILE]
 
 Each optimizer trains a small network in a job of two replicas. One replica is killed, fetches the state from
 the other while that one evaluates in a pause, and trains on alone. The job then ends, and is continued from
@@ -12,7 +12,6 @@ has moved. The ranks are forked from this process, so that the libraries are imp
 from __future__ import annotations
 
 import argparse
-import gc
 import importlib
 import importlib.util
 import json
@@ -28,12 +27,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any
+from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from benchmarks.training.layout_jobs import Forked
 from fthsdp import ConfigError, Trainer
 from ftruntime.launch.job import Job, Options
 from ftruntime.train.state.trainee import TorchTrainee
@@ -163,36 +163,10 @@ def evaluate(optimizers: Sequence[Any]) -> None:
         optimizer.train()
 
 
-class ForkedRank:
-    """Runs ``script`` in a fork of the launcher, in place of its ``command``."""
-
-    def __init__(
-        self, script: Callable[[], None], command: list[str], environment: dict[str, str], stderr: IO[bytes]
-    ) -> None:
-        def run() -> None:
-            os.environ.update(environment)
-            os.dup2(stderr.fileno(), 2)
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            script()
-
-        self._process = FORK.Process(target=run)
-        self._process.start()
-        self.pid = self._process.pid or 0
-        self.terminate = self._process.terminate
-        self.kill = self._process.kill
-
-    def poll(self) -> int | None:
-        return self._process.exitcode
-
-    def wait(self, timeout: float, /) -> int:
-        self._process.join(timeout)
-        return self._process.exitcode or 0
-
-
 def launch(makers: Sequence[Maker], until: int, folder: str) -> None:
     os.chdir(folder)
     options = Options((__file__,), replicas=2, rest=0.0, tries=2)
-    Job(options, partial(ForkedRank, partial(train, makers, until))).run()
+    Job(options, partial(Forked, partial(train, makers, until))).run()
 
 
 def screen(make: Maker) -> tuple[torch.Tensor, float] | str:
@@ -241,7 +215,6 @@ def main() -> None:
     results = json.loads(args.results.read_text()) if args.results and args.results.exists() else {}
     names = [name for name in makers if re.search(args.only, name) and name not in results]
     for start in range(0, len(names), args.together):
-        gc.freeze()  # or else each fork copies the heap when it collects garbage
         results |= compare({name: makers[name] for name in names[start : start + args.together]})
         if args.results:
             args.results.write_text(json.dumps(results))
