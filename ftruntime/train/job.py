@@ -358,8 +358,8 @@ class Job:
 
         The other replicas train on, nothing times out, and afterwards this replica catches up. Returning
         replicas and checkpoints get a copy of the state from before the pause. The script may swap weights
-        inside, but must put them back. Random numbers and changes of buffers inside do not affect the
-        training.
+        inside, but must put them back. Random numbers, changes of buffers and ``model.eval()`` inside do not
+        affect the training.
         """
         if self.trainee.updating:
             raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
@@ -388,10 +388,13 @@ class Job:
         self._guards.check_state()
         self._body.gradients.reshard()
         buffers = self._buffers.snapshot()
+        modes = {module: module.training for module in self._body.model.modules()}
         frozen = self._process.freeze_state()
         try:
             yield
         finally:
+            for module, training in modes.items():
+                module.training = training
             self._buffers.revert(buffers)
             changed = self.trainee.thaw() if frozen else ""
         self._body.after_pause()

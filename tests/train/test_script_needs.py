@@ -96,6 +96,22 @@ def test_a_state_that_is_not_put_back_is_refused_when_the_pause_ends(change, nam
         with_pause(network(), change)
 
 
+def test_a_pause_leaves_each_module_in_the_mode_that_it_had():
+    model = network(nn.Dropout())
+    model[0].eval()
+    with_pause(model, lambda job: model.eval())
+    assert [module.training for module in model] == [False, True, True, True]
+
+
+@pytest.mark.parametrize("name", ["0.bias", "average.bias"])
+def test_a_body_that_writes_to_the_state_through_data_is_refused(name):
+    model = network()
+    state = {"average": {"bias": torch.ones(8)}}
+    tensor = model[0].bias if name == "0.bias" else state["average"]["bias"]
+    with pytest.raises(ConfigError, match=rf"changed {name} through \.data"):
+        train(model, two_optimizers(model), line=lambda step: tensor.data.mul_(0.99), state=state)
+
+
 def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
     model = network()
     job = Trainer(model, two_optimizers(model), loader(), warm_up=False)

@@ -1,8 +1,9 @@
 """Refuses lines of an ordinary training loop that would make replicas differ, or change the gradient.
 
 A step's body may run twice, or not at all in a replica that catches up. So it must only compute gradients.
-The checks of the state read version counters, not tensors. What they miss, such as a write through ``.data``,
-is left to the comparison of replicas (design 3.10). Gradients are also compared by their norms.
+The checks of the state read version counters, not tensors. A write through ``.data`` changes no version, so
+gradients are also compared by their norms, and so is the state in a process's first attempts. What that
+misses is left to the comparison of replicas (design 3.10).
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad
 from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import WRAPPERS
+from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -30,6 +32,8 @@ from .loss_graphs import is_mean
 from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep
 
+PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
+ATTEMPTS_COMPARED: Final = 2  # the warm-up and one step
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "
     "all ranks and replicas"
@@ -87,7 +91,7 @@ class Guards(StateGuards):
         groups = body.groups
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
-        self._first = True
+        self._attempts = 0
         self._grads: dict[Any, tuple[Tensor, int]] = {}  # by parameter, as the backward pass left them
         self._collected = {p.param for g in groups if g.module is not None for p in g.pieces}
         self._compares_norms = bool(self._collected) or not alone
@@ -167,16 +171,44 @@ class Guards(StateGuards):
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_before_backward(lambda root: self._gradients.before_own_backward()))
-            if self._first and isinstance(step, WeightedStep):
+            if self._attempts < ATTEMPTS_COMPARED:
+                stack.enter_context(self._norms_of_state_kept())
+            if not self._attempts and isinstance(step, WeightedStep):
                 stack.enter_context(pipeline_means_refused(step))
-            elif self._first:
+            elif not self._attempts:
                 stack.enter_context(_means_refused(step))
             yield
         self._step = None
-        self._first = False
+        self._attempts += 1
         self._check_helpers()
         self._check_gradients()
         self.check_state()
+
+    @contextmanager
+    def _norms_of_state_kept(self) -> Iterator[None]:
+        """Refuse a block that changes the norm of a parameter, or of a tensor of the script's objects."""
+        device = self._trainee.device
+        content = self._trainee.content
+        tensors = {name: param for param, name in content.param_names.items() if type(param) in PLAIN_TYPES}
+        tensors |= {part.name: part.tensor for one in content.objects for part in one.parts}
+        shards = {n: local(t) for n, t in tensors.items() if t.dtype in TYPES and t.device == device}
+        if not shards:
+            yield
+            return
+
+        def norms() -> Tensor:
+            data = [shard.data for shard in shards.values()]
+            return torch.stack(torch._foreach_norm(data, 2, dtype=torch.float32)).nan_to_num()
+
+        before = norms()
+        yield
+        self.check_state()
+        for name, changed in zip(shards, (before != norms()).tolist(), strict=True):
+            if changed:
+                raise ConfigError(
+                    f"the script changed {name} through .data outside an update, so replicas would differ: "
+                    "do that in after_update=, or before the Trainer is made"
+                )
 
     def _check_helpers(self) -> None:
         if any(scaler._scale is not None for scaler in self._scalers):
