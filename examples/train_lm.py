@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import sys
 import zlib
 
 import torch
@@ -24,7 +23,6 @@ from torch.distributed.fsdp import fully_shard
 
 from fthsdp import Trainer, local_device, replica_mesh  # (ft)
 from ftruntime.protocol.config import Timeouts
-from ftruntime.protocol.errors import ConfigError
 
 LENGTH = 64  # bytes of a document that are trained
 
@@ -173,7 +171,4 @@ def timeouts(text):
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except ConfigError as error:
-        sys.exit(f"train_lm: {error}")
+    main()

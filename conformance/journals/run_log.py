@@ -20,6 +20,7 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
 from ftruntime.formats import refusal_of_json
 from ftruntime.log.clock_names import recorded_clocks
+from ftruntime.log.noted_config import CONFIG as CONFIG
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
@@ -28,8 +29,7 @@ from .heads import heads_of
 from .kills import with_kills
 from .merge import Logs, Merged, merge
 
-CONFIG = "job.json"  # in the folder of journals
-FORMAT = 1  # of that file, which has no number: it is the configuration and nothing else
+FORMAT = 1  # of the file CONFIG, which has no number: it is the configuration and nothing else
 FAULTS = "faults.jsonl"
 FOLDING = "folding.json"  # in the folder of journals, if the job is folded
 FOLDING_FORMAT = 1

@@ -62,6 +62,7 @@ VALUES: Final[dict[str, Sequence[Any]]] = {
 
 # Settings that cases cannot have, each with the reason.
 NOT_DRAWN: Final = {
+    "origin.skips": "only an operator's order makes them",
     "ftar.sums": "emulated ranks have only the protocol's ring",
     "ftar.wire_dtype": "it needs ftar.sums ftar",
     "replaces": "it names the stopped job that a second submission takes over, and a case is one submission",

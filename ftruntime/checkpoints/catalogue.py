@@ -8,6 +8,7 @@ A checkpoint is valid once the head has listed it. Obsolete checkpoints are dele
                                      withdrawn       added if an operator gives the checkpoint up
                     step-50-9a8b7c6d-milestone/  never deleted
                     initial/                     the state with which the job began
+                    settings-DIGEST.json, skips.json   see ``runs.py``
 
 ``JOB`` is the beginning of the job's lineage root, so no two jobs share a folder.
 

@@ -10,6 +10,7 @@ from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
 from .catalogue import RECORDED, UPLOAD, WITHDRAWN, durable, files_of
+from .notes import read_note, write_note
 from .object_path import is_url, location
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
@@ -32,8 +33,8 @@ class Entry(NamedTuple):
 
 def checkpoints_of(folder: Path) -> Path:
     """Return where the run in ``folder`` keeps its checkpoints. Raises ConfigError and OSError."""
-    note = folder / ELSEWHERE
-    return location(note.read_text()) if note.exists() else folder / "checkpoints"
+    elsewhere = read_note(folder / ELSEWHERE, str)
+    return location(elsewhere) if elsewhere else folder / "checkpoints"
 
 
 def choose_checkpoints(folder: Path, given: str) -> Path:
@@ -52,7 +53,7 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
         durable(place / "written-by-fthsdp")
     except OSError as error:
         raise ConfigError(f"--checkpoints {given} cannot be written: {error}") from None
-    durable(folder / ELSEWHERE, str(place).encode())
+    write_note(folder / ELSEWHERE, str(place))
     return place
 
 

@@ -6,6 +6,7 @@ and therefore its own folder of checkpoints. When a job continues with other set
 the newest checkpoint of the previous one.
 
     checkpoints/ROOT/settings-DIGEST.json
+    checkpoints/ROOT/skips.json            the samples that an operator has told the job to skip
 
 DIGEST is the digest of the configuration, as the head has it. Timeouts may change within a run, so a folder
 can hold several descriptions, and the head says which one is in force.
@@ -13,7 +14,9 @@ can hold several descriptions, and the head says which one is in force.
 
 from __future__ import annotations
 
+import codecs
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -22,11 +25,16 @@ import msgspec
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ledger import Ledger, SampleRange
+from ftruntime.protocol.plan import beginning
+from ftruntime.protocol.skips import ahead, merged
 
 from .catalogue import BadCheckpoint, durable, manifest, recorded
+from .notes import read_note, write_note
 
 FORMAT: Final = 1
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
+SKIPS: Final = "skips.json"
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -36,12 +44,17 @@ class Run(msgspec.Struct, frozen=True):
                  run of a release that did not record this
     number:      how many runs came before this one in the same folder
     began_with:  the name of the other job's checkpoint with which the job's first run began, if any
+    model:       a digest of the names, shapes and types of the state's tensors at all ranks
+    feed:        the constants with which the data is dealt (``FeedState``). With these and ``model``, a
+                 process can join the run without reading its initial state
     """
 
     config: JobConfig
     script: dict[str, str] | None = None
     number: int = 0
     began_with: str = ""
+    model: str = ""
+    feed: dict[str, int] = {}
     format: int = FORMAT
 
 
@@ -62,7 +75,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         if not files:
             return None
         file = files[-1]
-        content = file.read_bytes()
+        content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
         if why := refusal_of_json(content, FORMAT):
             raise ConfigError(f"{file}: {why}")
         return msgspec.json.decode(content, type=Run)
@@ -70,21 +83,40 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
 
 
+def write_skips(folder: Path, skips: Iterable[SampleRange]) -> None:
+    """Add ``skips`` to those in a run's ``folder``. Raises OSError and ConfigError."""
+    write_note(folder / SKIPS, merged((*_read_skips(folder), *skips)))
+
+
+def _read_skips(folder: Path) -> tuple[SampleRange, ...]:
+    return read_note(folder / SKIPS, tuple[SampleRange, ...]) or ()
+
+
+def origin_at(step: int, ledger: Ledger, skips: Iterable[SampleRange]) -> Origin:
+    """Return the origin of a run at ``step`` and ``ledger``, with the ``skips`` that lie ahead."""
+    return Origin(step, ledger, ahead(ledger, merged(skips)))
+
+
 def origin_of(checkpoint: Path) -> Origin:
-    """Return the step and the ledger of a recorded checkpoint or of a run's initial state. Raises
-    BadCheckpoint."""
-    if checkpoint.name == INITIAL and (run := read_run(checkpoint.parent)) is not None:
-        return run.config.origin
-    entry = manifest(checkpoint)
-    return Origin(entry.step, entry.ledger)
+    """Return the origin of a run that continues from a recorded checkpoint or from a run's initial state.
+    Raises BadCheckpoint and ConfigError."""
+    run = read_run(checkpoint.parent)
+    start = beginning(run.config) if checkpoint.name == INITIAL and run is not None else manifest(checkpoint)
+    try:
+        skips = (*(() if run is None else run.config.origin.skips), *_read_skips(checkpoint.parent))
+    except OSError as error:
+        raise BadCheckpoint(f"{checkpoint.parent / SKIPS} cannot be read: {error}") from None
+    if not all(0 <= skip.stream < len(start.ledger) for skip in skips):
+        raise BadCheckpoint(f"{checkpoint.parent / SKIPS} is of another job: restore it, or delete it")
+    return origin_at(start.step, start.ledger, skips)
 
 
 def last_saved(checkpoints: Path) -> Path | None:
     """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone.
 
     That is the newest one of the latest run that has recorded any, whether or not it is intact. Without
-    recorded checkpoints it is an initial state that came from another job, and otherwise None. Raises
-    BadCheckpoint.
+    recorded checkpoints it is an initial state that came from another job or has samples to skip, and
+    otherwise None. Raises BadCheckpoint.
     """
     inherited = [path for path in checkpoints.glob(f"*/{INITIAL}") if _has_origin(path.parent)]
     return max(recorded(checkpoints) or inherited, key=_age, default=None)
@@ -92,7 +124,7 @@ def last_saved(checkpoints: Path) -> Path | None:
 
 def _has_origin(folder: Path) -> bool:
     run = read_run(folder)
-    return run is not None and run.config.origin != Origin()
+    return run is not None and (run.config.origin != Origin() or (folder / SKIPS).exists())
 
 
 def _age(checkpoint: Path) -> tuple[int, int]:

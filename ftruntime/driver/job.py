@@ -25,6 +25,8 @@ class Settings(msgspec.Struct, frozen=True):
     observe:      its logs, metrics and status reports
     positions:    of a folded replica, those that run; empty: all
     layout:       of its replica, if that lacks GPUs
+    description:  its settings, for other processes (``protocol/description.py``); by default ``config``
+    stateless:    the trainee does not hold the job's initial state, so the replica fetches or restores one
     """
 
     config: JobConfig
@@ -41,3 +43,5 @@ class Settings(msgspec.Struct, frozen=True):
     observe: Observe = Observe()
     positions: tuple[Position, ...] = ()
     layout: ShrunkLayout | None = None
+    description: bytes = b""
+    stateless: bool = False

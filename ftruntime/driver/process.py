@@ -32,6 +32,7 @@ from ftruntime.observe.observer import NOTICES
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
+from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
@@ -77,6 +78,19 @@ def exit_at_once(status: int) -> None:
     os._exit(status)
 
 
+def _rank_of(settings: Settings) -> Rank:
+    return Rank(
+        settings.config,
+        settings.replica,
+        settings.position,
+        nonce=f"{settings.replica}/{settings.life}/{secrets.token_hex(4)}",
+        attempt=settings.life,
+        layout=settings.layout,
+        description=settings.description or packed({"config": settings.config}),
+        stateless=settings.stateless,
+    )
+
+
 class Driver:
     """Runs the rank that ``settings`` describe, and trains ``trainee``. The training thread takes its work
     from ``worker``.
@@ -97,8 +111,7 @@ class Driver:
         self.settings = settings
         self.config = settings.config
         self.address: Address = (settings.replica, settings.position)
-        nonce = f"{settings.replica}/{settings.life}/{secrets.token_hex(4)}"
-        self.rank = Rank(self.config, *self.address, nonce, settings.life, settings.layout)
+        self.rank = _rank_of(settings)
         self.loop = Loop()
         self.worker = worker or Worker()
         begins = beginning(self.config)
@@ -112,6 +125,7 @@ class Driver:
             audit=settings.audit,
             failed=self._failed,
         )
+        self.device.state.lineage = self.rank.member.lineage
         check_ranges(self.device.state.size_bytes, self.config.catch_up)
         self.device.snapshots.reserve()
         if shelf is None and settings.checkpoints is not None:
@@ -406,7 +420,7 @@ class Driver:
         """Record and save the initial state, and queue the throw-away step. A rank does this first after it
         has registered."""
         self.journal.initial()
-        if self.checkpoint_writer.keeps:
+        if self.checkpoint_writer.keeps and not self.settings.stateless:
             self.checkpoint_writer.save("initial", lambda reason: None)
 
         def warm() -> None:

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
-from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.runs import INITIAL, last_saved
+from ftruntime.log.noted_config import has_config
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 
@@ -27,7 +28,7 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     """
     chosen = _text(folder / CHOSEN)
     repeated = given is None or _is_repeated(given, _text(folder / GIVEN), location(chosen))
-    has_begun = (folder / "journals" / "job.json").exists()
+    has_begun = has_config(folder / "journals")
     if has_begun and not repeated:
         began = f"with {chosen}" if chosen else f"without {given}"
         raise ConfigError(
@@ -51,8 +52,8 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     if path is None:
         (folder / CHOSEN).unlink(missing_ok=True)
         return ""
-    durable(folder / GIVEN, str(given or "").encode())
-    durable(folder / CHOSEN, str(path.resolve()).encode())
+    write_note(folder / GIVEN, str(given or ""))
+    write_note(folder / CHOSEN, str(path.resolve()))
     return str(path.resolve())
 
 
@@ -69,7 +70,7 @@ def loses_nothing(checkpoints: Path, begin_with: str) -> bool:
 def forget_lost_store(folder: Path) -> None:
     """If the store's folder is gone, move aside what belonged to it, so that the job continues from its
     checkpoints instead of waiting for the store's content. Raises OSError."""
-    has_run = (folder / "journals" / "job.json").exists() and any(folder.glob("journals/*.log"))
+    has_run = has_config(folder / "journals") and any(folder.glob("journals/*.log"))
     if (folder / "store").exists() or not has_run:
         return
     aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
@@ -90,4 +91,4 @@ def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:
 
 
 def _text(file: Path) -> str:
-    return file.read_text() if file.exists() else ""
+    return read_note(file, str) or ""

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import os
 import secrets
@@ -21,6 +20,7 @@ from ftruntime.checkpoints.inventory import choose_checkpoints
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
+from ftruntime.log.noted_config import has_config, noted_config
 from ftruntime.observe import say
 from ftruntime.observe.disk import full_disk
 from ftruntime.protocol.errors import ConfigError
@@ -45,7 +45,6 @@ from .preflight import refuse_second
 from .processes import Process, raise_file_limit
 from .store import SupervisedStore
 
-RECORD_POLL_S: Final = 0.5
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 
 
@@ -123,6 +122,7 @@ class Job:
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
             failure=(pool or self._ranks).take_failure,
         )
+        self._launcher.on_first_join = self._say_min_replicas
         self._adopts = resumes
         founds = not (external or resumes) and loses_nothing(self._checkpoints, begin_with)
         self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
@@ -150,20 +150,16 @@ class Job:
             on_error.pop_all()
         return begin_with
 
-    def _say_min_replicas(self, earlier_ns: int) -> None:
-        """Print the ``min_replicas`` that the script has chosen, once its ranks have recorded it anew."""
-        folder = self._options.folder
-        if _recorded_at(folder) == earlier_ns:
-            self._loop.after(RECORD_POLL_S, lambda: self._say_min_replicas(earlier_ns))
-        elif self._options.replicas > 1:
-            say(f"min_replicas is {_min_replicas(folder)}: with fewer replicas nobody trains")
+    def _say_min_replicas(self) -> None:
+        """Print the ``min_replicas`` that the script has chosen. Ranks note it before they register."""
+        if self._options.replicas > 1:
+            say(f"min_replicas is {_min_replicas(self._options.folder)}: with fewer replicas nobody trains")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
         end."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: self._loop.call(self._signalled))
-        self._say_min_replicas(_recorded_at(self._options.folder))
         try:
             self._loop.run()
             self._errors.forward()
@@ -193,8 +189,7 @@ class Job:
     def _never_joined(self) -> bool:
         """Return whether no rank has made a Trainer. A short job may end before this process hears from the
         store, so the folder is checked too."""
-        configured = (self._options.folder / "journals" / "job.json").exists()
-        return self._launcher.head is None and not configured
+        return self._launcher.head is None and not has_config(self._options.folder / "journals")
 
     # -- the store -----------------------------------------------------------------------------
 
@@ -389,17 +384,7 @@ def _check(options: Options) -> None:
         raise ConfigError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")
 
 
-def _recorded_at(folder: Path) -> int:
-    """Return when the ranks last recorded their configuration in ``folder``, in nanoseconds, or 0."""
-    try:
-        return (folder / "journals" / "job.json").stat().st_mtime_ns
-    except OSError:
-        return 0
-
-
 def _min_replicas(folder: Path) -> int:
-    """Return the ``min_replicas`` that the ranks have recorded in ``folder``, or 1 if none has."""
-    try:
-        return int(json.loads((folder / "journals" / "job.json").read_bytes())["min_replicas"])
-    except (OSError, ValueError, KeyError):
-        return 1
+    """Return the ``min_replicas`` that the ranks have noted in ``folder``, or 1 if none has."""
+    config = noted_config(folder / "journals")
+    return 1 if config is None else config.min_replicas

@@ -119,6 +119,7 @@ class Launcher:
         self._calls = 0
         self.head: Head | None = None
         self.repeated = self._supervisor.repeated
+        self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
         self.noticed = False  # once set, no replica is started any more
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
@@ -478,6 +479,9 @@ class Launcher:
     def _lease_changed(self, replica: _Replica, change: s.LeaseChanged) -> None:
         if change.member.incarnation != self.incarnation(replica.number):
             return
+        if change.live and self.on_first_join is not None:
+            self.on_first_join()
+            self.on_first_join = None
         whole = replica.state is ProcessState.RUNNING and not replica.status.missing
         if self._gpu_loss and change.live and whole:
             self._gpu_loss.whole_life_joined(replica.number)

@@ -79,6 +79,8 @@ class LocalRanks:
         self._command = list(command)
         self._token = token
         self._address = address
+        self._interface = interface_name(address)
+        self._nccl_interface = nccl_settings().get("NCCL_SOCKET_IFNAME", f"={self._interface}")
         self._errors = errors
         self._start_rank = start_rank
         self._failure_files: dict[tuple[Replica, Position], Path] = {}
@@ -102,13 +104,12 @@ class LocalRanks:
         if (earlier := self._failure_files.get((replica, position))) is not None:
             earlier.unlink(missing_ok=True)
         self._failure_files[replica, position] = failure_file
-        interface = interface_name(self._address)
         ranks_here = min(job.local_ranks, job.ranks)  # of this replica
         environment = {
             "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
-            "GLOO_SOCKET_IFNAME": interface,
+            "GLOO_SOCKET_IFNAME": self._interface,
             "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
-            "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
+            "NCCL_SOCKET_IFNAME": self._nccl_interface,
             **os.environ,
             **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
             "FTHSDP_JOB": job.name,

@@ -7,9 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.checkpoints.catalogue import WITHDRAWN, damage, durable, folder_of
+from ftruntime.checkpoints.catalogue import WITHDRAWN, damage, folder_of
 from ftruntime.checkpoints.inventory import checkpoints_of
+from ftruntime.checkpoints.notes import write_note
 from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.runs import write_skips
 from ftruntime.observe import say
 from ftruntime.observe.sample_log import samples_of_steps
 from ftruntime.protocol import steering
@@ -108,6 +110,10 @@ class Operator:
         head = current_head(self._at, self._folder)[0]
         samples = merged(samples_of_steps(Path(journals), head, first, last))
         head = self._give(lambda head: steering.skip(head, samples))
+        try:
+            write_skips(self._existing_checkpoints(head), head.steering.skips)
+        except (OSError, ConfigError) as error:
+            say(f"warning: the order is not kept with the checkpoints, so repeat it later: {error}")
         count = sample_count(samples)
         print(f"the {count} samples of steps {first} to {last} are skipped from now on")
         # While the job is on its way back, the plan still shows the state that it gives up.
@@ -159,11 +165,10 @@ class Operator:
         head = self._give(noting)
         for name in (checkpoint.name for checkpoint in before if checkpoint not in head.checkpoints):
             try:
-                if (folder := self._checkpoints(head)) is None:
-                    raise OSError("FTHSDP_CHECKPOINTS is not set")
+                folder = self._existing_checkpoints(head)
                 if not (folder / name).exists():
                     raise OSError(f"it is not in {folder}")
-                durable(folder / name / WITHDRAWN)
+                write_note(folder / name / WITHDRAWN, True)
             except (OSError, ConfigError) as error:
                 say(f"warning: {name} cannot be marked as withdrawn, so a job may begin with it: {error}")
         return head
@@ -174,6 +179,14 @@ class Operator:
             return folder_of(checkpoints_of(self._folder), head.chain[0].lineage)
         given = self._variables.get("FTHSDP_CHECKPOINTS")
         return folder_of(location(given), head.chain[0].lineage) if given else None
+
+    def _existing_checkpoints(self, head: Head) -> Path:
+        """Return that folder, or raise OSError if it is unknown or not there."""
+        if (folder := self._checkpoints(head)) is None:
+            raise OSError("FTHSDP_CHECKPOINTS is not set")
+        if not folder.exists():
+            raise OSError(f"{folder} is missing")
+        return folder
 
     def _need_running(self, what: str) -> None:
         if not current_head(self._at, self._folder)[1]:

@@ -15,6 +15,7 @@ import msgspec
 
 from .errors import ConfigError
 from .geometry import ALIGNMENT, Geometry, geometry
+from .ledger import SampleRange
 
 # The choices of the settings that an emulation has too.
 CatchUpMode: TypeAlias = Literal["tap", "zeros"]
@@ -110,10 +111,12 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     step:    updates that its initial state contains
     ledger:  how far each stream has been trained; empty: none has begun
+    skips:   samples ahead of the ledger that an operator has told the job to skip
     """
 
     step: int = 0
     ledger: tuple[int, ...] = ()
+    skips: tuple[SampleRange, ...] = ()
 
 
 class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -269,6 +272,7 @@ LATER: tuple[str, ...] = (
     "random_key",
     "batch",
     "ftar.wire_dtype",
+    "origin.skips",
     "microbatch",
     "stream_ends",
 )
@@ -343,6 +347,9 @@ def _complaints(c: JobConfig) -> Iterator[str]:
             f"streams is {c.stream_count}, but the checkpoint that the job begins with has "
             f"{len(c.origin.ledger)}: set streams to {len(c.origin.ledger)}"
         )
+    for r in c.origin.skips:
+        if not (0 <= r.stream < c.stream_count and r.start >= 0 and r.count > 0):
+            yield f"origin.skips has {[r.stream, r.start, r.count]}: write [stream, first sample, count]"
     if c.chain_limit < 2 * c.catch_up.window:
         yield (
             f"chain_limit {c.chain_limit} is less than twice catch_up.window {c.catch_up.window}: "

@@ -29,13 +29,13 @@ from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
 from .ending import EndingState as End
 from .going_back import Announcer, describe_saved
-from .head import Checkpoint, Fate, Head, Status
+from .head import Fate, Head, Status
 from .ids import MemberId, Replica, Round, Step
 from .intent import Intent, Want
 from .last_save import ATTEMPTS_AT_END, ATTEMPTS_ON_NOTICE, LastSave, holders_of
 from .orders import Orders, without_fault
 from .pacing import Pacing
-from .plan import Kind, Target
+from .plan import Kind, Plan
 from .record import Record, Stance
 from .run import Run, RunState
 from .session import Phase
@@ -159,6 +159,15 @@ class Leader(Orders):
             self._round_late(self.run.round, "the script pauses", out)
         self._reconcile(out)
 
+    def update_known(self, plan: Plan, settings: m.Settings, out: list[Effect]) -> None:
+        """The script will apply ``plan`` with ``settings`` (``update_check.py``)."""
+        self.updates.announce(self.session.me, plan, settings)
+        self._reconcile(out)
+
+    def update_heard(self, message: m.UpdateSettings, out: list[Effect]) -> None:
+        self.updates.heard(message)
+        self._reconcile(out)
+
     def timer(self, name: str, tag: int, out: list[Effect]) -> None:
         """Handle a timer that fired. Obsolete timers are ignored."""
         if not self.awaits(name, tag):
@@ -171,6 +180,8 @@ class Leader(Orders):
         elif name == "poll":
             self.session.poll(out)
             self._restore_again(out)
+            if self.run is not None and self.run.state is RunState.COMPLETE:
+                self.updates.repeat(self.run.plan, out)
         elif name == "save":
             self._last_save.pausing = False
         elif name == "close":
@@ -334,6 +345,8 @@ class Leader(Orders):
             if self._order is not None:
                 self._hold_on(head, out)
             self._watch_peers(head, out)
+            if self.run is not None:
+                self.updates.review(self.run.plan, out)
             self._save_last(head)
             self._review_pace(head, out)
             self._report(head, out)
@@ -522,6 +535,7 @@ class Leader(Orders):
             growing=self._grow_after is not None,
             stalled=self._stalled if has_penalty(head, self.session.me) else 0,
             unsaved=self._last_save.failures_at(self.held.lineage),
+            description=self.session.description,
         )
         self.session.draft = record
         said = self.session.said
@@ -530,6 +544,8 @@ class Leader(Orders):
         late = self.run is not None and self.run.round < head.round and self.run.state in lacking
         took_back = said is not None and said.round == head.round and said.stance is Stance.NO
         if said is not None and (said.pace != record.pace or said.paused or self._paused):
+            self.session.publish(record, out)
+        if stance is Stance.YES and self.updates.blocks(head.plan):  # or nobody would close the round early
             self.session.publish(record, out)
         if said is not None and (said.growing, said.stalled) != (record.growing, record.stalled):
             self.session.publish(record, out)
@@ -548,15 +564,6 @@ class Leader(Orders):
             return Stance.NO, self._accused
         return Stance.RUNNING, self._accused
 
-    def _fetching(self, head: Head) -> Target | None:
-        way = self.way
-        if way.target is not None:
-            return Target(way.target.step, way.target.lineage)
-        behind = self.held.lineage != head.end.lineage
-        if behind and way.rounds and not way.gap(head, self.held.lineage):
-            return Target(self.held.step, self.held.lineage)
-        return None
-
     def _gives_time(self, head: Head, out: list[Effect]) -> bool:
         """Whether to delay the commit of a complete round to give a catcher more time."""
         run = self.run
@@ -571,7 +578,9 @@ class Leader(Orders):
         """The change to the head that this leader should request now. Safety never depends on it."""
         client, me, run = self.session.client, self.session.me, self.run
         if head.status is Status.RUNNING:
-            mine = run is not None and head.fate_of(run.plan) is Fate.OPEN
+            mine = (
+                run is not None and head.fate_of(run.plan) is Fate.OPEN and not self.updates.blocks(run.plan)
+            )
             if run is not None and mine and run.state is RunState.COMPLETE:
                 return Intent(Want.COMMIT, run.round, finite=all(map(math.isfinite, run.scalars)))
             waited = self._due >= head.round
@@ -583,9 +592,3 @@ class Leader(Orders):
         if self._saved is not None and self._unrecorded(head, self._saved):
             return Intent(Want.CHECKPOINT, head.round, checkpoint=self._saved)
         return None
-
-    def _unrecorded(self, head: Head, saved: Checkpoint) -> bool:
-        if any(c.name == saved.name for c in head.checkpoints) or not head.on_chain(saved.lineage):
-            self._saved = None
-            return False
-        return True

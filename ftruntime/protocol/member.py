@@ -25,7 +25,6 @@ from .shard import Change, Phase
 from .share import Share, ShareState
 from .tap import TapSink, TapSource
 from .task import Part
-from .update_check import UpdateCheck
 from .voter import Voter
 
 MAX_SERVED = 4  # rounds that are applied here and still served
@@ -39,13 +38,12 @@ class Member(Voter):
     stale:   messages that had no effect because they were of another round or incarnation
     """
 
-    __slots__ = ("_begun", "_early", "_launched", "_taps", "_updates", "over", "stale")
+    __slots__ = ("_begun", "_early", "_launched", "_taps", "over", "stale")
 
     def __init__(self, config: JobConfig, replica: Replica, position: Position) -> None:
         super().__init__(config, replica, position)
         self.stale = 0
         self._taps: dict[Round, TapSource] = {}  # of applied rounds, while a learner lacks chunks
-        self._updates: UpdateCheck | None = None  # at a leader whose driver reports update settings
         self.over = False
         self._begun: Round = 0
         self._early: tuple[tuple[Address, m.Message], ...] = ()
@@ -57,7 +55,6 @@ class Member(Voter):
         other.shares = {round: share.clone() for round, share in self.shares.items()}
         other._taps = {round: tap.clone() for round, tap in self._taps.items()}
         other._comparison = None if self._comparison is None else self._comparison.clone()
-        other._updates = None if self._updates is None else self._updates.clone()
         return other
 
     # -- messages ------------------------------------------------------------------------------
@@ -81,16 +78,10 @@ class Member(Voter):
     def _child_prepared(self, source: Address, message: m.Prepared, now: float, out: list[Effect]) -> None:
         self._answer("prepared", 0, source[1], message, out)
 
-    def update_check(self) -> UpdateCheck:
-        """Return the comparison of update settings, which is created when it is first needed."""
-        if self._updates is None:
-            self._updates = UpdateCheck()
-        return self._updates
-
     def _update_settings(
         self, source: Address, message: m.UpdateSettings, now: float, out: list[Effect]
     ) -> None:
-        self.update_check().heard(message, out)
+        self._tell(message, out)
 
     # -- a round begins ------------------------------------------------------------------------
 

@@ -20,13 +20,14 @@ from .head import Checkpoint, Fate, Head, SaveRequest, Status
 from .ids import Lineage, Replica, Round
 from .ledger import SampleRange
 from .milestones import checkpoint_of
-from .plan import Base, Catcher, Plan, beginning
+from .plan import Base, Catcher, Plan, Target, beginning
 from .record import Held, held_at
 from .run import WHOLE, Run, RunState
 from .session import Session
 from .steering import save_asked_of
 from .stragglers import Stragglers
 from .task import task_of
+from .update_check import UpdateCheck
 
 
 class Order(NamedTuple):
@@ -72,6 +73,7 @@ class Orders:
         "held",
         "run",
         "session",
+        "updates",
         "way",
     )
 
@@ -81,6 +83,7 @@ class Orders:
         self.held = held_at(beginning(config))
         self.run: Run | None = None
         self.way = CatchUpPath()
+        self.updates = UpdateCheck()
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
@@ -106,6 +109,7 @@ class Orders:
         other.session = self.session.clone()
         other.run = copy.copy(self.run)
         other.way = self.way.clone()
+        other.updates = self.updates.clone()
         other.down = list(self.down)
 
     @property
@@ -231,6 +235,15 @@ class Orders:
             return next(iter(way.rounds), None)
         return way.useless(head, self.held.step)
 
+    def _fetching(self, head: Head) -> Target | None:
+        way = self.way
+        if way.target is not None:
+            return Target(way.target.step, way.target.lineage)
+        behind = self.held.lineage != head.end.lineage
+        if behind and way.rounds and not way.gap(head, self.held.lineage):
+            return Target(self.held.step, self.held.lineage)
+        return None
+
     def _install(self, target: Base, out: list[Effect]) -> None:
         order = self._next("install", held_at(target), -1, out)
         self.down.append(m.Install(order, target.step, target.lineage))
@@ -328,6 +341,12 @@ class Orders:
             if request is not None and request != self._request:
                 self._request = request
                 self._save()
+
+    def _unrecorded(self, head: Head, saved: Checkpoint) -> bool:
+        if any(c.name == saved.name for c in head.checkpoints) or not head.on_chain(saved.lineage):
+            self._saved = None
+            return False
+        return True
 
     def _is_saving(self, lineage: Lineage = "") -> bool:
         """Whether a checkpoint, of ``lineage`` if that is given, is being written or waits to be listed."""

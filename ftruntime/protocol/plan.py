@@ -15,6 +15,8 @@ from .config import JobConfig
 from .ids import Lineage, MemberId, Replica, Round, Step
 from .ledger import Ledger, SampleRange, advance
 
+NO_STATE: Lineage = "no state"  # of a process whose tensors are no state of the job; it is on no chain
+
 
 class Kind(enum.IntEnum):
     TRAIN = 1

@@ -17,6 +17,8 @@ from .effects import Effect
 from .ids import Position, Replica
 from .leader import Leader
 from .member import HEARD, Member
+from .plan import NO_STATE
+from .record import Held
 from .shrink import ShrunkLayout
 
 LEADER_TIMERS = frozenset(
@@ -43,6 +45,8 @@ class Rank:
 
     nonce, attempt:  see ``session.Session``; they matter at position 0 alone
     layout:          of a replica that lacks GPUs; likewise
+    description:     of the process's settings, for its records (``description.py``); likewise
+    stateless:       the replica does not hold the job's initial state, and must fetch or restore even that
     """
 
     __slots__ = ("leader", "member")
@@ -55,9 +59,16 @@ class Rank:
         nonce: str = "",
         attempt: int = 0,
         layout: ShrunkLayout | None = None,
+        description: bytes = b"",
+        stateless: bool = False,
     ) -> None:
         self.member = Member(config, replica, position)
         self.leader = Leader(config, replica, nonce, attempt, layout) if position == 0 else None
+        if stateless:
+            self.member.lineage = NO_STATE
+        if self.leader is not None:
+            self.leader.session.description = description
+            self.leader.held = Held(self.member.step, self.member.lineage, self.leader.held.ledger)
 
     def clone(self) -> Rank:
         other = copy.copy(self)
@@ -159,7 +170,8 @@ class Rank:
         self.member.checksummed(event.lineage, event.sums, event.names, out)
 
     def _update_known(self, event: e.UpdateKnown, now: float, out: list[Effect]) -> None:
-        self.member.update_check().announce(self.member.me, event.plan, event.settings, out)
+        assert self.leader is not None, "only leaders compare updates"
+        self.leader.update_known(event.plan, event.settings, out)
 
     def _recomputed(self, event: e.Recomputed, now: float, out: list[Effect]) -> None:
         self.member.recomputed(event.lineage, event.sums, out)
@@ -233,6 +245,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
 _UP: Final[dict[type[m.Message], Callable[..., None]]] = {
     m.Vote: Leader.vote,
     m.Late: Leader.late,
+    m.UpdateSettings: Leader.update_heard,
     m.Sealed: Leader.sealed,
     m.Fetched: Leader.fetched,
     m.Done: lambda leader, message, out: leader.done(message.order, message.failure, out, message.stalled),

@@ -57,6 +57,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     growing:   it restarts with more GPUs as soon as a round is planned without it
     unsaved:   how often it has failed to save ``held`` before it exits (``last_save.py``)
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
+    description: the settings of its process (``description.py``); empty in an emulation
     """
 
     member: MemberId
@@ -77,6 +78,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     growing: bool = False
     unsaved: int = 0
     stalled: Round = 0
+    description: bytes = b""
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

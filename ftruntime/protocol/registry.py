@@ -17,6 +17,7 @@ from .ids import Incarnation, MemberId, Replica, Step
 from .ledger import exhausted
 from .plan import Kind, Plan, beginning
 from .planner import durations
+from .skips import merged
 
 NO_JOB = "no job"  # ``JobConfig.replaces`` of a process that has found none
 
@@ -50,6 +51,7 @@ def genesis(config: JobConfig, until: Step = 0) -> Head:
         job=config.digest(),
         trail=() if config.trail else None,
         until=until,
+        steering=Steering(skips=merged(config.origin.skips)),
     )
 
 
@@ -74,6 +76,7 @@ def take_over(
     shapes = [(h.chain[0], len(h.incarnations), len(h.plan.base.ledger)) for h in (head, first)]
     if shapes[0] == shapes[1]:
         return successor(head, job=first.job, by=None)
+    skips = head.steering.skips if config.origin.ledger else ()
     rollback = None
     if head.end.step > first.end.step:
         source = head.checkpoints[-1].name if head.checkpoints else "initial"
@@ -84,7 +87,7 @@ def take_over(
         epoch=head.epoch + 1,
         incarnations=(head.incarnations + first.incarnations)[: config.replicas],
         rollback=rollback,
-        steering=Steering(skips=head.steering.skips if config.origin.ledger else ()),
+        steering=Steering(skips=merged((*skips, *config.origin.skips))),
     )
 
 

@@ -27,6 +27,7 @@ from . import store
 from .advance import Next, NotYet
 from .client import StoreClient
 from .config import JobConfig
+from .description import differences
 from .effects import Effect, Exit, Note, SetTimer
 from .errors import ConfigError
 from .head import Head, Status
@@ -63,6 +64,7 @@ class Session:
     lone_polls: consecutive polls before registration that found neither a head nor a lease
     said:     the last record that was put, whether or not the store has answered yet
     draft:    the leader's current record, published or not
+    description: the settings of this process (``description.py``), if its driver gives them
     """
 
     __slots__ = (
@@ -76,7 +78,9 @@ class Session:
         "_put_off",
         "_replica",
         "_until",
+        "_waits_for_names",
         "client",
+        "description",
         "me",
         "phase",
         "said",
@@ -94,6 +98,8 @@ class Session:
         self._job = ""  # the digest of the job in which this process has registered
         self._lone_polls = 0
         self._until: Step = 0
+        self._waits_for_names: bool | None = None  # None until it finds that it does not fit the job
+        self.description = b""
         self.client = StoreClient(config.timeouts.store)
         self.me = MemberId(replica, 0)
         self.phase = Phase.REGISTERING
@@ -169,6 +175,8 @@ class Session:
         if self.phase is Phase.GONE:
             return
         self._put_off = None
+        if self._waits_for_names:
+            self._waits_for_names = False
         alone = self.phase is Phase.REGISTERING and self._headless() and not self.client.members.leased
         self._lone_polls = self._lone_polls + 1 if alone else 0
         self._read_again(out)
@@ -299,7 +307,7 @@ class Session:
                 self._config, head, self._replica, self._nonce, self._attempt, self._until
             )
         except ConfigError as error:
-            self._leave(str(error), out)
+            self._refuse(head, str(error), out)
             return
         if superseded(head, self._replica, self._nonce, self._attempt):
             self._leave("a later process of this replica has registered", out, restart=True)
@@ -318,9 +326,23 @@ class Session:
         again."""
         changed = take_over(self._config, head, self._replica, self.client.members.leased, self._until)
         if changed is None:
-            self._leave("the job has changed while this process started", out, restart=True)
+            self._refuse(head, "the job has changed while this process started", out, restart=True)
         else:
             self._cas(changed, out)
+
+    def _refuse(self, head: Head, reason: str, out: list[Effect], restart: bool = False) -> None:
+        """Exit because this process does not fit the job, and name the settings that differ. A member that
+        has only just registered has not described them yet, so that may take until the next poll."""
+        members = self.client.members
+        theirs = [record for record in members.records if record.description and head.current(record.member)]
+        if self.description and theirs:
+            newest = max(theirs, key=lambda record: record.member in members.leased)
+            named = differences(self.description, newest.description)
+            reason = f"{named}; {reason}" if named else reason
+        elif self.description and self._waits_for_names is not False:
+            self._waits_for_names = True
+            return
+        self._leave(reason, out, restart)
 
     def _found(self, out: list[Effect]) -> None:
         """The store has no head: create the job or, if it existed before (!), wait for the rebuild."""

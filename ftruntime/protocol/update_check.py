@@ -2,11 +2,12 @@
 
 The rate and the optimizer's options come from each replica's own script, which may have been edited since the
 others started. So before it computes a step, each contributor's leader sends the settings of the coming
-update to the other leaders. One that differs from the job's exits for good. The job's settings are those of
-the replica that has trained longest, then those of the majority, then those of the lowest replica.
+update to the other leaders, and no leader commits the step until all contributors have sent equal ones.
+A replica that differs from the job's settings exits for good, and the others repeat the step without it. The
+job's settings are those of the replica that has trained longest, then those of the majority, then those of
+the lowest replica.
 
-No vote waits for these messages, so they cost no time. They are sent before the forward pass, a whole step
-before any commit. If one is lost, the comparison happens in the next step.
+The messages are sent before the forward pass, so a commit waits for them only if some were lost.
 """
 
 from __future__ import annotations
@@ -24,63 +25,86 @@ STATES_KEPT: Final = 3  # the state of this replica's step, and later ones that 
 
 
 class UpdateCheck:
-    """The comparison of one leader's update settings with those of its peers."""
+    """The comparison of one leader's update settings with those of its peers. It does nothing in a step for
+    which the driver has reported no settings."""
 
-    __slots__ = ("_heard", "_own", "_plan", "_since", "_told")
+    __slots__ = ("_heard", "_own", "_since", "_told")
 
     def __init__(self) -> None:
-        self._plan: Plan | None = None
         self._own: UpdateSettings | None = None
         self._since: Round = 0  # the first round to which this incarnation contributed
-        self._told: set[MemberId] = set()
+        self._told: tuple[MemberId, ...] = ()
         self._heard: dict[Lineage, dict[MemberId, UpdateSettings]] = {}
 
     def clone(self) -> UpdateCheck:
         other = copy.copy(self)
-        other._told = set(self._told)
         other._heard = {lineage: dict(messages) for lineage, messages in self._heard.items()}
         return other
 
-    def announce(self, me: MemberId, plan: Plan, settings: Settings, out: list[Effect]) -> None:
-        """Send the settings with which this replica will apply ``plan`` to the other contributors."""
+    def announce(self, me: MemberId, plan: Plan, settings: Settings) -> None:
+        """Store the settings with which this replica will update the base of ``plan``."""
         self._since = self._since or plan.round
-        self._plan = plan
         self._own = UpdateSettings(plan.base.lineage, me, self._since, settings)
-        self._told = {me}
-        for peer in plan.contributors:
-            self._tell(peer, out)
-        self.heard(self._own, out)
+        self._told = (me,)
 
-    def heard(self, message: UpdateSettings, out: list[Effect]) -> None:
-        """Store a peer's settings. A peer that joins a retried step gets an answer, because a replica that
-        keeps its gradients does not announce again."""
+    def heard(self, message: UpdateSettings) -> None:
         self._heard.setdefault(message.lineage, {})[message.member] = message
         if len(self._heard) > STATES_KEPT:
             del self._heard[next(iter(self._heard))]
-        if self._own is not None and self._own.lineage == message.lineage:
-            self._tell(message.member, out)
-            self._judge(self._own, out)
 
-    def _tell(self, peer: MemberId, out: list[Effect]) -> None:
-        if self._own is not None and peer not in self._told:
-            self._told.add(peer)
-            out.append(Send((peer.replica, 0), self._own))
-
-    def _judge(self, own: UpdateSettings, out: list[Effect]) -> None:
-        assert self._plan is not None
-        heard = self._heard.get(own.lineage, {})
-        if len(heard) < len(self._plan.contributors) or not all(m in heard for m in self._plan.contributors):
+    def review(self, plan: Plan, out: list[Effect]) -> None:
+        """Tell the contributors of ``plan`` that were not told yet, and exit if this replica differs."""
+        own = self._own
+        if own is None or own.lineage != plan.base.lineage:
             return
-        votes = Counter(message.settings for message in heard.values())
-        senior = min(
-            heard.values(), key=lambda message: (message.since, -votes[message.settings], message.member)
-        )
-        theirs = dict(senior.settings)
-        for name, value in own.settings:
-            if theirs.get(name, value) != value:
-                reason = (
-                    f"its update would differ from the job's: {name} is {value} here and {theirs[name]} in "
-                    f"replica {senior.member.replica}; undo the change, or start the whole job again"
-                )
-                out.append(Exit(reason, restart=False))
-                return
+        untold = tuple(peer for peer in plan.contributors if peer not in self._told)
+        self._told += untold
+        out.extend(Send((peer.replica, 0), own) for peer in untold)
+        known = self._known(own, plan)
+        if len(known) == len(plan.contributors) and not _agree(known):
+            if difference := _difference(own, known):
+                remedy = "undo the change, or start the whole job again"
+                out.append(Exit(f"its update would differ from the job's: {difference}; {remedy}", False))
+
+    def blocks(self, plan: Plan) -> bool:
+        """Whether ``plan`` must not be committed, because a contributor's settings are unknown or differ."""
+        own = self._own
+        if own is None or own.lineage != plan.base.lineage:
+            return False
+        known = self._known(own, plan)
+        return len(known) < len(plan.contributors) or not _agree(known)
+
+    def repeat(self, plan: Plan, out: list[Effect]) -> None:
+        """Send the settings again, in case some were lost. Those of the peers go on round the ring, because
+        leaders that are not neighbours may be unable to reach each other."""
+        own = self._own
+        if own is None or not self.blocks(plan):
+            return
+        self._told = (own.member,)
+        ring = plan.contributors
+        right = ring[(ring.index(own.member) + 1) % len(ring)]
+        others = (one for one in self._known(own, plan) if one.member not in (own.member, right))
+        out.extend(Send((right.replica, 0), one) for one in others)
+
+    def _known(self, own: UpdateSettings, plan: Plan) -> list[UpdateSettings]:
+        heard = {**self._heard.get(own.lineage, {}), own.member: own}
+        return [heard[member] for member in plan.contributors if member in heard]
+
+
+def _agree(messages: list[UpdateSettings]) -> bool:
+    """Whether no setting has two values. Only some replicas may have a setting, since another version of
+    torch may add options."""
+    pairs = {pair for message in messages for pair in message.settings}
+    return len(pairs) == len({name for name, _ in pairs})
+
+
+def _difference(own: UpdateSettings, known: list[UpdateSettings]) -> str:
+    """Name a setting in which ``own`` differs from the job's, or return "" if there is none."""
+    votes = Counter(one.settings for one in known)
+    by_rank = sorted(known, key=lambda one: (one.since, -votes[one.settings], one.member), reverse=True)
+    of_job = {name: (value, one.member.replica) for one in by_rank for name, value in one.settings}
+    for name, value in own.settings:
+        theirs, replica = of_job[name]
+        if theirs != value:
+            return f"{name} is {value} here and {theirs} in replica {replica}"
+    return ""

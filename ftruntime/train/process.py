@@ -19,6 +19,7 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
+from ftruntime.log.noted_config import CONFIG
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.errors import ConfigError
@@ -92,6 +93,8 @@ class RankProcess:
         self.updated = script.model
         self.hooks = script.hooks
         self.audit = script.audit
+        self._description = b""
+        self._stateless = False
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
         """Create ``body``, ``config`` and ``drivers`` for ``trainee``."""
@@ -108,11 +111,13 @@ class RankProcess:
         self.audit |= self._execution.audit
         shelf = self._name_initial_state(script.settings)
         if execution.resumes:
-            self._resumption.record(self.config)
+            self._resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
+            self._description = self._resumption.description
+            self._stateless = self._resumption.stateless
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), shelf)]
         if me.journals is not None and me.position == 0:
-            durable(me.journals / "job.json", msgspec.json.encode(self.drivers[0].config))
+            durable(me.journals / CONFIG, msgspec.json.encode(self.drivers[0].config))
 
     def _samples(self, samples: int | None, accumulation: int | None) -> int:
         """Return the number of samples that a replica trains in a step."""
@@ -153,6 +158,8 @@ class RankProcess:
         self._resumption = Resumption(
             me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, resumes
         )
+        if self._feed.state is not None:
+            self._feed.state.values.update(self._resumption.inherited_feed)
         config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
         self._resumption.check_data(config.initial_digest)
         trainee.content.commit()
@@ -177,19 +184,31 @@ class RankProcess:
             self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
             return None
 
+        resumption = self._resumption
+
         def named() -> TorchShelf | None:
-            of_state = "" if "initial_digest" in settings else state_digest(self.trainee)
-            self.config = msgspec.structs.replace(self.config, initial_digest=of_state + of_data)
+            if resumption.stateless:
+                digest = resumption.initial_digest
+            else:
+                digest = ("" if "initial_digest" in settings else state_digest(self.trainee)) + of_data
+            self.config = msgspec.structs.replace(self.config, initial_digest=digest)
             if me.checkpoints is None:
                 return None
-            folder = folder_of(me.checkpoints, beginning(self.config).lineage)
-            return TorchShelf(folder, self.trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
+            return TorchShelf(
+                folder_of(me.checkpoints, beginning(self.config).lineage),
+                self.trainee,
+                me.position,
+                me.ranks,
+                writer=f"{me.replica}-{me.life}",
+                creates=not resumption.folder_must_exist,
+                inspects=not resumption.job_is_running,
+            )
 
         shelf = named()
         if shelf is None:
             return None
-        if self._resumption.joins:
-            return named() if self._resumption.take_initial_state(self.config) else shelf
+        if resumption.joins:
+            return named() if resumption.take_initial_state(self.config) else shelf
         if self._script.form.adopts_state and not self._script.standalone:
             shelf = named() if adopt_initial_state(self.trainee, me, self.config, shelf) else shelf
         if shelf is not None and self.config.origin.ledger:
@@ -216,6 +235,8 @@ class RankProcess:
             journal=journal,
             audit=self.audit,
             observe=me.observe,
+            description=self._description,
+            stateless=self._stateless,
         )
 
     def works(self, until: int) -> Iterator[Work]:
@@ -239,9 +260,11 @@ class RankProcess:
         """Let the leader compare the settings of the coming update with those of the other replicas."""
         driver = self.drivers[0]
         plan = work.plan
-        if driver.rank.leader is not None and plan is not None and len(plan.contributors) > 1:
+        if driver.rank.leader is not None and plan is not None:
             settings = update_settings(self.trainee, self._script.hooks.lr, plan.base.step)
-            event = UpdateKnown(plan, tuple(settings.items()))
+            event = UpdateKnown(
+                plan, (*settings.items(), ("max_norm", repr(float(self._script.max_norm or 0))))
+            )
             driver.loop.call(lambda: driver.handle(event))
 
     def _ordered(self) -> Iterator[Work]:

@@ -132,7 +132,7 @@ def test_a_launch_is_refused_while_the_store_cannot_be_written(server, place, tm
 
 
 @pytest.mark.real_time
-def test_a_job_trains_through_an_outage_and_continues_from_the_bucket_alone(server, place, tmp_path):
+def test_a_job_trains_and_restarts_in_outages_and_continues_from_the_bucket_alone(server, place, tmp_path):
     def launch(folder, *options):
         port = free_port()
         job = Launched(tmp_path / folder, f"127.0.0.1:{port}")
@@ -155,9 +155,14 @@ def test_a_job_trains_through_an_outage_and_continues_from_the_bucket_alone(serv
         job.close()
     assert not list(job.folder.glob("**/*.distcp"))
     last = newest(place)
-    job, launcher = launch("second", "--replicas", 1)
+    job, launcher = launch("second", "--replicas", 2)
     try:
         job.until(lambda: job.head is not None and len(job.head.chain) > 1)
         assert last.name.startswith(f"step-{job.head.chain[0].step}-"), job.output
+        job.all_train()
+        job.until(lambda: job.head.checkpoints)
+        server.relay.down = True
+        with job.restarting(1):
+            job.rank(1, 0).kill()
     finally:
         job.close()

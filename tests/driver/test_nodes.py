@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
+from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.launch import Launcher, ProcessState, launcher, node, node_pool
 from ftruntime.launch.local_ranks import JobSpec
 from ftruntime.launch.node_pool import SILENT_TICKS
@@ -39,6 +40,7 @@ class Site:
         self.launcher = Launcher(
             self.loop, [0, 1], 4, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
             0.01, 0.01, error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
+            failure=pool.take_failure,
         )  # fmt: skip
 
     def gpu_loss(self):
@@ -184,6 +186,17 @@ def test_a_replica_without_a_lease_is_killed_unless_no_other_has_one(site, monke
         made._watched(s.LeaseChanged(MemberId(replica, 1), live))
     turn_until(site.loop, lambda: made.life(1) == 1)
     assert made.reason(1).startswith("it hangs: no lease") and made.state(0) is ProcessState.RUNNING
+
+
+def test_the_record_of_a_failed_rank_reaches_the_launcher_through_its_node(site, monkeypatch):
+    records = []
+    monkeypatch.setattr(site.launcher.repeated, "failed", lambda replica, record: records.append(record))
+    _, environment, process = site.started[-1]
+    monkeypatch.setenv("FTHSDP_FAILURE_FILE", environment["FTHSDP_FAILURE_FILE"])
+    write_failure(record := FailureRecord(7, "KeyError", "KeyError: 'label'", (3, 40)))
+    process.kill()
+    turn_until(site.loop, lambda: records, 30)
+    assert records == [record] and not list(site.folder.glob("errors/**/*.json"))
 
 
 def test_a_node_with_another_token_is_refused(site):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
 
 from fthsdp.commands.status import status
+from ftruntime.launch.tell import tell
 from ftruntime.observe import Observe
 from tests.stores.etcd import needs_etcd
 from tests.stores.served import TOKEN
@@ -48,3 +52,32 @@ def test_a_job_trains_on_after_its_etcd_was_full_and_died(cluster):
     result, _ = cluster.verdict()
     assert result.ok, "\n".join([*result.failures, *[str(r.first) for r in result.invariants.values()]])
     assert result.steps_committed >= 6 and result.invariants["single_lineage"].checked
+
+
+def test_an_operator_saves_goes_back_forgets_stops_and_continues_through_etcd(tmp_path):
+    places = {"FTHSDP_CHECKPOINTS": str(tmp_path / "saved"), "FTHSDP_JOURNALS": str(tmp_path / "journals")}
+    settings = {"observe": Observe(publish_s=0.1), "checkpoints": tmp_path / "saved"}
+    cluster = Cluster(tmp_path, more=lambda replica: settings, host=EtcdHost)
+
+    def order(*words):
+        """Give an order from another thread, because the launcher runs on this one."""
+        words = [str(cluster.where), *map(str, words)]
+        given = operator.submit(CliRunner().invoke, tell, words, env={"FTHSDP_TOKEN": TOKEN, **places})
+        cluster.until(given.done)
+        assert given.result().exit_code == 0, given.result().output
+        return given.result().output
+
+    with contextlib.closing(cluster), ThreadPoolExecutor(1) as operator:
+        cluster.everyone(3)
+        saved = int(re.search(r"step (\d+) is saved", order("save", "--keep"))[1])
+        cluster.steps(4)
+        assert "are skipped" in order("skip", saved + 1, saved + 2)
+        order("go-back", saved)
+        cluster.until(lambda: cluster.head.rollback is not None and cluster.step > saved + 3)
+        assert cluster.head.rollback.to_step == saved and cluster.head.steering.skips
+        order("stop", 100_000)
+        assert "without an end" in order("continue")
+        assert "its initial state" in order("forget", saved)
+        last = int(order("stop").split()[-1])
+        cluster.until(lambda: not cluster.launcher.busy)
+        assert cluster.step == last and cluster.head.finished

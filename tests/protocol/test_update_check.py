@@ -1,46 +1,64 @@
-"""Leaders compare the settings of their coming update, and those that differ from the job's exit."""
+"""Leaders compare the settings of their coming update: those that differ exit before any commit."""
 
 from __future__ import annotations
 
 from itertools import permutations
 
+from ftruntime.protocol import store
 from ftruntime.protocol.effects import Exit, Send
+from ftruntime.protocol.messages import UpdateSettings
+from ftruntime.protocol.record import Stance
 from ftruntime.protocol.update_check import UpdateCheck
 
 from .builders import job, life, lives, train_plan
+from .chair import HEAD, ROUND, chair
 
 CONFIG = job()
 STEP = 4
 
 
-def exits(rates, seniors, order):
-    """Return the reasons of the replicas that exit. The ``seniors`` have trained an earlier step."""
-    checks = [UpdateCheck() for _ in rates]
-    members = lives(*range(len(rates)))
-    for replica in seniors:
-        checks[replica].announce(life(replica), train_plan(CONFIG, STEP - 1, lives(*seniors)), (), [])
-    found = {}
+class Leaders:
+    """One check for each of ``rates``. The ``seniors`` have trained an earlier step, and messages between the
+    pairs in ``cut`` are lost."""
 
-    def carry_out(replica, effects):
+    def __init__(self, rates, seniors=(), order=None, cut=()):
+        config = job(replicas=max(3, len(rates)))
+        self.checks = [UpdateCheck() for _ in rates]
+        self.plan = train_plan(config, STEP, lives(*range(len(rates))))
+        self.cut = cut
+        self.exits = {}
+        for replica in seniors:
+            self.checks[replica].announce(life(replica), train_plan(config, STEP - 1, lives(*seniors)), ())
+        for replica in order or range(len(rates)):
+            self.checks[replica].announce(life(replica), self.plan, (("lr", rates[replica]),))
+            self.review(replica, [])
+
+    def review(self, replica, effects):
+        self.checks[replica].review(self.plan, effects)
         for effect in effects:
             if isinstance(effect, Exit):
                 assert not effect.restart
-                found[replica] = effect.reason
-            else:
-                checks[effect.to[0]].heard(effect.message, out := [])
-                carry_out(effect.to[0], out)
+                self.exits[replica] = effect.reason
+            elif {replica, effect.to[0]} not in self.cut:
+                self.checks[effect.to[0]].heard(effect.message)
+                self.review(effect.to[0], [])
 
-    for replica in order:
-        plan = train_plan(CONFIG, STEP, members)
-        checks[replica].announce(life(replica), plan, (("lr", rates[replica]),), out := [])
-        carry_out(replica, out)
-    return found
+    def poll(self):
+        for replica, check in enumerate(self.checks):
+            check.repeat(self.plan, effects := [])
+            self.review(replica, effects)
+
+    @property
+    def may_commit(self):
+        return [not check.blocks(self.plan) for check in self.checks]
 
 
 def in_any_order(rates, seniors=()):
-    first, *others = (exits(rates, seniors, order) for order in permutations(range(len(rates))))
-    assert all(other == first for other in others)
-    return first
+    """Return the reasons of the replicas that exit."""
+    first, *others = (Leaders(rates, seniors, order) for order in permutations(range(len(rates))))
+    for one in (first, *others):
+        assert one.exits == first.exits and one.may_commit == [not first.exits] * len(rates)
+    return first.exits
 
 
 def test_equal_settings_stop_nobody():
@@ -61,12 +79,51 @@ def test_among_replicas_that_began_together_the_majority_and_then_the_first_stay
     assert in_any_order(["0.2", "0.1"]).keys() == {1}
 
 
-def test_a_replica_that_keeps_its_gradients_answers_one_that_joins_the_retry():
-    senior, newcomer = UpdateCheck(), UpdateCheck()
-    senior.announce(life(0), train_plan(CONFIG, STEP, lives(0, 2)), (("lr", "0.1"),), [])
-    retry = train_plan(CONFIG, STEP, lives(0, 1), round=99)
-    newcomer.announce(life(1), retry, (("lr", "0.2"),), sent := [])
-    senior.heard(sent[0].message, answers := [])
-    assert [type(effect) for effect in answers] == [Send]
-    newcomer.heard(answers[0].message, verdict := [])
-    assert [type(effect) for effect in verdict] == [Exit]
+def test_lost_settings_block_the_commit_until_they_are_sent_again():
+    leaders = Leaders(["0.1", "0.1"], cut=[{0, 1}])
+    assert leaders.may_commit == [False, False]
+    leaders.cut = ()
+    leaders.poll()
+    assert any(leaders.may_commit)
+
+
+def test_leaders_that_reach_only_their_neighbours_commit_after_a_poll():
+    leaders = Leaders(["0.1"] * 4, cut=[{0, 2}, {1, 3}])
+    assert not any(leaders.may_commit)
+    leaders.poll()
+    assert any(leaders.may_commit)
+
+
+def test_a_replica_that_keeps_its_gradients_tells_one_that_joins_the_retry():
+    senior = UpdateCheck()
+    senior.announce(life(0), train_plan(CONFIG, STEP, lives(0)), (("lr", "0.1"),))
+    senior.review(train_plan(CONFIG, STEP, lives(0, 1), round=99), sent := [])
+    assert [(type(effect), effect.to) for effect in sent] == [(Send, (1, 0))]
+
+
+def complete_leader(*rates):
+    """A leader with the rate 0.1 that has all yes votes, after it has heard the ``rates`` of its peers."""
+    made = chair()
+    made._happens(made.leader.update_known, HEAD.plan, (("lr", "0.1"),))
+    for peer, rate in enumerate(rates, 1):
+        hear(made, peer, rate)
+    made.yes(ROUND)
+    return made
+
+
+def hear(made, peer, rate):
+    message = UpdateSettings(HEAD.plan.base.lineage, life(peer), ROUND, (("lr", rate),))
+    made._happens(made.leader.update_heard, message)
+
+
+def test_a_leader_commits_only_once_all_contributors_have_sent_equal_settings():
+    made = complete_leader("0.1")
+    assert not made.requests(store.Cas)
+    hear(made, 2, "0.1")
+    assert made.requests(store.Cas)[0].head.end.round == ROUND
+
+
+def test_a_leader_whose_peer_differs_does_not_commit_and_says_that_it_is_done():
+    made = complete_leader("0.1", "0.2")
+    assert not made.requests(store.Cas) and not made.exits()
+    assert [record.stance for record in made.puts()] == [Stance.YES]

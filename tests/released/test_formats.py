@@ -17,6 +17,8 @@ from emulator.results.run_folder import RunDir
 from fthsdp.commands.faults import _reached
 from fthsdp.fuzz.replay import read_case
 from ftruntime.checkpoints import PlainShelf, manifest, newest
+from ftruntime.checkpoints.inventory import checkpoints_of
+from ftruntime.checkpoints.runs import write_skips
 from ftruntime.driver.journal import Journal
 from ftruntime.formats import header, refusal, refusal_of_json
 from ftruntime.protocol.config import LATER, JobConfig
@@ -37,6 +39,8 @@ FILES = {
     "connect.json": ({"format": NEWER}, lambda file: connect(str(file.parent), "job")),
     "journals/job.json": ({"format": NEWER}, lambda file: read_config(file.parents[1])),
     "step-4/format.json": ({"format": NEWER}, lambda file: manifest(file.parent)),
+    "checkpoints-at": ({"format": NEWER}, lambda file: checkpoints_of(file.parent)),
+    "skips.json": ({"format": NEWER}, lambda file: write_skips(file.parent, ())),
     "a.log": (header(NEWER), lambda file: list(LogReader(file))),
     "b.log": (header(NEWER), Journal),
     "store.wal": (b"FTWAL\0\0\7and more", lambda file: DurableRegister(file.parent)),

@@ -24,6 +24,7 @@ from benchmarks.training.layout_jobs import Forked
 from fthsdp import Trainer
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
+from ftruntime.launch.tell import tell
 
 
 def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False, uneven=False, **arguments):
@@ -50,15 +51,17 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
         for x in step:
             step.backward(model(x / samples).square().mean())
             if not step.warm_up:
-                note(samples=x.flatten().tolist())
+                note(samples=x.flatten().tolist(), of_step=step.number + 1)
         if blocked and not step.warm_up:
             os.rename = None  # no checkpoint gets its name
     note(ended=job.step)
 
 
-def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, **settings):
+def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, unmounted=False, **settings):
     def main():
         atexit._clear()
+        if unmounted and os.environ["FTHSDP_REPLICA"] == "1":
+            os.environ["FTHSDP_CHECKPOINTS"] = "mount-point"
         try:
             train(name, **settings)
         except Exception:
@@ -82,6 +85,14 @@ def history():
     launch("reshaped", ranks=2, until=6, **lower)
     Path("run").rename("moved")
     launch("moved", "moved", replicas=3, until=8, **lower)
+    shutil.copytree("moved", "spike")
+    both = {"config": {"min_replicas": 2}, "samples_per_step": 4, **lower}  # other strides than the data's
+    launch("wider", "spike", replicas=2, until=9, **both)
+    launch("unmounted", "spike", replicas=2, until=12, unmounted=True, **both)
+    for order in (["skip", "10", "11"], ["go-back", "9"]):
+        tell.main(["spike", *order], standalone_mode=False)
+    shutil.copytree("spike/checkpoints", "healed/checkpoints")
+    launch("healed", "healed", replicas=2, until=12, **both)
     shutil.copytree("moved/checkpoints", "copy/checkpoints")
     launch("copied", "copy", until=10, **lower)
     launch("other-model", "copy", until=12, width=2, **lower)

@@ -91,6 +91,26 @@ def test_no_sample_is_trained_twice_over_all_runs(history):
     assert len(samples) == len(set(samples)) == sum(committed)
 
 
+def test_a_host_without_the_checkpoints_joins_a_continued_run_and_writes_none(history):
+    assert "replica 1 joins without the job's initial state" in history.said("unmounted")
+    assert history.noted("unmounted", "committed") == [8, 8, 8]
+    assert not (history.folder / "mount-point").exists()
+    names = ("first", "retimed", "reshaped", "moved", "wider", "unmounted")
+    samples = [sample for name in names for batch in history.noted(name, "samples") for sample in batch]
+    assert len(samples) == len(set(samples))
+
+
+def test_skipped_samples_stay_skipped_if_only_the_checkpoints_are_left(history):
+    def trained(name, steps):
+        batches = zip(history.noted(name, "of_step"), history.noted(name, "samples"), strict=True)
+        return {sample for step, batch in batches if step in steps for sample in batch}
+
+    assert "16 samples stay skipped" in history.said("healed")
+    assert not trained("healed", [10, 11, 12]) & trained("unmounted", [10, 11])
+    result = check(whole_log(history.folder / "healed"))
+    assert result.ok and result.steps_committed == 3, result.failures
+
+
 def test_another_model_and_other_data_are_refused_by_name(history):
     assert "bias was [1] and is [2]" in history.said("other-model", 1)
     assert "the data (its size, content, order or seed) is not the job's" in history.said("other-data", 1)

@@ -16,7 +16,7 @@ from ftruntime.observe import say
 from ftruntime.observe.sample_log import SampleLog
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.ids import Lineage, Round, Step
-from ftruntime.protocol.plan import Plan
+from ftruntime.protocol.plan import NO_STATE, Plan
 from ftruntime.protocol.rank import Rank
 from ftruntime.seams import Ranges
 
@@ -100,8 +100,9 @@ class EventJournal:
     def initial(self) -> None:
         if self.facts is not None:
             self._write("audit", *self.facts)
-        self._parts()
-        self._write("initial", self._state.step, self._state.lineage, self._state.digest)
+        if self._state.lineage != NO_STATE:
+            self._parts()
+            self._write("initial", self._state.step, self._state.lineage, self._state.digest)
 
     def computed(self, work: Work) -> None:
         """Record that all gradients of ``work`` are computed. This happens before its last bucket is sent."""

@@ -155,6 +155,8 @@ class WaitReports:
 
 
 def _explain(head: Head) -> str:
+    if head.finished and not head.stored(head.end.lineage):
+        return "the job is over, and waits for its last checkpoint or for replicas that lack the last state"
     if head.finished:
         return "the job is over, and waits for replicas that lack the last state (timeouts.linger)"
     if head.status is not Status.RUNNING:

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from ftruntime.protocol.config import ADVISORY, JobConfig
+from ftruntime.protocol.description import ARGUMENTS, FOLLOWING
 
 from .script_settings import RATE_AT, shown
 
@@ -31,9 +32,6 @@ DERIVED: Final = (
     "replaces",
     "random_key",
 )
-# These follow from the number of replicas and ranks, and from the model.
-FOLLOWING: Final = ("ftar.buckets", "ftar.chunk_bytes", "catch_up.ranges")
-ARGUMENTS: Final = {"checkpoint_every": "save_every", "ranks_per_replica": "ranks"}  # the names users know
 
 
 class Kind(enum.IntEnum):

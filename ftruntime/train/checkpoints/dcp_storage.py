@@ -59,20 +59,37 @@ class TorchShelf:
 
     ``folder`` belongs to this job alone, and ``writer`` names this process start as REPLICA-LIFE. All ranks
     of a replica must construct it together, because it creates a process group.
+
+    creates:   whether a missing ``folder`` is made. If it should exist, its volume may not be mounted, and
+               the job would then list checkpoints that only this host has (!)
+    inspects:  whether checkpoints of a newer format are looked for, which a running job has done already
     """
 
-    def __init__(self, folder: Path, trainee: TorchTrainee, position: int, ranks: int, writer: str) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        trainee: TorchTrainee,
+        position: int,
+        ranks: int,
+        writer: str,
+        *,
+        creates: bool = True,
+        inspects: bool = True,
+    ) -> None:
         self.folder = folder
         self._uploads = isinstance(folder, ObjectPath)
         self._position = position
         self._ranks = ranks
         self._writer = writer
+        self._creates = creates
         self._names = Names(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
-        _refuse_newer(folder)
         if position == 0:
-            for left in folder.glob(f"*{PART}{writer.split('-')[0]}-*"):  # left unfinished by an earlier life
-                delete(left)
+            with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
+                if inspects:
+                    _refuse_newer(folder)
+                for left in () if self._uploads else folder.glob(f"*{PART}{writer.split('-')[0]}-*"):
+                    delete(left)  # left unfinished by an earlier life
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
@@ -128,6 +145,8 @@ class TorchShelf:
             return why or NO_COPY
         if self._uploads:
             return ""
+        if not (self._creates or self.folder.exists()):
+            return f"{self.folder} is missing on this host: mount its volume, or create the folder"
         self.folder.mkdir(parents=True, exist_ok=True)
         needed = len(state) * self._ranks
         free = shutil.disk_usage(self.folder).free
@@ -207,7 +226,7 @@ def _refuse_newer(folder: Path) -> None:
     try:
         for path in folder.glob(f"*/{NUMBER}"):
             check_format(path.parent)
-    except (BadCheckpoint, OSError) as error:
+    except BadCheckpoint as error:
         raise ConfigError(str(error)) from None
 
 

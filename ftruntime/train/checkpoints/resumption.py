@@ -7,6 +7,9 @@
     a stopped run, and such a change                begins a new run with the newest checkpoint
     a running one, and a change to its updates      raises ConfigError, which names the change
 
+A process that joins a run needs no checkpoint. If it cannot read the run's initial state, or would only
+replace it with a later one, it starts *stateless*, and gets its first state as any catcher does.
+
 Safety does not depend on this decision. The head admits only processes of one configuration, and lets a
 process replace it only if it is still the head that the process has seen here (``registry.take_over``).
 """
@@ -15,6 +18,8 @@ from __future__ import annotations
 
 import contextlib
 import time
+import zlib
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,18 +28,22 @@ from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
 from ftruntime.checkpoints.catalogue import RECORDED
-from ftruntime.checkpoints.runs import INITIAL, Run, last_saved, origin_of, read_run, write_run
+from ftruntime.checkpoints.runs import INITIAL, Run, last_saved, origin_at, origin_of, read_run, write_run
 from ftruntime.launch.preflight import leaders_answer
+from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
+from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.protocol.description import packed, unpacked
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
+from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.life_numbers import read_store
-from ftruntime.train.model.replica_collectives import at_first_rank
+from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
@@ -52,19 +61,21 @@ class Found(NamedTuple):
 
     run:      the description of the head's run, if this host can read one
     running:  whether another replica has a lease
+    stored:   whether the run has a state in its storage, to which it could go back
     """
 
     head: Head | None = None
     run: Run | None = None
     running: bool = False
+    stored: bool = False
 
 
 class Resumption:
     """Prepares ``trainee`` to train in the job of ``me``. All ranks of a replica use it together.
 
     ``config`` is the ``requested`` configuration with what the job decides. ``joins`` says whether the
-    process joins an existing run. With ``looks`` false it begins the job without looking for one. Every
-    method raises ConfigError.
+    process joins an existing run, and ``stateless`` whether it does so without that run's initial state.
+    With ``looks`` false it begins the job without looking for one. Every method raises ConfigError.
     """
 
     def __init__(
@@ -85,10 +96,14 @@ class Resumption:
         self._requested = at_first_rank(me.position, lambda: requested)
         self.config = requested
         self.joins = False
+        self.stateless = False
+        self.description = b""  # set by ``record``
+        self._model = _model_digest(trainee) if looks else ""
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
-            head, run, running = self._found
-            if run is None or not (running or head is None or head.checkpoints or run.config.origin.ledger):
+            head, run, running, _ = self._found
+            keeps = head is None or head.checkpoints or head.steering.skips
+            if run is None or not (running or keeps or run.config.origin.ledger):
                 self._begin()
             else:
                 self._resume(run)
@@ -96,6 +111,21 @@ class Resumption:
             raise ConfigError(f"the job cannot continue: {error}") from None
         if looks and me.checkpoints is not None and (head is None or run is not None):
             self.config = replace(self.config, replaces=NO_JOB if head is None else identity(head))
+
+    @property
+    def job_is_running(self) -> bool:
+        return self._found.running
+
+    @property
+    def folder_must_exist(self) -> bool:
+        """Whether the joined run has stored something, so that only a faulty host lacks its folder."""
+        head = self._found.head
+        return self.joins and (self.stateless or (head is not None and bool(head.checkpoints)))
+
+    @property
+    def inherited_feed(self) -> dict[str, int]:
+        """The feed's constants that a stateless process would have found in the initial state."""
+        return self._previous.feed if self.stateless and self._previous is not None else {}
 
     # -- what is there -------------------------------------------------------------------------
 
@@ -118,35 +148,54 @@ class Resumption:
 
     def _look(self) -> Found:
         me = self._me
-        noted = _noted_config(me)
-        if me.checkpoints is None or (noted is None and not any(me.checkpoints.glob("*/settings-*.json"))):
+        noted = None if me.journals is None else noted_config(me.journals)
+        if me.checkpoints is None or (noted is None and not me.life and not _has_runs(me.checkpoints)):
             return Found()
         view = read_store(me, self.config.job, QUIET_S)[0]
         heads = [head for head in (view.head, *(record.seen for record in view.records)) if head is not None]
         running = any(member.replica != me.replica for member in view.leased)
         if heads:
             head = newest_of(heads)
-            return Found(head, self._described(head, noted), running)
+            live = (record for record in view.records if record.member in view.leased)
+            run = _published(head, live) or self._described(head, noted, view.records)
+            return Found(head, run, running, running and self._has_stored_state(head))
         if noted is None or not me.life:
             return Found()
         # Either the store has lost the head and others may be about to rebuild it, or the job never began.
         run = read_run(self._folder(noted), noted.digest()) or Run(noted)
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
 
-    def _described(self, head: Head, noted: JobConfig | None) -> Run | None:
-        """Return the description of the run of ``head``. If it is missing or damaged, make one from the
-        ``noted`` configuration, and store it now, because a process with new settings overwrites that
-        note."""
-        assert self._me.checkpoints is not None, "without a folder no run is looked for"
-        folder = folder_of(self._me.checkpoints, head.chain[0].lineage)
-        if noted is None or head.job not in noted.digests():
-            return read_run(folder, head.job)
-        with contextlib.suppress(BadCheckpoint):
+    def _described(self, head: Head, noted: JobConfig | None, records: Iterable[Record]) -> Run | None:
+        """Return the description of the run of ``head`` from its folder, or else from the ``records`` of
+        earlier processes. Failing both, make one from the ``noted`` configuration, and store it now, because
+        a process with new settings overwrites that note."""
+        folder = self._folder_of(head)
+        damage = None
+        try:
             if (run := read_run(folder, head.job)) is not None:
                 return run
-        with contextlib.suppress(OSError):
-            write_run(folder, head.job, Run(noted))
-        return Run(noted)
+        except BadCheckpoint as error:
+            damage = error
+        if (run := _published(head, records)) is not None:
+            return run
+        if noted is not None and head.job in noted.digests():
+            with contextlib.suppress(OSError):
+                if folder.exists():
+                    write_run(folder, head.job, Run(noted))
+            return Run(noted)
+        if damage is not None:
+            raise damage
+        return None
+
+    def _has_stored_state(self, head: Head) -> bool:
+        try:
+            return bool(head.checkpoints) or (self._folder_of(head) / INITIAL).exists()
+        except OSError:
+            return False
+
+    def _folder_of(self, head: Head) -> Path:
+        assert self._me.checkpoints is not None, "without a folder no run is looked for"
+        return folder_of(self._me.checkpoints, head.chain[0].lineage)
 
     def _folder(self, config: JobConfig) -> Path:
         assert self._me.checkpoints is not None, "without a folder no run is found"
@@ -179,7 +228,7 @@ class Resumption:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
     def _resume(self, run: Run) -> None:
-        head, _, running = self._found
+        head, _, running, stored = self._found
         self._refuse_other_beginning(run)
         # If an earlier release has recorded no settings of the script, the initial state shows them.
         loaded = run.script is None and self._load_initial_state(run, needed=False)
@@ -189,10 +238,9 @@ class Resumption:
             self._follow(run)
         elif self._changes(run, Kind.STATE):
             last = head.checkpoints[-1] if head.checkpoints else None
-            origin = run.config.origin if last is None else Origin(last.step, last.ledger)
-            self._continue_from(
-                self._folder(run.config) / (INITIAL if last is None else last.name), origin, run
-            )
+            start = last or beginning(run.config)
+            path = self._folder(run.config) / (INITIAL if last is None else last.name)
+            self._continue_from(path, origin_at(start.step, start.ledger, head.steering.skips), run)
             return
         else:
             self._announce(self._changes(run))
@@ -202,7 +250,14 @@ class Resumption:
         self._began_with = run.began_with or self._began_with
         self._set_origin(run.config.origin)
         self.config = replace(self.config, random_key=run.config.random_key)
-        if run.config.origin.ledger and not loaded:
+        if (
+            stored
+            and head is not None
+            and head.end.step > run.config.origin.step
+            and run.model == self._model
+        ):
+            self.stateless = True  # loading and hashing the initial state would only delay the catch-up
+        elif run.config.origin.ledger and not loaded:
             self._load_initial_state(run)
 
     def _follow(self, run: Run) -> None:
@@ -233,7 +288,11 @@ class Resumption:
         if me.position == 0 and own:
             say(f"replica {me.replica}: the job continues at step {origin.step}, from {path}")
         self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
-        self._set_origin(origin)
+        if origin.skips and me.position == 0:
+            count = sample_count(origin.skips)
+            fate = "stay skipped" if own else "that the other job skips are trained in this one"
+            say(f"replica {me.replica}: {count} samples {fate}")
+        self._set_origin(origin if own else replace(origin, skips=()))
         if run is not None:
             self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
         if own:
@@ -261,7 +320,8 @@ class Resumption:
             say(f"replica {self._me.replica}: the job changes {listed(changes)}")
 
     def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
-        """Load the initial state of ``run``. Unless it is ``needed``, return False if it cannot be read."""
+        """Load the initial state of ``run``. If it cannot be read, return False; if it is ``needed``, the
+        process then becomes stateless."""
         me = self._me
         path = self._folder(run.config) / INITIAL
         try:
@@ -270,9 +330,14 @@ class Resumption:
         except BadCheckpoint as error:
             if not needed:
                 return False
-            raise ConfigError(
-                f"replica {me.replica} needs the job's initial state: restore {error}"
-            ) from None
+            if run.model != self._model:  # or the run, of an earlier release, does not say
+                raise ConfigError(
+                    f"replica {me.replica} needs the job's initial state: restore {error}"
+                ) from None
+            if me.position == 0:
+                say(f"replica {me.replica} joins without the job's initial state: {error}")
+            self.stateless = True
+            return False
         self._trainee.content.commit()
         return True
 
@@ -288,15 +353,23 @@ class Resumption:
 
     def take_initial_state(self, config: JobConfig) -> bool:
         """Load the joined run's initial state if ``config`` names another, as that of an unseeded script
-        does. Returns whether it was loaded."""
+        does. Returns whether ``config`` must be named anew, because the state was loaded or the process has
+        become stateless."""
         run = self._previous
         assert run is not None and self.joins
         if run.config.origin.ledger or run.config.initial_digest == config.initial_digest:
             return False
-        return self._load_initial_state(run)
+        return self._load_initial_state(run) or self.stateless
 
-    def record(self, config: JobConfig) -> None:
-        """Check the final ``config`` against the joined run, and store the description of the run."""
+    @property
+    def initial_digest(self) -> str:
+        """The ``initial_digest`` of the joined run."""
+        assert self._previous is not None and self.joins
+        return self._previous.config.initial_digest
+
+    def record(self, config: JobConfig, feed: dict[str, int]) -> None:
+        """Check the final ``config`` against the joined run, and store the description of the run. ``feed``
+        has the feed's constants."""
         me = self._me
         run = self._previous
         if self.joins and run is not None and me.position == 0:
@@ -304,29 +377,45 @@ class Resumption:
             if replace(config, **shared).digest() != run.config.digest():
                 changes = [c for c in config_changes(run.config, config, ()) if c.kind is Kind.STATE]
                 raise ConfigError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
+        own = replace(config, replaces="")
+        described = Run(own, self._script.values, self._number, self._began_with, self._model, feed)
+        self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None or keeps:
             return
-        described = Run(replace(config, replaces=""), self._script.values, self._number, self._began_with)
         head = self._found.head
         digest = head.job if head is not None and head.job in config.digests() else config.digest()
         try:
-            write_run(self._folder(config), digest, described)
+            if not self.folder_must_exist or self._folder(config).exists():
+                write_run(self._folder(config), digest, described)
         except OSError as error:
             say(f"replica {me.replica} cannot store the job's settings beside its checkpoints: {error}")
 
 
-def _noted_config(me: Environment) -> JobConfig | None:
-    """Return the configuration that a process has noted beside the journals, as earlier releases did too."""
-    if me.journals is None:
-        return None
+def _has_runs(checkpoints: Path) -> bool:
     try:
-        return msgspec.json.decode((me.journals / "job.json").read_bytes(), type=JobConfig)
-    except (OSError, msgspec.MsgspecError):
-        return None
+        return any(checkpoints.glob("*/settings-*.json"))
+    except OSError:
+        return True
+
+
+def _published(head: Head, records: Iterable[Record]) -> Run | None:
+    """Return the description of the run of ``head`` that a Trainer has put into one of ``records``."""
+    for record in records:
+        with contextlib.suppress(zlib.error, msgspec.MsgspecError):
+            run = msgspec.json.decode(unpacked(record.description), type=Run)
+            if run.script is not None and head.job in run.config.digests():
+                return run
+    return None
+
+
+def _model_digest(trainee: TorchTrainee) -> str:
+    parts = [(part.name, tuple(part.tensor.shape), part.tensor.dtype) for part in trainee.content.parts]
+    return replica_digest(repr((parts, len(trainee.content.values))).encode())
 
 
 def _mention_checkpoints(checkpoints: Path) -> None:
     """Several jobs may share a folder of checkpoints, so a new job only mentions those that it finds."""
-    if (path := last_saved(checkpoints)) is not None:
-        say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={path}")
+    with contextlib.suppress(OSError):
+        if (path := last_saved(checkpoints)) is not None:
+            say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={path}")

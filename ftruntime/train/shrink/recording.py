@@ -34,6 +34,8 @@ class RecordingProcess(RankProcess):
     def _before_joining(self, until: int) -> Iterator[Work]:
         warm_up = list(super()._before_joining(until))
         yield from warm_up
+        if self._stateless:  # a layout holds digests of the initial state, and others have recorded it
+            return
         rules = self._agreed_rules()
         layout = None if rules.refusal else self._whole_layout(until, warm_up)
         if self._me.position:

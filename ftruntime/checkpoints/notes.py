@@ -1,0 +1,42 @@
+"""Writes and reads notes: small JSON files that hold one value beside the number of their format."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from ftruntime.formats import refusal_of_json
+from ftruntime.protocol.errors import ConfigError
+
+from .catalogue import durable
+
+FORMAT: Final = 1
+T = TypeVar("T")
+
+
+class _Note(msgspec.Struct):
+    value: msgspec.Raw
+
+
+def write_note(file: Path, value: object) -> None:
+    """Store ``value`` in ``file``, atomically. Raises OSError."""
+    durable(file, msgspec.json.encode({"format": FORMAT, "value": value}))
+
+
+def read_note(file: Path, kind: type[T]) -> T | None:
+    """Return the value in ``file``, or None if there is no such file. Raises OSError and ConfigError."""
+    try:
+        content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if why := refusal_of_json(content, FORMAT):
+        raise ConfigError(f"{file}: {why}")
+    try:
+        if kind is str and not content.lstrip().startswith(b"{"):  # a path without a number has format 1
+            return msgspec.convert(content.decode().rstrip("\r\n"), kind)
+        return msgspec.json.decode(msgspec.json.decode(content, type=_Note).value, type=kind)
+    except ValueError as error:
+        raise ConfigError(f"{file} is damaged ({error}): restore it, or delete it") from None

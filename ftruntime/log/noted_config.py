@@ -1,0 +1,25 @@
+"""Names and reads the file in which a job's leaders note its ``JobConfig``, beside the journals."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.protocol.config import JobConfig
+
+CONFIG: Final = "job.json"
+
+
+def has_config(journals: Path) -> bool:
+    """Whether a rank has made a Trainer for the job that writes to ``journals``."""
+    return (journals / CONFIG).exists()
+
+
+def noted_config(journals: Path) -> JobConfig | None:
+    """Return the configuration that was noted last, or None if there is none that can be read."""
+    try:
+        return msgspec.json.decode((journals / CONFIG).read_bytes(), type=JobConfig)
+    except (OSError, msgspec.MsgspecError):
+        return None
