@@ -25,7 +25,7 @@ NO_JOB = "no job"  # ``JobConfig.replaces`` of a process that has found none
 def genesis(config: JobConfig, until: Step = 0) -> Head:
     """The first head of a job: round 0 is closed, and round 1 waits for enough holders of lineage(0).
 
-    until: the step with which the job ends; 0: it has no end
+    until: the step with which the job ends; 0: it has no end. A run whose data is used up ends at once
     """
     base = beginning(config)
     plan = Plan(
@@ -50,7 +50,7 @@ def genesis(config: JobConfig, until: Step = 0) -> Head:
         incarnations=((0, ""),) * config.replicas,
         job=config.digest(),
         trail=() if config.trail else None,
-        until=until,
+        until=base.step if base.step and exhausted(base.ledger, config.stream_ends) else until,
         steering=Steering(skips=merged(config.origin.skips)),
     )
 

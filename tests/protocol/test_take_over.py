@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from ftruntime.protocol import store
-from ftruntime.protocol.config import Origin
+from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.head import Rollback
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.register import Register
-from ftruntime.protocol.registry import identity, take_over
+from ftruntime.protocol.registry import genesis, identity, register, take_over
 from ftruntime.protocol.steering import skip
 
 from .builders import after, head_at, job, ledger, life, lives, stored, word
@@ -61,3 +61,9 @@ def test_a_member_that_was_cut_off_exits_when_it_sees_the_other_configuration():
     c = Chair(OLD, HEAD, replica=1)
     c.see(after(HEAD, job=RETIMED.digest()))
     assert [end.restart for end in c.exits()] == [True]
+
+
+def test_a_run_whose_data_is_used_up_has_ended_when_it_begins():
+    config = JobConfig(replicas=1, streams=2, origin=Origin(5, (4, 4)), stream_ends=(4, 4))
+    head, _ = register(config, genesis(config, until=9), 0, "nonce", until=9)
+    assert head.finished and head.until == 5

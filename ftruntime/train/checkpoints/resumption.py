@@ -42,6 +42,7 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
@@ -156,7 +157,7 @@ class Resumption:
         running = any(member.replica != me.replica for member in view.leased)
         if heads:
             head = newest_of(heads)
-            live = (record for record in view.records if record.member in view.leased)
+            live = (r for r in view.records if r.member in view.leased and head.current(r.member))
             run = _published(head, live) or self._described(head, noted, view.records)
             return Found(head, run, running, running and self._has_stored_state(head))
         if noted is None or not me.life:
@@ -264,9 +265,9 @@ class Resumption:
         """Take the settings of a job that is running, or refuse to join it."""
         replica = self._me.replica
         if changes := self._changes(run, Kind.UPDATE):
-            raise ConfigError(
-                f"replica {replica} would change {listed(changes)} while the job runs: undo that, or stop "
-                "the job and start all replicas with the new settings"
+            raise MisfitError(
+                f"replica {replica} would change {listed(changes)} while the job runs: undo that and revive "
+                "it (fthsdp tell), or stop the job and start all replicas with the new settings"
             )
         if (changes := self._changes(run, Kind.SHARED)) and self._me.position == 0:
             say(f"replica {replica} does not change {listed(changes)} until the whole job starts again")

@@ -27,6 +27,10 @@ class LayoutError(ConfigError):
     launch, and about to be replaced, so this does not go into the rules."""
 
 
+class MisfitError(ConfigError):
+    """The script does not fit the job that is running, so it would be refused on any host."""
+
+
 class FailureReport:
     """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback.
 
@@ -69,7 +73,8 @@ class FailureReport:
         if isinstance(error, ConfigError):
             say(text + _line_of_script(trace))
             if not sys.flags.inspect:  # what the loop refuses, it would refuse in every later life
-                raise SystemExit(FOR_GOOD if self._rank and launched() else BAD_INPUT)
+                is_final = bool(self._rank) or isinstance(error, MisfitError)
+                raise SystemExit(FOR_GOOD if is_final and launched() else BAD_INPUT)
             return
         self._next(kind, error, trace)
         if self._step is not None and isinstance(error, Exception) and launched():
