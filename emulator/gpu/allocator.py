@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 from bisect import bisect_left, insort
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -23,6 +23,14 @@ SMALL_BYTES, MEDIUM_BYTES = MIB, 10 * MIB
 SMALL_SEGMENT, MEDIUM_SEGMENT = 2 * MIB, 20 * MIB
 MAP_NORESERVE = 0x4000
 Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0, for small blocks
+
+
+@dataclass(slots=True, eq=False)
+class Use:
+    """One allocation. It outlives its block in the list of what filled the peak."""
+
+    size: int
+    purpose: str
 
 
 @dataclass(slots=True, eq=False)
@@ -79,11 +87,13 @@ class Allocator:
         self.allocated, self.reserved, self.requested, self.count = (Statistic() for _ in range(4))
         self.peak_bytes = self.retries = self.failures = 0  # the peak is not reset by the program
         self.peak_reserved_bytes = 0
+        self.uses: dict[int, Use] = {}  # by address
+        self._at_peak: list[Use] | None = None  # None while nothing has been freed since the peak
         self._free: defaultdict[Pool, list[tuple[int, int, Block]]] = defaultdict(list)
         self._segments: dict[int, mmap.mmap] = {}
         self._unused: defaultdict[int, list[int]] = defaultdict(list)  # addresses of released segments
 
-    def allocate(self, requested: int, stream: Stream, graph_pool: int = 0) -> Block:
+    def allocate(self, requested: int, stream: Stream, graph_pool: int = 0, purpose: str = "") -> Block:
         """Raises MemoryError."""
         size = _round_up(requested, ALIGNMENT)
         if self.allocated.current + size > self.limit_bytes:
@@ -99,12 +109,18 @@ class Allocator:
         self.allocated.add(block.size)
         self.requested.add(requested)
         self.count.add(1)
-        self.peak_bytes = max(self.peak_bytes, self.allocated.current)
+        self.uses[block.address] = Use(block.size, purpose)
+        if self.allocated.current > self.peak_bytes:
+            self.peak_bytes = self.allocated.current
+            self._at_peak = None
         self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.occupied.current)
         return block
 
     def free(self, block: Block) -> None:
         """Make it available to its stream, merged with free neighbours."""
+        if self._at_peak is None:
+            self._at_peak = list(self.uses.values())
+        del self.uses[block.address]
         self.allocated.remove(block.size)
         self.requested.remove(block.requested)
         self.count.remove(1)
@@ -116,6 +132,13 @@ class Allocator:
                 del free[bisect_left(free, (other.size, other.address))]
                 block = _merge(other, block) if other is block.previous else _merge(block, other)
         insort(free, (block.size, block.address, block))
+
+    def peak_by_purpose(self) -> dict[str, int]:
+        """Return the bytes that each purpose held at the peak, largest first."""
+        sizes = Counter[str]()
+        for use in self._at_peak or self.uses.values():
+            sizes[use.purpose] += use.size
+        return dict(sizes.most_common())
 
     def empty_cache(self) -> None:
         """Release the segments that are entirely free. Those of CUDA graphs stay."""

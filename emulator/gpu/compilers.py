@@ -17,6 +17,7 @@ from torch.nn.attention import flex_attention as flex
 
 from .attention import for_each_head
 from .cuda_module import replace
+from .flash_kernels import skip_attention
 from .inductor import PART, compile_graph
 from .machine import Machine
 from .triton_kernels import patch_triton
@@ -106,7 +107,8 @@ def _flex_attention(
         out = torch.ops.aten._safe_softmax(scores, 3).to(value.dtype) @ for_each_head(value, query)
         log_sum, largest = scores.logsumexp(3), scores.amax(3)
     else:
-        out, log_sum = _SkippedAttention.apply(machine, query, key, value)  # type: ignore[no-untyped-call]
+        skipped: Any = _SkippedAttention.apply
+        out, log_sum = skipped(machine, block_mask is not None, query, key, value)
         largest = log_sum.detach()
     if return_aux is not None:
         return out, flex.AuxOutput(
@@ -128,20 +130,26 @@ def _scores(query: Tensor, key: Tensor, score_mod: Any, block_mask: Any, scale: 
 
 
 class _SkippedAttention(torch.autograd.Function):
+    """FlexAttention on large tensors. Its time is that of causal attention if it has a mask."""
+
     @staticmethod
     def forward(
-        ctx: Any, machine: Machine, query: Tensor, key: Tensor, value: Tensor
+        ctx: Any, machine: Machine, masked: bool, query: Tensor, key: Tensor, value: Tensor
     ) -> tuple[Tensor, Tensor]:
-        machine.skipped += 1
+        ctx.skip = partial(skip_attention, machine, shape=(query.shape, key.size(2)), causal=masked)
         batch, heads, length, _ = query.shape
         if query.stride(1) < query.stride(2):
-            out = query.new_ones(batch, length, heads, value.size(3)).transpose(1, 2)
+            out = query.new_empty(batch, length, heads, value.size(3)).transpose(1, 2)
         else:
-            out = query.new_ones(batch, heads, length, value.size(3))
-        log_sum = query.new_ones(batch, heads, length, dtype=torch.float32)
+            out = query.new_empty(batch, heads, length, value.size(3))
+        log_sum = query.new_empty(batch, heads, length, dtype=torch.float32)
+        ctx.skip("flex", ([query, key, value], [out, log_sum]))
         ctx.save_for_backward(query, key, value, out, log_sum)
         return out, log_sum
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return None, *map(torch.ones_like, ctx.saved_tensors[:3])
+        saved = ctx.saved_tensors
+        results = [torch.empty_like(tensor) for tensor in saved[:3]]
+        ctx.skip("flex_backward", ([*saved, *gradients], results))
+        return None, None, *results

@@ -6,7 +6,8 @@ from functools import partial
 
 from torch import Tensor
 
-from . import placeholders, refusals
+from ..timing.work import Work
+from . import placeholders, refusals, workloads
 from .machine import Access, Machine, PlainTorch, host_view
 from .streams import Action
 
@@ -29,17 +30,29 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
         streams = machine.streams
         for other in others:
             streams.wait(stream, streams.clocks[other])
-        machine.enqueue("copy_", stream, (out_of, into))
+            if other != stream:
+                machine.recorder.order(other, stream)
+        machine.enqueue("copy_", stream, (out_of, into), _work(target, source))
         if action := _action(machine, into, out_of):
             machine.submit(stream, action)
         for other in others:
             streams.wait(other, streams.clocks[stream])
+            if other != stream:
+                machine.recorder.order(stream, other)
         if not others:
             if pinned := (out_of if target.is_cuda else into).block:
                 machine.record_stream(pinned.address, stream)
             if not non_blocking or into.block is None:
                 machine.sync_stream(stream)
         return target
+
+
+def _work(target: Tensor, source: Tensor) -> Work:
+    if target.is_cuda != source.is_cuda:
+        return Work("copy_", "host_copy", bytes=target.nbytes)
+    return workloads.memory_work(
+        "copy_", [source], [target], target.nbytes + workloads.distinct_bytes(source)
+    )
 
 
 def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:

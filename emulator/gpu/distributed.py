@@ -6,6 +6,7 @@ import re
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
@@ -18,6 +19,7 @@ from .process_group import MockGroup
 BACKEND = "mock_gpu"
 NCCL_TIMEOUT = timedelta(minutes=10)
 COLLECTIVES = re.compile(r"_?(all|broadcast|gather|scatter|reduce|send|recv)")
+_backends = WeakKeyDictionary[dist.ProcessGroup, MockGroup]()
 c10d: Any = dist.distributed_c10d
 
 
@@ -79,7 +81,10 @@ def _keep_work_of_join() -> None:
 
 
 def _refuse_cuda_in_plain_gloo() -> None:
-    """Keep CUDA tensors from a ``ProcessGroupGloo`` that the program makes itself, which would crash."""
+    """Keep CUDA tensors from a ``ProcessGroupGloo`` that the program makes itself, which would crash.
+
+    Also let the program register a mock group as a back end.
+    """
     gloo: Any = dist.ProcessGroupGloo
     group: Any = dist.ProcessGroup
     register = group._register_backend
@@ -94,11 +99,27 @@ def _refuse_cuda_in_plain_gloo() -> None:
         return call
 
     def register_for_host(self: Any, device: Any, kind: Any, backend: Any = None) -> None:
-        if not (device.type == "cuda" and isinstance(backend, gloo)):
+        if isinstance(backend, MockGroup):
+            _forward_calls(self, backend)
+        elif not (device.type == "cuda" and isinstance(backend, gloo)):
             register(self, device, kind, backend)
 
     replace(gloo, **{name: guarded(getattr(gloo, name)) for name in dir(gloo) if COLLECTIVES.match(name)})
     replace(group, _register_backend=register_for_host)
+
+
+def _forward_calls(group: dist.ProcessGroup, backend: MockGroup) -> None:
+    """Send Python's calls of a plain group to a ``ProcessGroupNCCL`` that was registered in it by hand.
+
+    torchft makes its groups like this. A mock group is no back end that torch's C++ could call.
+    """
+
+    def attribute(self: Any, name: str) -> Any:
+        forwarded = COLLECTIVES.match(name) or name in ("barrier", "abort", "shutdown", "_get_backend")
+        return object.__getattribute__(_backends.get(self, self) if forwarded else self, name)
+
+    _backends[group] = backend
+    replace(dist.ProcessGroup, __getattribute__=attribute)
 
 
 def _nccl_class(machine: Machine) -> type:

@@ -55,7 +55,7 @@ class Exchange:
     """
 
     def __init__(self, store: dist.Store, ranks: Sequence[int], own: int, timeout: timedelta) -> None:
-        self.timeout, self._ranks, self._real = timeout, ranks, real_ranks(ranks)
+        self.timeout, self.ranks, self._real = timeout, ranks, real_ranks(ranks)
         members = [ranks.index(rank) for rank in self._real]
         self.process_of = [max(0, bisect_right(members, member) - 1) for member in range(len(ranks))]
         self.weights = list(Counter(self.process_of).values())
@@ -106,8 +106,8 @@ class Exchange:
 
     def peer(self, member: int, on_folded: Callable[[list[int]], object]) -> int:
         """The process of ``member``. Raises Unsupported if it is folded."""
-        if (rank := self._ranks[member]) not in self._real:
-            on_folded(list(self._ranks) if len(self._ranks) <= MAX_STAGES else [rank])
+        if (rank := self.ranks[member]) not in self._real:
+            on_folded(list(self.ranks) if len(self.ranks) <= MAX_STAGES else [rank])
             raise Unsupported(f"send or recv with the folded rank {rank}", f"add --unfold {rank}")
         return self.process_of[member]
 

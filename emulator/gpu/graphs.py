@@ -28,9 +28,11 @@ class CUDAGraph:
         with machine.lock:
             stream = machine.backend.current_stream(-1)
             machine.capture = Capture(stream, machine.streams.tick(stream), (pool or _new_pool())[1])
+            machine.recorder.captured = machine.capture.recorded
 
     def capture_end(self) -> None:
         self._capture, self.machine.capture = self.machine.capture, None
+        self.machine.recorder.captured = None
         torch.cuda.synchronize()  # what was captured has not run, so it races with nothing that follows
 
     def replay(self) -> None:
@@ -39,6 +41,7 @@ class CUDAGraph:
         with machine.lock:
             machine.enqueue("replay", stream, ())
             machine.flops += capture.flops
+            machine.recorder.replay(capture.recorded, capture.stream, stream)
         machine.run_blocking(stream, lambda: [action() for action in capture.actions])
 
     def pool(self) -> tuple[int, int]:

@@ -17,11 +17,14 @@ from torch import Tensor
 from torch.fx import GraphModule
 from torch.fx.experimental.symbolic_shapes import optimization_hint
 
+from ..timing.work import Work
 from .calls import leaves
 from .cuda_module import replace
 from .machine import INTEGER_FACTOR, Machine, PlainTorch
+from .origins import in_backward
 from .placeholders import is_inexact
 from .triton_kernels import skip_kernel
+from .workloads import distinct_bytes
 
 PART = "torch.compile"
 # These would time kernels on the GPU, or compile them.
@@ -57,7 +60,28 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
         machine.substitute(PART, f"a graph ran eagerly, with eager mode's memory, after {reason}")
         return graph.forward
     machine.substitute(PART, "Inductor planned the buffers, and its kernels were skipped")
-    return compiled
+    return _counting_tokens(machine, graph, compiled)
+
+
+def _counting_tokens(
+    machine: Machine, graph: GraphModule, compiled: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Count the tokens of the graph's largest embedding at each call, because Inductor fuses the lookup."""
+    lookups = (node.args[:2] for node in graph.graph.nodes if node.target is torch.nn.functional.embedding)
+    examples: list[Any] = [
+        [node.meta["example_value"] for node in pair] for pair in lookups if len(pair) == 2
+    ]
+    if not examples:
+        return compiled
+    sizes = ((weight.size(0), indices.numel()) for indices, weight in examples)
+    vocabulary, tokens = max((optimization_hint(rows), optimization_hint(count)) for rows, count in sizes)
+
+    def run(*args: Any) -> Any:
+        if not in_backward():
+            machine.recorder.count_tokens(tokens, vocabulary)
+        return compiled(*args)
+
+    return run
 
 
 def _tensors(graph: GraphModule) -> list[Tensor]:
@@ -78,14 +102,17 @@ class _SkippedKernel:
         self._machine = machine
         self._name = name
         signature = re.search(r"^def \w+\((.*)\):", source, re.MULTILINE)
-        self._writes = ["out_ptr" in parameter for parameter in signature[1].split(",")] if signature else []
+        self._parameters = signature[1].split(",") if signature else []
 
     def run(self, *args: Any, **options: Any) -> None:
         machine = self._machine
         with machine.lock, PlainTorch():
-            given = zip(args, self._writes, strict=False)
-            accesses = [machine.access(arg, writes) for arg, writes in given if isinstance(arg, Tensor)]
-            skip_kernel(machine, self._name, accesses)
+            given = [
+                pair for pair in zip(args, self._parameters, strict=False) if isinstance(pair[0], Tensor)
+            ]
+            accesses = [machine.access(tensor, "out_ptr" in name) for tensor, name in given]
+            moved = sum(distinct_bytes(tensor) * (2 if "in_out" in name else 1) for tensor, name in given)
+            skip_kernel(machine, self._name, accesses, Work(self._name, "memory", bytes=moved))
 
 
 @cache

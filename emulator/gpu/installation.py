@@ -14,11 +14,13 @@ from . import operators, placeholders
 from .compilers import patch_compilers
 from .cuda_module import patch_cuda, replace
 from .distributed import patch_distributed
+from .flash_kernels import provide_flash_kernels
 from .graphs import patch_graphs
 from .legacy_types import patch_legacy_types
 from .machine import Machine
 from .management import load_nvml
 from .models import COMPUTE_BYTES, VISIBLE_DEVICES, parse_gpus
+from .steps import watch_optimizers
 
 _installed: list[tuple[Machine, torch.library.Library]] = []
 
@@ -47,7 +49,7 @@ def install(
     model = model._replace(memory_bytes=memory_bytes or model.memory_bytes)
     machine = Machine(model, count, compute_bytes, order_seed)
     _installed.append((machine, operators.register(machine)))
-    for patch in (patch_cuda, patch_graphs, patch_distributed):
+    for patch in (patch_cuda, patch_graphs, patch_distributed, provide_flash_kernels, watch_optimizers):
         patch(machine)
     patch_compilers(machine, eager)
     load_nvml(model, count, machine.used_bytes)

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
-from . import placeholders, refusals
+from ..timing.work import Work
+from . import placeholders, refusals, workloads
 from .calls import Call, leaves, map_tensors
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .machine import Access, Machine, PlainTorch, Unsupported, host_view, spread_invented
@@ -37,6 +38,8 @@ class Shapes(NamedTuple):
     result: Any
     written: list[Tensor]
     flops: int
+    work: Work
+    model_flops: int
 
 
 class Kernel:
@@ -95,7 +98,8 @@ class Kernel:
         else:
             machine.skipped += 1
             action = self._skip(call, named, accesses)
-        machine.enqueue(self._name, stream, accesses)
+        machine.count_flops(shapes.model_flops)
+        machine.enqueue(self._name, stream, accesses, workloads.as_configured(shapes.work, machine.model))
         if self._name in ("fill_", "zero_") and not read:
             _mark_exact(accesses[0])
         if actions := checks + ([action] if action else []):
@@ -160,9 +164,13 @@ class Kernel:
 
     def _infer(self, call: Call) -> Shapes:
         result = call.apply(meta_kernel(self._op))
-        _, written = self._tensors(dict(zip(self._names, call.args, strict=False), **call.kwargs))
+        named = dict(zip(self._names, call.args, strict=False), **call.kwargs)
+        read, written = self._tensors(named)
         count = flop_registry.get(self._op.overloadpacket) if "scaled" not in self._name else None
-        return Shapes(result, written, call.apply(partial(count, out_val=result)) if count else 0)
+        flops = call.apply(partial(count, out_val=result)) if count else 0
+        made = [] if self._returned else [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
+        work, model_flops = workloads.describe(self._name, named, read, written + made, flops)
+        return Shapes(result, written, flops, work, model_flops)
 
     # -- values --------------------------------------------------------------------------------
 

@@ -15,12 +15,16 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ..timing import recording
+from ..timing.work import Work
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
 from .models import MAX_DEVICES, Model, visible_gpus
+from .origins import in_backward, origin
 from .places import program_place
 from .races import Operation, Race, Region
 from .streams import Action, Clock, Stream, Streams
+from .workloads import distinct_bytes
 
 HOST = -1  # in place of a stream: pinned memory
 INTEGER_FACTOR = 16  # tokens, masks and indices decide control flow, so larger ones keep their values
@@ -73,6 +77,7 @@ class Capture:
     pool: int
     actions: list[Action] = field(default_factory=list)
     flops: int = 0
+    recorded: recording.Captured = field(default_factory=list)
 
 
 class Machine:
@@ -80,6 +85,8 @@ class Machine:
     on_finding:  called with a line about each race
     on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
     flops:       of matrix products and convolutions, whether computed or skipped
+    recorder:    lists the operations of the first steps, to predict their time
+    communicators: the groups of NCCL that have been used
     fault:       if set, it is called before each kernel, to raise an error or to hang
     on_substitute: called once for each part of the program that is not run as on a GPU, and what runs instead
     """
@@ -103,6 +110,8 @@ class Machine:
         self.user_pid = 0  # the process that has initialized CUDA
         self._visible: list[int] = []
         self.computed = self.skipped = self.flops = 0
+        self.recorder = recording.Recorder()
+        self.communicators: set[str] = set()
         self.fault: Action | None = None
         handlers = Handlers(
             self._allocate, self._move, self._is_pinned, self.record_stream, self._record, self._wait,
@@ -160,12 +169,17 @@ class Machine:
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
             try:
-                block = allocator.allocate(size, stream, capture.pool if capture else 0)
+                block = allocator.allocate(size, stream, capture.pool if capture else 0, origin(size))
             except MemoryError as error:
                 where = f"Rank {os.getenv('RANK', '0')}, GPU {device}, at {program_place()}"
                 raise MemoryError(f"CUDA out of memory. {error} {where}") from None
             self._blocks[block.address] = block
             return block.address
+
+    def name_memory(self, tensor: Tensor, purpose: str) -> None:
+        """Say what the storage of a tensor is for. Call it with the lock."""
+        if use := self.allocators[tensor.get_device()].uses.get(tensor.untyped_storage().data_ptr()):
+            use.purpose = purpose
 
     def collect(self) -> None:
         """Free what torch has released. Call it with the lock."""
@@ -222,10 +236,18 @@ class Machine:
 
     # -- work ----------------------------------------------------------------------------------
 
-    def enqueue(self, name: str, stream: Stream, accesses: Sequence[Access]) -> None:
-        """Number an operation and check it for races. Call it with the lock."""
+    def enqueue(
+        self, name: str, stream: Stream, accesses: Sequence[Access], work: Work | None = None
+    ) -> None:
+        """Number an operation, record it and check it for races. Call it with the lock.
+
+        Without ``work``, it takes the time of moving its tensors once.
+        """
         if self.fault is not None:
             self.fault()
+        if self.recorder.active:
+            work = work or Work(name, "memory", bytes=sum(distinct_bytes(each.tensor) for each in accesses))
+            self.recorder.add_work(recording.LAUNCH, stream, work)
         spread_invented(accesses)
         operation = Operation(name, program_place(), stream, self.streams.tick(stream))
         for tensor, block, writes in accesses:
@@ -234,6 +256,11 @@ class Machine:
                 region = Region(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.itemsize)
                 for race in block.history.access(operation, region, writes, self.streams):
                     self._report(race)
+
+    def count_flops(self, flops: int) -> None:
+        """Count operations of the model, for MFU."""
+        if flops:
+            self.recorder.count_flops(flops, in_backward())
 
     def _report(self, race: Race) -> None:
         places = frozenset((race.first.place, race.second.place))
@@ -270,10 +297,12 @@ class Machine:
     def _record(self, event: int, stream: Stream) -> None:
         with self.lock:
             self._events[event] = dict(self.streams.clocks[stream]), time.monotonic_ns()
+            self.recorder.add(recording.RECORD, stream, event)
 
     def _wait(self, event: int, stream: Stream) -> None:
         with self.lock:
             self.streams.wait(stream, self._events[event][0])
+            self.recorder.add(recording.WAIT, stream, event)
 
     def _elapsed_ns(self, start: int, end: int) -> int:
         return self._events[end][1] - self._events[start][1]
@@ -281,18 +310,26 @@ class Machine:
     def _sync_event(self, event: int) -> None:
         with self.lock, PlainTorch():
             self.streams.synchronize(self._events[event][0])
+            self._host_waits(recording.SYNC_EVENT, 0, event)
 
     def sync_stream(self, stream: Stream) -> None:
         with self.lock, PlainTorch():
             if self.capturing(stream):
                 raise RuntimeError("CUDA error: operation not permitted when stream is capturing")
             self.streams.synchronize(self.streams.clocks[stream])
+            self._host_waits(recording.SYNC_STREAM, stream)
 
     def sync_device(self, device: int) -> None:
         with self.lock, PlainTorch():
             for stream, clock in list(self.streams.clocks.items()):
                 if stream % MAX_DEVICES == device and not self.capturing(stream):
                     self.streams.synchronize(clock)
+                    self._host_waits(recording.SYNC_STREAM, stream)
+
+    def _host_waits(self, action: int, stream: Stream, event: int = 0) -> None:
+        """Record a wait, unless it is that of a background thread, which does not hold up the program."""
+        if threading.current_thread() is threading.main_thread() or in_backward():
+            self.recorder.add(action, stream, event)
 
 
 def spread_invented(accesses: Sequence[Access]) -> None:

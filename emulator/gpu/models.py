@@ -29,6 +29,7 @@ MODELS = {
     "a100-40gb": Model("NVIDIA A100-SXM4-40GB", 39 * GIB, (8, 0), 108, 312e12),
     "a100": Model("NVIDIA A100-SXM4-80GB", 79 * GIB, (8, 0), 108, 312e12),
     "h100": Model("NVIDIA H100 80GB HBM3", 79 * GIB, (9, 0), 132, 989e12),
+    "h100-96gb": Model("NVIDIA H100", 95 * GIB, (9, 0), 132, 989e12),  # HBM2e at 2.4 TB/s, and 500 W
     "h200": Model("NVIDIA H200", 139 * GIB, (9, 0), 132, 989e12),
     "b200": Model("NVIDIA B200", 178 * GIB, (10, 0), 148, 2250e12),
 }

@@ -14,7 +14,8 @@ from . import attention
 from .copies import copy
 from .cuda_module import refused
 from .kernel import Kernel
-from .machine import Machine, stream_key
+from .machine import Machine, PlainTorch, stream_key
+from .steps import Embedding
 
 IN_BACKEND = {"empty.memory_format", "empty_strided", "resize_", "set_.source_Storage_storage_offset"}
 VIEWS = set(
@@ -24,6 +25,7 @@ VIEWS = set(
 # Compositions on the CPU whose parts would choose a CUDA library, read memory, or keep more of it.
 FUSED = set("convolution convolution_backward _grouped_mm _fused_rms_norm native_group_norm".split())
 COMPOSITE = ("CompositeExplicitAutograd", "CompositeImplicitAutograd")
+CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 
 
 def register(machine: Machine) -> torch.library.Library:
@@ -31,6 +33,7 @@ def register(machine: Machine) -> torch.library.Library:
     library = torch.library.Library("aten", "IMPL")
     own: dict[str, Callable[..., Any]] = {
         "copy_": partial(copy, machine),
+        "embedding": Embedding(machine),
         "record_stream": partial(_record_stream, machine),
         "_use_cudnn_ctc_loss": lambda *args: False,
         "_use_cudnn_ctc_loss.Tensor": lambda *args: False,
@@ -49,6 +52,8 @@ def register(machine: Machine) -> torch.library.Library:
             composite = name not in FUSED and not has("CPU") and any(map(has, COMPOSITE))
             if name in own:
                 library.impl(name, own[name], "CUDA", allow_override=True)
+            elif name.startswith("_foreach_") and composite:
+                library.impl(name, partial(_for_each, machine, name), "CUDA", allow_override=True)
             elif name in VIEWS or (composite and has("CUDA")):
                 machine.backend.use_cpu_kernel(name)
             elif not composite and (has("CPU") or not has("CompositeExplicitAutogradNonFunctional")):
@@ -59,11 +64,21 @@ def register(machine: Machine) -> torch.library.Library:
     return library
 
 
+def _operator(name: str) -> Any:
+    packet, _, overload = name.partition(".")
+    return getattr(getattr(torch.ops.aten, packet), overload or "default")
+
+
+def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Run the CPU's loop over the tensors, and time it as the one kernel that CUDA launches for them."""
+    with machine.lock, PlainTorch(), machine.recorder.as_one_kernel(name):
+        return _operator(name).redispatch(CPU, *args, **kwargs)
+
+
 def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:
     @cache
     def kernel() -> Kernel:
-        packet, _, overload = name.partition(".")
-        return Kernel(machine, getattr(getattr(torch.ops.aten, packet), overload or "default"))
+        return Kernel(machine, _operator(name))
 
     return lambda *args, **kwargs: kernel()(*args, **kwargs)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 import torch
@@ -17,6 +17,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
+from ..timing import recording
+from ..timing import work as timing
 from .collectives import Collective, store
 from .exchange import POINT_TO_POINT, Exchange
 from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
@@ -27,6 +29,7 @@ from .streams import Action
 Tensors: TypeAlias = list[Tensor]
 _Group: Any = dist.ProcessGroup  # its stubs declare overloads that torch itself never calls
 _Work: Any = dist.Work
+TIMED_AS = {"reduce": "broadcast", "gather": "all_gather", "scatter": "reduce_scatter"}
 
 
 class Work(_Work):  # type: ignore[misc]
@@ -104,6 +107,12 @@ class MockGroup(_Group):  # type: ignore[misc]
     def set_timeout(self, timeout: Any) -> None:
         self.exchange.timeout = timeout
 
+    def _set_sequence_number_for_group(self) -> None:
+        """Do nothing: the exchange compares the calls themselves."""
+
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        """Do nothing: the group has been connected since it was made."""
+
     def abort(self) -> None:
         self.exchange.close()
 
@@ -113,7 +122,9 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     # -- streams -------------------------------------------------------------------------------
 
-    def _enqueue(self, call: str, inputs: Tensors, outputs: Tensors, opts: Any) -> tuple[Collective, Work]:
+    def _enqueue(
+        self, call: str, inputs: Tensors, outputs: Tensors, opts: Any, timed: timing.Work | None = None
+    ) -> tuple[Collective, Work]:
         inputs, outputs = ([_plain(tensor) for tensor in given] for given in (inputs, outputs))
         machine, tensors = self._machine, inputs + outputs
         device = tensors[0].device if tensors else torch.device("cpu")
@@ -128,7 +139,12 @@ class MockGroup(_Group):  # type: ignore[misc]
             accesses = [machine.access(t) for t in inputs] + [machine.access(t, True) for t in outputs]
             stream = self._stream(device, getattr(opts, "asyncOp", True)) if device.type == "cuda" else None
             if stream is not None:
-                machine.enqueue(call.partition("(")[0], stream_key(stream), accesses)
+                name = call.partition("(")[0]
+                machine.enqueue(
+                    name, stream_key(stream), accesses, timed or self._timed(name, inputs, outputs)
+                )
+                if gpu and self._size > 1:
+                    machine.communicators.add(self._name)
                 for _, block, _ in accesses:
                     if block is not None and stream is self._streams.get(device):
                         machine.record_stream(block.address, stream_key(stream))
@@ -136,6 +152,27 @@ class MockGroup(_Group):  # type: ignore[misc]
         own, results = views[: len(inputs)], views[len(inputs) :]
         collective = Collective(self.exchange, self._own, call, program_place(), own, results, gpu)
         return collective, Work(stream, outputs)
+
+    def _timed(self, name: str, inputs: Tensors, outputs: Tensors) -> timing.Work:
+        """Describe a collective for the prediction of its time."""
+        size = max(sum(tensor.nbytes for tensor in given) for given in (inputs, outputs))
+        if self.backends["cuda"] != "nccl":  # gloo copies through the host
+            return timing.Work(name, "host_copy", bytes=2 * size)
+        group = f"{self._name} from {self.exchange.ranks[0]}"
+        per_host = max(1, self._size // self._hosts)
+        return timing.Work(
+            name, TIMED_AS.get(name, name), 0, size, group=group, ranks=self._size, per_host=per_host
+        )
+
+    @cached_property
+    def _hosts(self) -> int:
+        return len({rank // self._machine.count for rank in self.exchange.ranks})
+
+    def _timed_send(self, sender: int, receiver: int, tensors: Tensors) -> timing.Work:
+        source, target = (self.exchange.ranks[member] for member in (sender, receiver))
+        per_host = 2 if source // self._machine.count == target // self._machine.count else 1
+        group = f"{self._name} from {source} to {target}"
+        return timing.Work("send", "send", bytes=tensors[0].nbytes, group=group, ranks=2, per_host=per_host)
 
     def _stream(self, device: torch.device, asynchronous: bool) -> torch.Stream:
         current = torch.accelerator.current_stream(device)
@@ -253,7 +290,8 @@ class MockGroup(_Group):  # type: ignore[misc]
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """Buffered: it does not wait for the receiver. Tags are ignored, as by NCCL."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
-        own, work = self._enqueue(_call("send/recv", tensors), tensors, [], None)
+        timed = self._timed_send(self._own, peer, tensors)
+        own, work = self._enqueue(_call("send/recv", tensors), tensors, [], None, timed)
 
         def send() -> None:
             message = own.message(own.inputs[:1])
@@ -265,7 +303,11 @@ class MockGroup(_Group):  # type: ignore[misc]
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """The message is taken in ``wait``, after those of earlier calls."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
-        own, work = self._enqueue(_call("send/recv", tensors), [], tensors, None)
+        own, work = self._enqueue(
+            _call("send/recv", tensors), [], tensors, None, timing.Work("recv", "memory")
+        )
+        arrivals = [self._timed_send(peer, self._own, tensors)] if work.stream else []
+        device = tensors[0].get_device()
         expected = own.message([])
         pending = self._receives[process]
         stream = work.stream
@@ -279,6 +321,9 @@ class MockGroup(_Group):  # type: ignore[misc]
         def finish() -> None:
             while receive in pending:
                 self._carry_out(stream, pending.popleft())
+            while arrivals:
+                waiting = self._machine.backend.current_stream(device)
+                self._machine.recorder.add_work(recording.ARRIVE, waiting, arrivals.pop())
 
         pending.append(receive)
         work.finish = finish

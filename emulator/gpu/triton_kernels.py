@@ -12,10 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..timing.work import Work
 from . import placeholders
 from .calls import leaves, map_tensors
 from .cuda_module import replace
 from .machine import Access, Machine, PlainTorch, host_view
+from .workloads import distinct_bytes
 
 SHARED_MEMORY_BYTES = {8: 163 << 10, 9: 227 << 10, 10: 227 << 10}  # for a block, by major capability
 
@@ -26,6 +28,21 @@ def patch_triton(machine: Machine) -> None:
     replace(jit, run=lambda *args, **kwargs: _launch(machine, *args, **kwargs), __call__=_call_in_kernel)
     replace(import_module("triton.runtime.autotuner").Autotuner, _bench=lambda *_, **__: [0.0])
     import_module("triton.runtime").driver.set_active(_driver(machine))
+    interpreted = import_module("triton.runtime.interpreter").InterpretedFunction
+    interpret = interpreted.run
+
+    def run(kernel: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """With TRITON_INTERPRET=1 kernels are of this class, which would read tensors without values."""
+        if any(tensor.is_cuda for tensor in _tensors(args, kwargs)):
+            return _launch(machine, kernel, *args, **kwargs)
+        return interpret(kernel, *args, **kwargs)
+
+    replace(interpreted, run=run)
+
+
+def _tensors(args: Sequence[Any], kwargs: dict[str, Any]) -> list[Tensor]:
+    values = (getattr(value, "base", value) for value in leaves([*args, *kwargs.values()]))  # of descriptors
+    return [value for value in values if isinstance(value, Tensor)]
 
 
 def _driver(machine: Machine) -> SimpleNamespace:
@@ -61,8 +78,7 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
     if warmup:
         return compiled
     name = kernel.__name__
-    values = (getattr(value, "base", value) for value in leaves([*args, *kwargs.values()]))  # of descriptors
-    tensors = [value for value in values if isinstance(value, Tensor)]
+    tensors = _tensors(args, kwargs)
     with machine.lock, PlainTorch():
         if any(t.is_cpu and t.numel() and not t.is_pinned() for t in tensors):
             raise ValueError(f"Pointer argument of {name} cannot be accessed from Triton (cpu tensor?)")
@@ -73,7 +89,8 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
         ]
         stream = machine.backend.current_stream(-1)
         known = all(access.has_values and not (access.block and access.block.invented) for access in accesses)
-        if known and not machine.capturing(stream):
+        described = any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()]))
+        if known and not described and not machine.capturing(stream):
             machine.streams.execute(machine.streams.clocks[stream])
             options = {key: map_tensors(host_view, value) for key, value in kwargs.items()}
             with contextlib.suppress(Exception):  # the interpreter lacks libdevice and inline assembly
@@ -85,20 +102,21 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
                     machine.computed += 1
                     return compiled
         machine.substitute(f"Triton kernel {name}", "skipped, so its results are placeholders")
-        skip_kernel(machine, name, accesses)
+        moved = sum(distinct_bytes(tensor) for tensor in tensors)
+        skip_kernel(machine, name, accesses, Work(name, "triton", bytes=moved))
         for access in accesses:
             if access.block is not None:
                 access.block.invented = True
     return compiled
 
 
-def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access]) -> None:
+def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access], work: Work) -> None:
     """Queue a kernel that only gives placeholders to its new outputs. Call it with the lock."""
     stream = machine.backend.current_stream(-1)
     outputs = [(tensor, block) for tensor, block, writes in accesses if writes and block is not None]
     new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]
     machine.skipped += 1
-    machine.enqueue(name, stream, accesses)
+    machine.enqueue(name, stream, accesses, work)
     for _, block in outputs:
         block.invented = True
     machine.submit(stream, partial(_fill, new))

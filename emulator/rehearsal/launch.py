@@ -31,6 +31,7 @@ from .program import is_python, preload
 from .rank import prepare, run_rank
 from .report import Failure, Finding, Unfold, read_reports, report, take_reports
 from .settings import MAX_PROCESSES, Rehearsal
+from .step_time import take_recordings
 
 LOOPBACK = "127.0.0.1"
 MAX_STARTS = 4
@@ -92,6 +93,7 @@ class Launch:
             shutil.rmtree(old.folder / name, ignore_errors=True)
         (old.folder / FAULTS).unlink(missing_ok=True)
         take_reports(old.folder)
+        take_recordings(old.folder)
         self.rehearsal = new
 
 

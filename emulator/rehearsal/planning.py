@@ -12,6 +12,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import parse_gpus
+from ..timing.prediction import Prediction
 from .report import Report, Sizes, Usage
 from .settings import Rehearsal
 
@@ -24,7 +25,7 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
 
     problem:         why the figures must not be used, or empty
     timeout_factor:  by how much the timeouts in the job's configuration were lengthened
-    step_seconds:    the predicted time of a step, if the rehearsal predicts one
+    step_seconds:    the predicted time of a step, if there is one; the next two fields bound its interval
     """
 
     format: int = FORMAT
@@ -36,9 +37,13 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
     gradient_bytes: Annotated[int, msgspec.Meta(ge=1)]
     timeout_factor: Annotated[float, msgspec.Meta(gt=0)]
     step_seconds: float | None = None
+    step_low_seconds: float | None = None
+    step_high_seconds: float | None = None
 
 
-def write_planning(rehearsal: Rehearsal, reports: Sequence[Report], passed: bool) -> None:
+def write_planning(
+    rehearsal: Rehearsal, reports: Sequence[Report], passed: bool, step: Prediction | None = None
+) -> None:
     """Write the file, also for a rehearsal that failed: without it the folder looks like a real run's."""
     model, gpus_per_host = parse_gpus(rehearsal.gpus)
     sizes = [report for report in reports if isinstance(report, Sizes)]
@@ -51,6 +56,9 @@ def write_planning(rehearsal: Rehearsal, reports: Sequence[Report], passed: bool
         state_bytes=max((each.state_bytes for each in sizes), default=0),
         gradient_bytes=max((each.gradient_bytes for each in sizes), default=1),
         timeout_factor=rehearsal.timeout_factor,
+        step_seconds=step.seconds if step else None,
+        step_low_seconds=step.low_seconds if step else None,
+        step_high_seconds=step.high_seconds if step else None,
     )
     (rehearsal.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
 

@@ -31,6 +31,7 @@ from ..gpu.models import VISIBLE_DEVICES
 from .program import is_python, run_program
 from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
 from .settings import Rehearsal
+from .step_time import save_recording
 
 
 def prepare(rehearsal: Rehearsal) -> Machine:
@@ -83,6 +84,13 @@ def _install(rehearsal: Rehearsal) -> Machine:
         report(rehearsal.folder, Unfold(ranks))
         os._exit(import_module("ftruntime.driver.process").FOR_GOOD)
 
+    def stepped(steps: int) -> None:
+        if rehearsal.steps and steps >= rehearsal.steps:
+            machine.substitute("the rest of the program", f"not run, because of --steps {rehearsal.steps}")
+            raise SystemExit(0)
+
+    machine.recorder.on_step = stepped
+    machine.recorder.on_full = partial(_save_recording, rehearsal, machine)
     machine.on_finding = found
     machine.on_folded_peer = unfold
     machine.on_substitute = lambda part, instead: report(rehearsal.folder, Substitute(part, instead))
@@ -135,14 +143,27 @@ def _become(command: tuple[str, ...]) -> None:
 
 def _report_usage(rehearsal: Rehearsal, machine: Machine) -> None:
     used = [(device, found) for device, found in enumerate(machine.allocators) if found.peak_bytes]
+    fullest = max(machine.allocators, key=lambda allocator: allocator.peak_bytes)
     usage = Usage(
         rank=own_rank(),
-        peak_bytes=max(allocator.peak_bytes for allocator in machine.allocators),
+        peak_bytes=fullest.peak_bytes,
         capacity_bytes=machine.model.memory_bytes,
         computed=machine.computed,
         skipped=machine.skipped,
         reserved_bytes={machine.gpu_name(device): found.peak_reserved_bytes for device, found in used},
+        peak_by_purpose=fullest.peak_by_purpose(),
+        communicators=len(machine.communicators),
     )
     if os.path.isdir(rehearsal.folder):
         note_uncompiled(machine)
         report(rehearsal.folder, usage)
+        _save_recording(rehearsal, machine)
+
+
+def _save_recording(rehearsal: Rehearsal, machine: Machine) -> None:
+    job = "/".join(
+        os.getenv(name, "") for name in ("FTHSDP_LIFE", "FTHSDP_REPLICA", "WORLD_SIZE", "MASTER_PORT")
+    )
+    recording = machine.recorder.take(job, int(os.getenv("RANK", "0")))
+    if recording.steps and os.path.isdir(rehearsal.folder):
+        save_recording(rehearsal.folder, recording)

@@ -36,6 +36,8 @@ class Usage(msgspec.Struct, tag=True):
     computed: int
     skipped: int
     reserved_bytes: dict[str, int] = {}  # the peak on each GPU that the process used
+    peak_by_purpose: dict[str, int] = {}
+    communicators: int = 0  # of NCCL
 
 
 class Substitute(msgspec.Struct, tag=True):

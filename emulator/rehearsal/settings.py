@@ -40,6 +40,7 @@ class Rehearsal:
     launcher_pid: int = 0
     eager: bool = False
     ignored_races: tuple[str, ...] = ()
+    steps: int | None = None
 
     @property
     def shape(self) -> JobShape:

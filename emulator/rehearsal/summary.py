@@ -10,12 +10,17 @@ import msgspec
 from conformance.journals.run_log import read_folding
 from faultinject import kind_of
 
-from ..gpu.models import format_bytes
+from ..gpu.models import MIB, format_bytes
+from ..timing.prediction import Prediction
 from .faults import struck_file, victims
 from .report import Failure, Finding, Report, Sizes, Substitute, Usage
 from .settings import Rehearsal
 
 MAX_FINDINGS = 10
+MAX_PURPOSES = 8
+# As NVIDIA's aiconfigurator allows for them on a host of eight GPUs.
+CONTEXT_BYTES = 551 * MIB
+COMMUNICATOR_BYTES = 392 * MIB
 FILE = "rehearsal.json"
 FORMAT = 1
 
@@ -36,7 +41,10 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         capacity = format_bytes(most.capacity_bytes)
         yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
         reserved = format_bytes(_most_reserved(usages))
-        yield f"at most {reserved} reserved; the CUDA context and the buffers of libraries come on top"
+        allowance = format_bytes(_allowance_bytes(most))
+        yield f"at most {reserved} reserved; allow {allowance} more for the CUDA context and NCCL"
+        if most.peak_by_purpose:
+            yield f"the peak holds: {', '.join(_purposes(most))}"
         computed = sum(usage.computed for usage in usages)
         skipped = sum(usage.skipped for usage in usages)
         meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
@@ -49,6 +57,17 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         how = "in miniature" if sizes.miniature else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matrix products need {sizes.step_s:.2g} s at the GPU's peak rate"
+
+
+def _allowance_bytes(usage: Usage) -> int:
+    return CONTEXT_BYTES + usage.communicators * COMMUNICATOR_BYTES
+
+
+def _purposes(usage: Usage) -> Iterator[str]:
+    parts = list(usage.peak_by_purpose.items())
+    yield from (f"{format_bytes(size)} {purpose}" for purpose, size in parts[:MAX_PURPOSES])
+    if rest := sum(size for _, size in parts[MAX_PURPOSES:]):
+        yield f"{format_bytes(rest)} other"
 
 
 def _most_reserved(usages: Sequence[Usage]) -> int:
@@ -77,7 +96,13 @@ def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
 
 
-def as_json(rehearsal: Rehearsal, reports: Sequence[Report], found: Sequence[str], status: int) -> bytes:
+def as_json(
+    rehearsal: Rehearsal,
+    reports: Sequence[Report],
+    found: Sequence[str],
+    status: int,
+    step: Prediction | None = None,
+) -> bytes:
     """Return the summary as a JSON document. ``found`` are the problems, and ``status`` is the exit code."""
     usages = [report for report in reports if isinstance(report, Usage)]
     most = max(usages, key=lambda usage: usage.peak_bytes, default=None)
@@ -85,7 +110,9 @@ def as_json(rehearsal: Rehearsal, reports: Sequence[Report], found: Sequence[str
         "allocated_bytes": most.peak_bytes,
         "reserved_bytes": _most_reserved(usages),
         "capacity_bytes": most.capacity_bytes,
+        "allowance_bytes": _allowance_bytes(most),
         "rank": most.rank,
+        "peak_by_purpose": most.peak_by_purpose,
     }
     content = {
         "format": FORMAT,
@@ -94,6 +121,7 @@ def as_json(rehearsal: Rehearsal, reports: Sequence[Report], found: Sequence[str
         "gpus": rehearsal.gpus,
         "problems": found,
         "memory": memory,
+        "step": step,
         "operations": {
             "computed": sum(usage.computed for usage in usages),
             "skipped": sum(usage.skipped for usage in usages),
@@ -119,6 +147,17 @@ def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
             )
 
 
+def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
+    """Yield a line if the tensors fit only without the allowance. ``--memory-gib`` is for tensors alone."""
+    usages = (report for report in reports if isinstance(report, Usage))
+    most = max(usages, key=lambda usage: usage.peak_bytes + _allowance_bytes(usage), default=None)
+    if most and not rehearsal.memory_bytes and most.peak_bytes + _allowance_bytes(most) > most.capacity_bytes:
+        yield (
+            f"rank {most.rank} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
+            f"{format_bytes(_allowance_bytes(most))} that the CUDA context and NCCL are likely to need"
+        )
+
+
 def largest_sizes(reports: Sequence[Report]) -> Sizes | None:
     sizes = (report for report in reports if isinstance(report, Sizes))
     return max(sizes, key=lambda found: found.state_bytes, default=None)
@@ -135,6 +174,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
         yield f"and {more} more findings, printed above"
     yield from _overfull_gpus(reports)
+    yield from _no_room_for_context(rehearsal, reports)
     if failed:
         first = next((report for report in reports if isinstance(report, Failure)), None)
         if first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error

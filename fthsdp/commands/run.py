@@ -11,15 +11,18 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 
 from emulator.gpu.models import COMPUTE_BYTES, GIB, MIB, MODELS, parse_gpus
-from emulator.rehearsal import summary
+from emulator.rehearsal import step_time, summary
 from emulator.rehearsal.faults import GPU_KINDS, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.program import check_command, is_python
 from emulator.rehearsal.report import Report, take_reports
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal
+from emulator.timing.calibration import calibrated
+from emulator.timing.costs import costs_of
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError, dump, kind_of, load
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
@@ -53,13 +56,22 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
     help="Larger tensors have no values, and operations on them are skipped.",
 )  # fmt: skip
 @click.option("--slowdown", type=AMOUNT, help="Factor for the job's timeouts.  [default: processes / cores]")
-@click.option("--folder", type=PATH, help="A new folder for the job's logs.  [default: in runs/]")
+@click.option(
+    "--folder", type=PATH, help="A new folder for the results.  [default with --replicas: in runs/]"
+)
 @click.option("--ignore-race", multiple=True, metavar="TEXT", help="Ignore races whose report has this text.")
 @click.option("--eager", is_flag=True, help="Ignore torch.compile: faster, but with eager mode's memory.")
 @click.option("--json", "json_file", type=PATH, metavar="FILE", help="Write the summary there too, as JSON.")
+@click.option("--steps", type=COUNT, help="End the program after so many steps of an optimizer.")
+@click.option("--trace", type=PATH, metavar="FILE", help="Write the predicted step there, for Perfetto.")
+@click.option("--tokens", type=COUNT, help="Of one step at all --ranks, if ranks share their batches.")
+@click.option("--network-gbps", type=AMOUNT, help="Between hosts, for each GPU.  [default: 400; A100: 200]")
+@click.option(
+    "--calibrate", type=PATH, metavar="FILE", help="A profiler trace from a real GPU of this model."
+)
 @click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE | COMMAND [ARGUMENTS]")
 def run(**options: Any) -> int:
-    """Run an unchanged CUDA training program without a GPU, and report what would go wrong on one.
+    """Run an unchanged CUDA training program without a GPU, and report its mistakes, memory and step time.
 
     The program writes its own files as usual, with placeholders: keep it away from real checkpoints.
 
@@ -72,15 +84,16 @@ def run(**options: Any) -> int:
       fthsdp run --mock-gpu h100:8 --ranks 1024 --fold -- train.py
       fthsdp run --mock-gpu h100:2 --replicas 2 --random-faults 2 -- examples/train_lm.py --steps 30
     """
+    keep = bool(options["replicas"] or options["folder"])
     try:
-        with _rehearsal(options) as rehearsal:
-            return _carry_out(rehearsal, options["json_file"])
+        with _rehearsal(options, keep) as rehearsal:
+            return _carry_out(rehearsal, _timing(options, rehearsal), options["json_file"], keep)
     except (ConfigError, ScheduleError, BuildError, OSError) as error:
         raise UserError(str(error)) from None
 
 
 @contextlib.contextmanager
-def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
+def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
     check_command(o["command"])
     if o["on_gpu_loss"] == "shrink":  # it reshards the real state, which placeholders and folded ranks lack
         raise ConfigError(
@@ -95,12 +108,17 @@ def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
                 f"{o['command'][0]} out and name the Python script"
             )
         on_host = 1
-    if o["json_file"] and (o["json_file"].is_dir() or not o["json_file"].absolute().parent.is_dir()):
-        raise ConfigError(f"--json {o['json_file']} cannot be written: name a file in a folder that exists")
-    for name in ("faults", "random_faults", "folder", "slowdown"):
+    for option, file in (("--json", o["json_file"]), ("--trace", o["trace"])):
+        if file and (file.is_dir() or not file.absolute().parent.is_dir()):
+            raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
+    for name in ("faults", "random_faults", "slowdown"):
         if o[name] and not o["replicas"]:
             raise ConfigError(f"--{name.replace('_', '-')} is for a fault-tolerant job: give --replicas too")
-    for name in ("memory_gib", "compute_mib", "slowdown"):
+    if o["steps"] and o["replicas"]:
+        raise ConfigError(
+            "--steps would end the replicas like a crash: let the Trainer's program stop itself"
+        )
+    for name in ("memory_gib", "compute_mib", "slowdown", "network_gbps"):
         if math.isnan(o[name] or 0):
             raise ConfigError(f"--{name.replace('_', '-')} is nan: give a number")
     shape = JobShape(replicas=o["replicas"] or 1, ranks_per_replica=o["ranks"] or on_host)
@@ -108,14 +126,26 @@ def _rehearsal(o: dict[str, Any]) -> Iterator[Rehearsal]:
     faults += draw_faults(o["random_faults"] or 0, o["seed"], shape)
     check_faults(faults)
     real_ranks = _real_ranks(shape, faults, o["fold"], o["unfold"])
-    with _folder(o["folder"], keep=bool(o["replicas"])) as folder:
+    with _folder(o["folder"], keep) as folder:
         if faults:
             dump(Schedule(job=shape, faults=faults), folder / "schedule.json")
         yield Rehearsal(
             o["command"], o["mock_gpu"], o["memory_gib"] and int(o["memory_gib"] * GIB),
             int(o["compute_mib"] * MIB), o["order_seed"], o["replicas"] or 0, shape.ranks_per_replica,
             real_ranks, faults, folder, o["slowdown"], eager=o["eager"], ignored_races=o["ignore_race"],
+            steps=o["steps"],
         )  # fmt: skip
+
+
+def _timing(o: dict[str, Any], rehearsal: Rehearsal) -> step_time.Timing:
+    model, on_host = parse_gpus(rehearsal.gpus)
+    costs = costs_of(rehearsal.gpus.lower().partition(":")[0])
+    if o["network_gbps"]:
+        costs = msgspec.structs.replace(costs, network_gbps=o["network_gbps"])
+    if o["calibrate"]:
+        costs = calibrated(costs, o["calibrate"], model, on_host)
+    gpus = rehearsal.ranks if is_python(rehearsal.command) else on_host
+    return step_time.Timing(costs, model.peak_flops, o["tokens"] and o["tokens"] / gpus, o["trace"])
 
 
 def _real_ranks(
@@ -147,9 +177,9 @@ def _folder(given: Path | None, keep: bool) -> Iterator[Path]:
             folder.rmdir()
 
 
-def _carry_out(rehearsal: Rehearsal, json_file: Path | None) -> int:
-    if json_file is not None:
-        json_file.unlink(missing_ok=True)  # an earlier summary must not pass for this one
+def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
+    for file in filter(None, (json_file, timing.trace_file)):
+        file.unlink(missing_ok=True)  # an earlier result must not pass for this one
     click.echo(f"loading mock GPUs ({rehearsal.gpus}); the first use compiles them", err=True)
     from emulator.rehearsal.launch import Launch  # imports torch
 
@@ -161,15 +191,17 @@ def _carry_out(rehearsal: Rehearsal, json_file: Path | None) -> int:
         rehearsal = launch.rehearsal
         reports = take_reports(rehearsal.folder)
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-        for line in (*summary.parts(rehearsal, reports), *summary.figures(rehearsal, reports), *problems):
+        step = step_time.predict_step(rehearsal.folder, timing, keep)
+        figures = [*summary.figures(rehearsal, reports), *(step_time.lines(step, timing) if reports else ())]
+        for line in (*summary.parts(rehearsal, reports), *figures, *problems):
             click.echo(f"rehearsal: {one_line(line)}", err=True)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
-            write_planning(rehearsal, reports, passed=status == OK and not problems)
+            write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
     if rehearsal.replicas and status == OK and (status := _check(rehearsal, reports)):
         problems.append(f"fthsdp check {rehearsal.folder} did not pass")
     status = status or (WRONG if problems else OK)
-    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if rehearsal.replicas else None)):
-        file.write_bytes(summary.as_json(rehearsal, reports, problems, status))
+    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
+        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step))
     return status
 
 

@@ -12,6 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
@@ -70,7 +72,9 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     )  # fmt: skip
     settings = RunSettings(**json.loads(Path("job/emulate.json").read_text()))
     assert (settings.ranks, settings.bucket_mib, len(load(settings.faults).faults)) == (512, 33, 2)
-    job = read_job(Path("job"), settings=["model.step=20s"])
+    step = json.loads(Path("job/rehearsal.json").read_text())["step"]
+    job = read_job(Path("job"))
+    assert step["low_seconds"] < job.model.step_seconds == step["seconds"] < step["high_seconds"]
     assert (job.cluster.gpus, sizes(job).gradients >> 20) == (512, 32)
     assert abs(sizes(job).state / 2**30 - settings.state_gib) < 1e-6 and job.model.activations_gib > 0
 
@@ -121,6 +125,21 @@ def case_a_child_runs_the_rehearsed_trainer_and_its_race_can_be_ignored():
     rehearse(f"--ignore-race rehearse.py -- {child}", 0, "in miniature", "mention rehearse.py were ignored")
 
 
+def case_an_endless_program_is_stopped_and_its_step_is_predicted():
+    Path(root, "endless.py").write_text(
+        "import torch\n"
+        "layer = torch.nn.Linear(8192, 8192, bias=False, device='cuda', dtype=torch.bfloat16)\n"
+        "optimizer = torch.optim.SGD(layer.parameters())\n"
+        "while True:\n"
+        "    layer(layer.weight.new_empty(1 << 16, 8192)).sum().backward()\n"
+        "    optimizer.step()\n"
+    )
+    rehearse(f"--ranks 1 --steps 3 --folder out -- {root}/endless.py", 0, "step time: ", "MiB parameters")
+    step = json.loads(Path("out/rehearsal.json").read_text())["step"]
+    assert step["mfu"] * step["seconds"] * 989e12 == pytest.approx(4 * (1 << 16) * 8192**2)
+    assert 0.5 < step["mfu"] < 0.9 and sorted(os.listdir("out")) == ["operations.json.xz", "rehearsal.json"]
+
+
 def case_imports_see_the_programs_arguments():
     Path(root, "datasets.py").write_text("import os, sys\nprint(sys.argv[1:], os.environ['RANK'])")
     Path(root, "train.py").write_text("import datasets")
@@ -129,7 +148,10 @@ def case_imports_see_the_programs_arguments():
 
 def case_pipeline_stages_are_unfolded():
     program = HERE / "pipeline_program.py"
-    rehearse(f"--replicas 1 --ranks 16 --fold -- {program}", 0, r"\(position 0, 8\)", "2 steps committed")
+    options = "--replicas 1 --ranks 16 --fold --trace step.json --tokens 64"
+    rehearse(f"{options} -- {program}", 0, r"\(position 0, 8\)", "2 steps committed", "tokens a second")
+    events = json.loads(Path("step.json").read_text())["traceEvents"]
+    assert {event["pid"] for event in events if event["name"] == "send"} == {0, 8}
 
 
 def case_a_trainer_runs_folded_without_a_launcher():

@@ -19,6 +19,9 @@ from emulator.gpu import install
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.streams import Streams
+from emulator.timing.costs import costs_of
+from emulator.timing.prediction import typical_steps
+from emulator.timing.work import Work, attention
 
 from .cases import run_cases
 
@@ -217,6 +220,15 @@ def case_collectives_that_nccl_or_the_mock_lacks_are_refused_by_name():
             mistake()
 
 
+def case_a_group_that_the_program_assembles_from_an_nccl_back_end_runs_collectives():
+    group = dist.ProcessGroup(store := dist.HashStore(), 0, 1)
+    backend = dist.ProcessGroupNCCL(store, 0, 1, dist.ProcessGroupNCCL.Options())
+    group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
+    gathered = torch.zeros(2, device="cuda")
+    group.allgather([[gathered]], [torch.ones(2, device="cuda")]).wait()
+    assert gathered.tolist() == [1, 1] and group.size() == 1
+
+
 def case_compiled_code_has_the_memory_of_fused_kernels():
     def capped_loss(logits):
         return (20 * torch.tanh(logits.float() / 20)).logsumexp(-1).mean()
@@ -276,6 +288,45 @@ def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
     with pytest.raises(ValueError, match="cpu tensor"):
         row_sums[(1,)](torch.ones(8), sums, 8)
     assert triton.runtime.driver.active.get_current_target().arch == 90
+
+
+def case_triton_kernels_stay_on_the_mock_when_tritons_own_interpreter_is_on():
+    os.environ["TRITON_INTERPRET"] = "1"
+    case_triton_kernels_are_computed_when_small_and_reported_when_skipped()
+
+
+def case_flash_attn_is_skipped_with_its_time_and_refuses_float32():
+    import flash_attn_2_cuda as kernels
+
+    said = []
+    machine.on_substitute = lambda part, instead: said.append(part)
+    q = torch.empty(2, 4096, 8, 64, dtype=torch.bfloat16, device="cuda")
+    options = None, None, 0.0, 0.1, True, -1, -1, 0.0, False, None
+    out, log_sum, *_ = kernels.fwd(q, q, q, *options)
+    assert (out.shape, log_sum.shape, said) == (q.shape, (2, 8, 4096), ["flash-attn"])
+    assert attention("flash", "flash", (2, 8, 4096, 64), 4096, True) in machine.recorder.take("", 0).works
+    with pytest.raises(RuntimeError, match="only supports fp16 and bf16"):
+        kernels.fwd(q.float(), q, q, *options)
+
+
+def case_a_step_is_recorded_with_its_tokens_its_products_and_the_owners_of_its_memory():
+    torch.set_float32_matmul_precision("high")
+    with torch.device("cuda"):
+        embed, layer, tokens = nn.Embedding(2048, 1024), nn.Linear(1024, 1024, bias=False), torch.arange(512)
+    optimizer = torch.optim.AdamW([embed.weight, layer.weight])
+    for _ in range(2):
+        optimizer.zero_grad()
+        for _ in range(3):
+            layer(embed(tokens) + embed(tokens)).sum().backward()
+        optimizer.step()
+    recording = machine.recorder.take("", 0)
+    (step,) = typical_steps([recording], costs_of("h100"))
+    assert (step.after.tokens - step.before.tokens, step.model_flops) == (3 * 512, 3 * 6 * 512 * 1024**2)
+    assert {work.kind for work in recording.works if work.flops} == {"product_tf32"}
+    assert Work("_foreach_lerp_.Scalar", "memory", bytes=3 * 12 * MIB) in recording.works
+    peak = machine.allocators[0].peak_by_purpose()
+    assert [peak[name] // MIB for name in ("parameters", "gradients", "optimizer state")] == [12, 12, 24]
+    assert sum(peak.values()) == torch.cuda.max_memory_allocated()
 
 
 def case_nvml_answers_with_the_memory_of_this_process():

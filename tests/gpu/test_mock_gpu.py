@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.slow
 @pytest.mark.parametrize("cases", ["device_cases", "command_cases", "memory_cases"])
 def test_programs_run_on_mock_gpus(cases, monkeypatch):
-    monkeypatch.delenv("TRITON_INTERPRET", raising=False)  # conftest.py sets it for FTAR (docs/rehearse.md)
+    monkeypatch.delenv("TRITON_INTERPRET", raising=False)  # conftest.py sets it, and users seldom do
     command = [sys.executable, "-m", f"tests.gpu.{cases}"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stderr
@@ -142,6 +142,11 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 -- b.py", "no script b.py"),
         ("h100 --replicas 2 -- sh a.py", "leave sh out"),
         ("h100 --json no/a.json -- a.py", "--json no/a.json"),
+        ("h100 --steps 2 --replicas 2 -- a.py", "--steps"),
+        ("h100 --trace no/a.json -- a.py", "--trace no/a.json"),
+        ("h100 --calibrate a.py -- a.py", "a.py is no profiler trace"),
+        ("h100 --calibrate b.json -- a.py", "b.json"),
+        ("h100 --network-gbps nan -- a.py", "--network-gbps"),
         ("h100 --memory-gib nan -- a.py", "--memory-gib"),
         ("h100 --ranks 8192 -- a.py", "give --fold"),
         ("h100:8 --fold --unfold 8 -- a.py", "--ranks above 8"),

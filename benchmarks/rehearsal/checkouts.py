@@ -1,0 +1,150 @@
+"""Prepares public programs for a rehearsal without a network, and runs ``fthsdp run`` on them.
+
+The programs come from git clones in one folder, named as ``OWNER/NAME``. Their files stay unchanged. Only
+their data and tokenizers are made up.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import json
+import multiprocessing
+import os
+import pickle
+import struct
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+import torch
+
+ROOT = Path(__file__).resolve().parents[2]
+LLAMA3_TOKENS = 128_000  # without the special ones
+UNUSED = ("*.png", "*.jpg", "*.gif", "*.ipynb", "*c4_test/data.json", "*wikitext-2/*")
+TEXT = "some words " * 500
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "WANDB_MODE": "disabled"}
+
+
+def check_out(clones: Path, source: str, folder: Path) -> None:
+    """Write the files of ``OWNER/NAME@COMMIT [PATH ...]`` to a folder, with the data that they need."""
+    repository, commit, *paths = source.replace("@", " ").split()
+    if not (clones / repository).exists():
+        sys.exit(f"{clones / repository} is missing: clone github.com/{repository} there")
+    command = ["git", "-C", str(clones / repository), "archive", commit, *paths]
+    command += [f":!{pattern}" for pattern in UNUSED]
+    archive = subprocess.run(command, stdout=subprocess.PIPE, check=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    if write_data := DATA.get(repository):
+        write_data(folder)
+
+
+def _vocabulary(size: int) -> dict[bytes, int]:
+    """Return the tokens of a tokenizer for tiktoken: the first strings of one to three bytes."""
+    words = (bytes(word) for length in (1, 2, 3) for word in itertools.product(range(256), repeat=length))
+    return {word: rank for rank, word in enumerate(itertools.islice(words, size))}
+
+
+def _write(file: Path, content: bytes) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_bytes(content)
+
+
+def _tokens(count: int, vocabulary: int) -> bytes:
+    return np.random.default_rng(0).integers(vocabulary, size=count, dtype=np.uint16).tobytes()
+
+
+def _torchtitan(folder: Path) -> None:
+    lines = (b"%s %d\n" % (base64.b64encode(word), rank) for word, rank in _vocabulary(LLAMA3_TOKENS).items())
+    _write(folder / "tokenizer.model", b"".join(lines))
+    _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 1024)
+    (folder / "torchtitan/__init__.py").touch()  # or an installed torchtitan would be imported instead
+
+
+def _nanogpt(folder: Path) -> None:
+    for name, split in itertools.product(("openwebtext", "shakespeare_char"), ("train", "val")):
+        _write(folder / "data" / name / f"{split}.bin", _tokens(100_000, 50257))
+
+
+def _llama2c(folder: Path) -> None:
+    for shard in range(2):
+        _write(folder / f"data/TinyStories_all_data/data{shard:02}.bin", _tokens(200_000, 32000))
+
+
+def _modded_nanogpt(folder: Path) -> None:
+    """Write the data, and the program with which the log of the record of 2025-01-04 begins."""
+    log = next(folder.glob("records/track_1_short/2025-01-04_SoftCap/*.txt")).read_text()
+    (folder / "record.py").write_text(log[: log.index("\n" + "=" * 100)])
+    header = np.array([20240520, 1, 1 << 21] + [0] * 253, np.int32).tobytes()
+    for split in ("train", "val"):
+        _write(folder / f"data/fineweb10B/fineweb_{split}_000000.bin", header + _tokens(1 << 21, 50257))
+
+
+def _nanochat(folder: Path) -> None:
+    names = [
+        "bos",
+        *(f"{role}_{end}" for role in ("user", "assistant", "python", "output") for end in ("start", "end")),
+    ]
+    words = _vocabulary(65536 - len(names))
+    special = {f"<|{name}|>": len(words) + index for index, name in enumerate(names)}
+    encoding = import_module("tiktoken").Encoding(
+        "", pat_str=r"\s?\S+", mergeable_ranks=words, special_tokens=special
+    )
+    _write(folder / "base/tokenizer/tokenizer.pkl", pickle.dumps(encoding))
+    torch.save(torch.ones(65536, dtype=torch.int32), folder / "base/tokenizer/token_bytes.pt")
+    (folder / "base/base_data").mkdir()
+    for shard in range(2):
+        file = folder / f"base/base_data/shard_{shard:05}.parquet"
+        import_module("pyarrow.parquet").write_table(
+            import_module("pyarrow").table({"text": [TEXT] * 64}), file
+        )
+
+
+def _examples(folder: Path) -> None:
+    """Write 256 blank images as MNIST, and a short text as WikiText."""
+    for home, split in itertools.product(("data", "mnist_forward_forward/data"), ("train", "t10k")):
+        raw = folder / home / "MNIST/raw"
+        _write(raw / f"{split}-images-idx3-ubyte", struct.pack(">4I", 2051, 256, 28, 28) + bytes(256 * 784))
+        _write(
+            raw / f"{split}-labels-idx1-ubyte",
+            struct.pack(">2I", 2049, 256) + bytes(n % 10 for n in range(256)),
+        )
+    for split in ("train", "valid", "test"):
+        _write(
+            folder / f"word_language_model/data/wikitext-2/{split}.txt",
+            " ".join(map(str, range(2000))).encode(),
+        )
+
+
+DATA = {
+    "pytorch/torchtitan": _torchtitan,
+    "pytorch/examples": _examples,
+    "karpathy/nanoGPT": _nanogpt,
+    "karpathy/llama2.c": _llama2c,
+    "karpathy/nanochat": _nanochat,
+    "KellerJordan/modded-nanogpt": _modded_nanogpt,
+}
+
+
+def rehearse(arguments: Sequence[str], folder: Path, log: Path, variables: Mapping[str, str]) -> int:
+    """Run ``fthsdp run`` in ``folder``, and return its exit status. A fork saves the import of torch."""
+    for module in ("emulator.gpu.installation", "emulator.rehearsal.launch", "fthsdp.commands.run"):
+        import_module(module)
+
+    def command() -> None:
+        os.chdir(folder)
+        os.environ.update({**OFFLINE, "HF_HOME": str(folder / "huggingface"), **variables})
+        sys.path.insert(0, str(folder))
+        descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND)
+        for standard in (1, 2):
+            os.dup2(descriptor, standard)
+        import_module("fthsdp.cli").main(["run", *arguments])
+
+    sys.stdout.flush()
+    process = multiprocessing.get_context("fork").Process(target=command)
+    process.start()
+    process.join()
+    return process.exitcode or 0

@@ -1,0 +1,109 @@
+"""Stands for the compiled half of flash-attn 2, so that its Python package runs on mock GPUs.
+
+The kernels are skipped at any size. Their results have the right shapes, memory and time.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..timing.work import attention
+from .attention import FLASH_HEAD_SIZE
+from .cuda_module import refused, replace
+from .machine import Machine, PlainTorch
+from .triton_kernels import skip_kernel
+from .workloads import attention_flops
+
+MODULE = "flash_attn_2_cuda"
+
+
+def provide_flash_kernels(machine: Machine) -> None:
+    """Make ``import flash_attn_2_cuda`` give the stand-ins, whether or not the real module is installed."""
+    kernels = _Kernels(machine)
+    sys.modules[MODULE] = module = module_from_spec(ModuleSpec(MODULE, None))
+    replace(module, **{name: getattr(kernels, name) for name in ("fwd", "bwd", "varlen_fwd", "varlen_bwd")})
+    replace(module, fwd_kvcache=refused("flash_attn_with_kvcache"))
+
+
+def skip_attention(
+    machine: Machine,
+    kind: str,
+    tensors: tuple[Sequence[Tensor], Sequence[Tensor]],
+    shape: tuple[Sequence[int], int],
+    causal: bool,
+) -> None:
+    """Queue an attention kernel that only gives placeholders.
+
+    ``tensors`` are those that it reads and those that it writes. ``shape`` is that of the query, as batch,
+    heads, length and head size, and the number of keys.
+    """
+    read, written = tensors
+    with machine.lock, PlainTorch():
+        accesses = [machine.access(t) for t in read] + [machine.access(t, True) for t in written]
+        machine.count_flops(attention_flops(*shape, backward=kind.endswith("backward")))
+        skip_kernel(machine, kind, accesses, attention(kind, kind, *shape, causal))
+
+
+class _Kernels:
+    """The functions of the compiled module. flash-attn passes their arguments by position."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    def fwd(self, q: Tensor, k: Tensor, v: Tensor, *options: Any) -> list[Tensor]:
+        causal, window = options[4:6]
+        return self._forward((q, k, v), (len(q), q.size(2), q.size(1)), len(q), causal, window)
+
+    def varlen_fwd(self, q: Tensor, k: Tensor, v: Tensor, *options: Any) -> list[Tensor]:
+        causal, window = options[12:14]
+        return self._forward((q, k, v), (q.size(1), len(q)), len(options[1]) - 1, causal, window)
+
+    def bwd(self, *args: Any) -> list[Tensor]:
+        return self._backward(args, len(args[0]), *args[12:14])
+
+    def varlen_bwd(self, *args: Any) -> list[Tensor]:
+        return self._backward(args, len(args[9]) - 1, *args[17:19])
+
+    def _forward(
+        self, qkv: tuple[Tensor, ...], rows: tuple[int, ...], sequences: int, causal: bool, window: int
+    ) -> list[Tensor]:
+        q, k, v = qkv
+        if not q.dtype == k.dtype == v.dtype or q.dtype not in (torch.float16, torch.bfloat16):
+            found = f"{q.dtype}, {k.dtype} and {v.dtype}"
+            raise RuntimeError(f"FlashAttention only supports fp16 and bf16 in one type, but got {found}")
+        if q.size(-1) > FLASH_HEAD_SIZE or q.size(-2) % k.size(-2) or k.shape != v.shape:
+            raise RuntimeError(f"FlashAttention cannot take the shapes {[list(t.shape) for t in qkv]}")
+        made = [torch.empty_like(q), q.new_empty(rows, dtype=torch.float32)]
+        self._skip("flash", (qkv, made), sequences, causal, window)
+        return [*made, q.new_empty(0), q.new_zeros(2, dtype=torch.int64)]
+
+    def _backward(self, args: tuple[Any, ...], sequences: int, causal: bool, window: int) -> list[Tensor]:
+        made = [*args[6:9], torch.empty_like(args[5])]
+        self._skip("flash_backward", ([*args[1:6], args[0]], made), sequences, causal, window)
+        return made
+
+    def _skip(
+        self,
+        kind: str,
+        tensors: tuple[Sequence[Tensor], Sequence[Tensor]],
+        sequences: int,
+        causal: bool,
+        window: int,
+    ) -> None:
+        """Packed sequences are timed as if they had one length."""
+        q, k = tensors[0][:2]
+        length, keys = (t.shape[:-2].numel() // max(1, sequences) for t in (q, k))
+        if 0 <= window < keys // 2:
+            keys = window * (1 if causal else 2)
+            causal = False
+        self._machine.substitute("flash-attn", "skipped, so its results are placeholders")
+        skip_attention(
+            self._machine, kind, tensors, ((sequences, q.size(-2), length, q.size(-1)), keys), causal
+        )

@@ -1,0 +1,56 @@
+"""Names what an allocation is for, so that the summary can tell what fills the peak."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import cache
+from types import CodeType, FrameType
+
+import torch
+
+from .models import MIB
+from .places import program_place
+
+SMALL = "tensors below 1 MiB"
+_TORCH = os.path.dirname(torch.__file__) + os.sep
+_LIBRARIES = {
+    "distributed/fsdp/": "FSDP's buffers",
+    "nn/parallel/": "DDP's buffers",
+    "optim/": "temporaries of the optimizer",
+}
+_CALL = torch.nn.Module._wrapped_call_impl.__code__
+
+
+def origin(size: int) -> str:
+    """Return what the running code would allocate memory for.
+
+    That is the innermost of these: a part of torch that keeps buffers, and a module of the program's own.
+    Parameters, gradients and the optimizer's state are named later, when an optimizer steps.
+    """
+    if size < MIB:
+        return SMALL
+    frame: FrameType | None = sys._getframe(1)
+    built_in = ""
+    while frame is not None:
+        if frame.f_code is _CALL:
+            kind = type(frame.f_locals["self"])
+            if not kind.__module__.startswith("torch.") or kind.__name__.startswith("FSDP"):
+                return f"activations of {kind.__name__.removeprefix('FSDP')}"
+            built_in = built_in or f"activations of {kind.__name__}"
+        elif library := _library(frame.f_code):
+            return built_in or library
+        frame = frame.f_back
+    if in_backward() and not built_in:
+        return "temporaries of the backward pass"
+    return built_in or f"tensors from {program_place()}"
+
+
+def in_backward() -> bool:
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+@cache
+def _library(code: CodeType) -> str:
+    path = code.co_filename.removeprefix(_TORCH)
+    return next((name for folder, name in _LIBRARIES.items() if path.startswith(folder)), "")

@@ -1,0 +1,78 @@
+"""Observes the program's steps: their ends, their tokens, and which memory its optimizers own."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils._python_dispatch import is_traceable_wrapper_subclass
+
+from .calls import leaves
+from .machine import Machine, PlainTorch
+from .origins import in_backward
+
+
+def watch_optimizers(machine: Machine) -> None:
+    """Mark the end of a step whenever an optimizer has stepped."""
+    numbers = weakref.WeakKeyDictionary[torch.optim.Optimizer, int]()
+    count = itertools.count()
+
+    def stepped(optimizer: torch.optim.Optimizer, *arguments: Any) -> None:
+        if not machine.user_pid:
+            return
+        if optimizer not in numbers:
+            numbers[optimizer] = next(count)
+        owned = list(_owned(optimizer)) if machine.recorder.active else []
+        with machine.lock, PlainTorch():
+            for purpose, tensor in owned:
+                machine.name_memory(tensor, purpose)
+            machine.recorder.end_step(machine.backend.current_stream(-1), numbers[optimizer])
+
+    disable: Any = torch.compiler.disable
+    register_optimizer_step_post_hook(disable(stepped))
+
+
+def _owned(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Tensor]]:
+    states = getattr(optimizer, "state", {})
+    for group in getattr(optimizer, "param_groups", ()):
+        for parameter in group["params"]:
+            state = states.get(parameter)
+            kept = leaves(list(state.values())) if isinstance(state, dict) else []
+            gradient = parameter.grad if parameter.is_leaf else None
+            yield from (("optimizer state", part) for value in kept for part in _local_parts(value))
+            yield from (("gradients", part) for part in _local_parts(gradient))
+            yield from (("parameters", part) for part in _local_parts(parameter))
+
+
+def _local_parts(value: Any) -> list[Tensor]:
+    """Return the plain tensors in a value, such as the shard of a DTensor."""
+    if is_traceable_wrapper_subclass(value):
+        return [part for name in value.__tensor_flatten__()[0] for part in _local_parts(getattr(value, name))]
+    return [value] if isinstance(value, Tensor) and value.is_cuda else []
+
+
+class Embedding:
+    """The kernel of ``aten::embedding``. It counts tokens once, even if several tables look them up."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._recorder = machine.recorder
+        self._counted = -1  # the count of backward operations then: a backward pass ends a microbatch
+        self._indices: Callable[[], Tensor | None] = lambda: None
+
+    def __call__(self, weight: Tensor, indices: Tensor, *options: Any) -> Tensor:
+        if weight.ndim != 2:
+            raise RuntimeError("'weight' must be 2-D")
+        if indices.dtype not in (torch.int64, torch.int32):
+            raise RuntimeError(f"embedding: expected indices of type int64 or int32, but got {indices.dtype}")
+        passes = self._recorder.backward_flops
+        with PlainTorch():
+            if not (in_backward() or (passes == self._counted and self._indices() is indices)):
+                self._counted = passes
+                self._indices = weakref.ref(indices)
+                self._recorder.count_tokens(indices.numel(), len(weight))
+            return weight.index_select(0, indices.reshape(-1)).view(*indices.shape, weight.size(1))

@@ -1,0 +1,106 @@
+"""The duration of one kernel or collective on a GPU.
+
+``benchmarks/rehearsal/fit_costs.py`` writes the coefficients in ``costs.json``, and credits their sources.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+
+import msgspec
+
+from .work import FAMILY_OF, Work
+
+FILE = Path(__file__).with_name("costs.json")
+HOST = "host"  # the family of the time that the host needs to queue work
+NETWORK_SHARE = 0.85  # of the line rate, which NCCL reaches between hosts
+NETWORK_HOP_S = 8e-6
+
+
+class Rate(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The coefficients of one kind of work. For a collective, ``latency_s`` is that of one hop."""
+
+    latency_s: float
+    bytes_per_s: float
+    flops_per_s: float = math.inf
+    scores_per_s: float = math.inf
+
+
+class Costs(msgspec.Struct, frozen=True):
+    """The coefficients of one GPU, its host and its network.
+
+    sustained:     the share of their benchmarked rate that tensor cores keep up during training
+    launch_s:      the host's time for one kernel
+    collective_s:  the host's time for one collective
+    interference:  the share of a collective's duration that other kernels of the GPU lose
+    network_gbps:  the line rate between hosts, for each GPU
+    factors:       multiply the durations of families of work
+    """
+
+    rates: dict[str, Rate]
+    sustained: float
+    launch_s: float
+    collective_s: float
+    interference: float
+    network_gbps: float
+    factors: dict[str, float] = {}
+
+    def scaled(self, factors: Mapping[str, float]) -> Costs:
+        """Return the costs with the durations of some families multiplied."""
+        combined = {family: factor * self.factors.get(family, 1) for family, factor in factors.items()}
+        return msgspec.structs.replace(self, factors=self.factors | combined)
+
+    def host_seconds(self, work: Work) -> float:
+        return (self.collective_s if work.group else self.launch_s) * self.factors.get(HOST, 1)
+
+    def seconds(self, work: Work) -> float:
+        family = FAMILY_OF[work.kind]
+        rate = self.rates[work.kind]
+        if family == "collectives":
+            return self._collective_seconds(work, rate) * self.factors.get(family, 1)
+        computing_s = (work.flops / rate.flops_per_s + work.scores / rate.scores_per_s) / self.sustained
+        moving_s = work.bytes / rate.bytes_per_s
+        return (rate.latency_s + math.hypot(computing_s, moving_s)) * self.factors.get(family, 1)
+
+    def _collective_seconds(self, work: Work, rate: Rate) -> float:
+        """Return the latency of the hops, and the transfer on the slower of NVLink and the network."""
+        ranks = work.ranks
+        hosts = ranks / work.per_host
+        others = (ranks - 1) / ranks
+        hops = work.per_host - 1.0
+        network_hops = 0.0
+        inside = others  # the share of the buffer that passes one GPU's NVLink
+        outside = others / work.per_host  # and its network card; the rings of a host use all its cards
+        if work.kind == "all_reduce":  # a tree between the hosts
+            inside = 2 * (work.per_host - 1) / work.per_host
+            outside = 2 * (hosts - 1) / ranks
+            network_hops = 2 * math.log2(hosts)
+        elif work.kind == "all_to_all":
+            outside = 1 - 1 / hosts
+            network_hops = min(1, hosts - 1)
+        elif work.kind in ("send", "broadcast"):
+            inside = min(1, ranks - 1)
+            outside = 1 / work.per_host
+            network_hops = math.log2(hosts)
+        else:  # a ring through all ranks
+            hops *= hosts
+            network_hops = hosts - 1
+        network_bytes_per_s = NETWORK_SHARE * self.network_gbps * 1e9 / 8 if hosts > 1 else math.inf
+        moving_s = work.bytes * max(inside / rate.bytes_per_s, outside / network_bytes_per_s)
+        return (1 + hops) * rate.latency_s + network_hops * NETWORK_HOP_S + moving_s
+
+
+class CostFile(msgspec.Struct):
+    """The content of ``costs.json``."""
+
+    sources: list[str]
+    gpus: dict[str, Costs]
+
+
+@cache
+def costs_of(gpu: str) -> Costs:
+    """Return the coefficients of a mock GPU, such as ``h100``."""
+    return msgspec.json.decode(FILE.read_bytes(), type=CostFile).gpus[gpu]

@@ -1,0 +1,126 @@
+"""Predicts the time of a step, and the figures that follow from it."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import fmean
+from typing import NamedTuple
+
+import msgspec
+
+from .costs import HOST, Costs
+from .recording import Recording, Step
+from .replay import Span, Timeline, replay
+from .work import FAMILY_OF
+
+# The interval's upper end multiplies the durations of each family by these, and its lower end divides them.
+UNCERTAINTY = {"products": 1.15, "attention": 1.25, "memory": 1.25, "collectives": 1.4, "guessed": 2, HOST: 2}
+TRAINING_PASSES = 3  # the backward pass has twice the products of the forward pass
+
+
+class Prediction(msgspec.Struct, frozen=True, kw_only=True):
+    """The predicted time of one optimizer step. docs/step-time.md defines each figure."""
+
+    seconds: float
+    low_seconds: float
+    high_seconds: float
+    tokens_per_second_per_gpu: float | None
+    mfu: float
+    exposed_communication: float
+    busy_seconds: dict[str, float]
+
+
+class TypicalStep(NamedTuple):
+    """The step of median duration at one rank."""
+
+    rank: int
+    start_s: float
+    end_s: float
+    before: Step
+    after: Step
+    timeline: Timeline
+
+    @property
+    def seconds(self) -> float:
+        return self.end_s - self.start_s
+
+    @property
+    def model_flops(self) -> int:
+        """The operations of the step without recomputation, as MFU counts them."""
+        forward = self.after.forward_flops - self.before.forward_flops
+        backward = self.after.backward_flops - self.before.backward_flops
+        return min(TRAINING_PASSES * forward, forward + backward)
+
+
+def representatives(recordings: Sequence[Recording]) -> list[Recording]:
+    """Return the recordings that a prediction needs: those of one job, without ranks that repeat another."""
+    jobs = defaultdict[str, list[Recording]](list)
+    for recording in sorted(recordings, key=lambda each: (each.job, each.rank)):
+        if len(_boundaries(recording)) > 1:
+            jobs[recording.job].append(recording)
+    job = max(jobs.values(), key=lambda ranks: sum(len(each.steps) for each in ranks), default=[])
+    if any(work.kind == "send" for each in job for work in each.works):
+        return job
+    distinct: dict[object, Recording] = {}
+    for each in job:
+        distinct.setdefault(frozenset(work._replace(group="") for work in each.works), each)
+    return list(distinct.values())
+
+
+def _boundaries(recording: Recording) -> list[int]:
+    """Return the indices of the steps of the optimizer that has stepped most often."""
+    counts = Counter(step.optimizer for step in recording.steps)
+    leading = max(counts, key=counts.__getitem__, default=None)
+    return [index for index, step in enumerate(recording.steps) if step.optimizer == leading]
+
+
+def typical_steps(recordings: Sequence[Recording], costs: Costs) -> list[TypicalStep]:
+    """Return a step for each rank. The median leaves out warm-up, evaluations and checkpoints."""
+    typical = []
+    for recording, timeline in zip(recordings, replay(recordings, costs), strict=True):
+        ends_s = timeline.step_ends_s
+        steps = [
+            TypicalStep(
+                recording.rank, ends_s[a], ends_s[b], recording.steps[a], recording.steps[b], timeline
+            )
+            for a, b in pairwise(_boundaries(recording))
+        ]
+        typical.append(sorted(steps, key=lambda step: step.seconds)[(len(steps) - 1) // 2])
+    return typical
+
+
+def step_seconds(recordings: Sequence[Recording], costs: Costs) -> float:
+    return max(step.seconds for step in typical_steps(recordings, costs))
+
+
+def predict(
+    recordings: Sequence[Recording], costs: Costs, peak_flops: float, tokens_per_gpu: float | None = None
+) -> Prediction:
+    """Predict a step from the result of ``representatives``, which must not be empty.
+
+    Without ``tokens_per_gpu``, the tokens are those that a rank looks up in its embedding.
+    """
+    steps = typical_steps(recordings, costs)
+    slowest = max(steps, key=lambda step: step.seconds)
+    seconds = max(slowest.seconds, costs.launch_s)
+    tokens = tokens_per_gpu or max(step.after.tokens - step.before.tokens for step in steps)
+    busy = defaultdict[str, float](float)
+    for span in spans_between(slowest.timeline, slowest.start_s, slowest.end_s):
+        busy[FAMILY_OF[span.work.kind]] += costs.seconds(span.work)
+    communicates = any(work.group for each in recordings for work in each.works)
+    alone_s = step_seconds(recordings, costs.scaled({"collectives": 0})) if communicates else seconds
+    return Prediction(
+        seconds=seconds,
+        low_seconds=step_seconds(recordings, costs.scaled({key: 1 / x for key, x in UNCERTAINTY.items()})),
+        high_seconds=step_seconds(recordings, costs.scaled(UNCERTAINTY)),
+        tokens_per_second_per_gpu=tokens / seconds if tokens else None,
+        mfu=fmean(step.model_flops for step in steps) / seconds / peak_flops,
+        exposed_communication=max(0.0, 1 - alone_s / seconds),
+        busy_seconds=dict(sorted(busy.items(), key=lambda item: -item[1])),
+    )
+
+
+def spans_between(timeline: Timeline, start_s: float, end_s: float) -> list[Span]:
+    return [span for span in timeline.spans if start_s < span.end_s <= end_s]

@@ -1,0 +1,180 @@
+"""The list of what one process has queued on its GPUs during its first steps, and the file that stores it."""
+
+from __future__ import annotations
+
+import contextlib
+import lzma
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import msgspec
+
+from ftruntime.formats import refusal_of_json
+from ftruntime.protocol.errors import ConfigError
+
+from .work import Work
+
+FORMAT: Final = 1
+MAX_STEPS: Final = 6
+MAX_ENTRIES: Final = 3_000_000
+
+# An entry is an action, a stream, and a number whose meaning depends on the action.
+Entry: TypeAlias = tuple[int, int, int]
+Captured: TypeAlias = list[Entry | Callable[[], None]]  # what each replay of a CUDA graph adds
+LAUNCH: Final = 0  # the host queues the work with this index
+REPLAY: Final = 1  # a CUDA graph does, which costs the host nothing
+ARRIVE: Final = 2  # the stream waits for the send with this index, which another rank has queued
+RECORD: Final = 3  # the stream records this event
+WAIT: Final = 4  # the stream waits for this event
+SYNC_EVENT: Final = 5  # the host waits for this event
+SYNC_STREAM: Final = 6  # the host waits for the stream
+STEP: Final = 7  # the optimizer step with this index ends on the stream
+GRAPH_EVENT: Final = 0  # orders a replay with its stream; torch's events count from 1
+
+
+class Step(msgspec.Struct, array_like=True):
+    """The totals of a process when one of its optimizers has stepped. Attention counts without its mask."""
+
+    optimizer: int
+    tokens: int
+    forward_flops: int
+    backward_flops: int
+
+
+class Recording(msgspec.Struct):
+    """What one rank has queued, in the order of its host. Ranks with the same ``job`` ran together."""
+
+    job: str
+    rank: int
+    works: list[Work]
+    entries: list[Entry]
+    steps: list[Step]
+
+
+class _File(msgspec.Struct):
+    format: int
+    recordings: list[Recording]
+
+
+class Recorder:
+    """Collects a recording until an optimizer has made ``MAX_STEPS`` steps, and then calls ``on_full``.
+
+    on_step:   called after each step, with the number of steps that its optimizer has made
+    captured:  while a CUDA graph is captured, the list that takes the entries in place of the recording
+    """
+
+    def __init__(self) -> None:
+        self.on_full: Callable[[], object] = lambda: None
+        self.on_step: Callable[[int], object] = lambda steps: None
+        self.active = True
+        self.captured: Captured | None = None
+        self._fused: list[tuple[int, int]] | None = None
+        self._works: dict[Work, int] = {}
+        self._entries: list[Entry] = []
+        self._steps: list[Step] = []
+        self._steps_of = Counter[int]()
+        self._tokens = Counter[int]()  # by the rows of the embedding table
+        self.forward_flops = 0
+        self.backward_flops = 0
+
+    def add(self, action: int, stream: int, number: int = 0) -> None:
+        if self.captured is not None:
+            self.captured.append((REPLAY if action == LAUNCH else action, stream, number))
+        elif self.active:
+            self._entries.append((action, stream, number))
+            if len(self._entries) >= MAX_ENTRIES:
+                self._finish()
+
+    def add_work(self, action: int, stream: int, work: Work) -> None:
+        if self._fused is not None:
+            self._fused.append((stream, work.bytes))
+        elif self.active:
+            self.add(action, stream, self._works.setdefault(work, len(self._works)))
+
+    @contextlib.contextmanager
+    def as_one_kernel(self, name: str) -> Iterator[None]:
+        """Record the kernels of this context as one that moves all their bytes."""
+        outer = self._fused
+        parts: list[tuple[int, int]] = []
+        self._fused = parts
+        try:
+            yield
+        finally:
+            self._fused = outer
+            if parts:
+                self.add_work(LAUNCH, parts[0][0], Work(name, "memory", bytes=sum(size for _, size in parts)))
+
+    def order(self, earlier: int, later: int) -> None:
+        """Let the stream ``later`` wait for what the stream ``earlier`` has queued."""
+        self.add(RECORD, earlier, GRAPH_EVENT)
+        self.add(WAIT, later, GRAPH_EVENT)
+
+    def replay(self, captured: Captured, home: int, stream: int) -> None:
+        """Replay on ``stream`` a CUDA graph that was captured on the stream ``home``."""
+        self.order(stream, home)
+        for each in captured:
+            if callable(each):
+                each()
+            else:
+                self.add(*each)
+        self.order(home, stream)
+
+    def count_flops(self, flops: int, backward: bool) -> None:
+        if self.captured is not None:
+            self.captured.append(lambda: self.count_flops(flops, backward))
+        elif backward:
+            self.backward_flops += flops
+        else:
+            self.forward_flops += flops
+
+    def count_tokens(self, tokens: int, vocabulary: int) -> None:
+        if self.captured is not None:
+            self.captured.append(lambda: self.count_tokens(tokens, vocabulary))
+        else:
+            self._tokens[vocabulary] += tokens
+
+    def end_step(self, stream: int, optimizer: int) -> None:
+        """Mark the end of a step of the optimizer with this number."""
+        if self.captured is not None:
+            self.captured.append(lambda: self.end_step(stream, optimizer))
+            return
+        self._steps_of[optimizer] += 1
+        if self.active:
+            tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types
+            self._steps.append(Step(optimizer, tokens, self.forward_flops, self.backward_flops))
+            self.add(STEP, stream, len(self._steps) - 1)
+            if self.active and self._steps_of[optimizer] == MAX_STEPS:
+                self._finish()
+        self.on_step(self._steps_of[optimizer])
+
+    def _finish(self) -> None:
+        self.active = False
+        self.on_full()
+
+    def take(self, job: str, rank: int) -> Recording:
+        """End the recording and hand it over. A second call gets an empty one."""
+        recording = Recording(job, rank, list(self._works), self._entries, self._steps)
+        self.active = False
+        self._entries = []
+        self._steps = []
+        return recording
+
+
+def write_recordings(path: Path, recordings: Sequence[Recording], preset: int = 0) -> None:
+    """Write them as JSON that xz compresses with ``preset``. The file appears whole or not at all."""
+    partial = path.with_name(f".{path.name}")
+    partial.write_bytes(lzma.compress(msgspec.json.encode(_File(FORMAT, list(recordings))), preset=preset))
+    partial.replace(path)
+
+
+def read_recordings(path: Path) -> list[Recording]:
+    """Read what ``write_recordings`` has written. Raises ConfigError and OSError."""
+    try:
+        content = lzma.decompress(path.read_bytes())
+        if why := refusal_of_json(content, FORMAT):
+            raise ConfigError(f"{path}: {why}")
+        return msgspec.json.decode(content, type=_File).recordings
+    except (lzma.LZMAError, msgspec.DecodeError) as error:
+        raise ConfigError(f"{path} is no list of operations ({error}): rehearse the program again") from None

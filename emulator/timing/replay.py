@@ -1,0 +1,161 @@
+"""Plays recordings on virtual clocks: one for each rank's host, and one for each of its streams.
+
+Work starts when the host has queued it and its stream is free. Kernels of different streams share their GPU,
+so they overlap only with transfers. A collective starts when all its ranks have reached it and their
+communicator is free.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from ..gpu.models import MAX_DEVICES
+from .costs import Costs
+from .recording import ARRIVE, LAUNCH, RECORD, STEP, SYNC_EVENT, SYNC_STREAM, WAIT, Recording
+from .work import Work
+
+MAX_QUEUED = 1024  # CUDA blocks the host when a stream has so many kernels waiting
+
+
+class Span(NamedTuple):
+    """When one piece of work ran."""
+
+    work: Work
+    stream: int
+    start_s: float
+    end_s: float
+
+
+class Timeline(NamedTuple):
+    """The result for one rank. ``step_ends_s`` has a time for each of its recording's steps."""
+
+    spans: list[Span]
+    step_ends_s: list[float]
+
+
+class _Gpu:
+    """The intervals in which a GPU computes. Work that was queued earlier keeps its place."""
+
+    def __init__(self) -> None:
+        self._starts: list[float] = []
+        self._ends: list[float] = []
+
+    def occupy(self, start_s: float, seconds: float) -> float:
+        """Fill the free time from ``start_s`` on with ``seconds`` of work, and return its end."""
+        first = last = bisect_right(self._ends, start_s)
+        if first and self._ends[first - 1] == start_s:
+            first -= 1
+        end_s = start_s + seconds
+        while last < len(self._starts) and self._starts[last] < end_s:
+            end_s += self._ends[last] - max(start_s, self._starts[last])
+            last += 1
+        self._starts[first:last] = [min(start_s, self._starts[first]) if first < last else start_s]
+        self._ends[first:last] = [end_s]
+        return end_s
+
+
+class _Network:
+    """What the ranks have in common: their arrivals at collectives, and the ends of their sends."""
+
+    def __init__(self, recordings: Sequence[Recording]) -> None:
+        self.members = Counter(group for each in recordings for group in {work.group for work in each.works})
+        self.arrivals = defaultdict[tuple[str, int], list[float]](list)
+        self.sent = defaultdict[str, deque[float]](deque)
+
+
+class _Rank:
+    """The clocks of one rank."""
+
+    def __init__(self, recording: Recording, costs: Costs, network: _Network) -> None:
+        self.timeline = Timeline([], [])
+        self._recording = recording
+        self._costs = costs
+        self._network = network
+        self._host_s = 0.0
+        self._streams = defaultdict[int, float](float)
+        self._gpus = defaultdict[int, _Gpu](_Gpu)
+        self._communicators = defaultdict[str, float](float)
+        self._calls = Counter[str]()
+
+    def run(self) -> Iterator[Callable[[], object]]:
+        """Play the entries. Where other ranks must come first, yield a function that tells if they have."""
+        works = self._recording.works
+        durations = [(self._costs.host_seconds(work), self._costs.seconds(work)) for work in works]
+        streams = self._streams
+        events: dict[int, float] = {}
+        queues = defaultdict[int, deque[float]](lambda: deque([0.0], MAX_QUEUED))
+        for action, stream, number in self._recording.entries:
+            if action == RECORD:
+                events[number] = max(self._host_s, streams[stream])
+            elif action == WAIT:
+                streams[stream] = max(streams[stream], events.get(number, 0))
+            elif action == SYNC_EVENT:
+                self._host_s = max(self._host_s, events.get(number, 0))
+            elif action == SYNC_STREAM:
+                self._host_s = max(self._host_s, streams[stream])
+            elif action == STEP:
+                self.timeline.step_ends_s.append(max(self._host_s, streams[stream]))
+            elif action == ARRIVE:
+                sent = self._network.sent[works[number].group]
+                yield sent.__len__
+                streams[stream] = max(streams[stream], sent.popleft() if sent else 0)
+            else:
+                host_s, seconds = durations[number]
+                if action == LAUNCH:
+                    queue = queues[stream]
+                    self._host_s = max(self._host_s + host_s, queue[0] if len(queue) == MAX_QUEUED else 0)
+                if works[number].group:
+                    yield from self._communicate(works[number], stream, seconds)
+                else:
+                    self._compute(works[number], stream, seconds)
+                queues[stream].append(streams[stream])
+
+    def _compute(self, work: Work, stream: int, seconds: float) -> None:
+        start_s = max(self._host_s, self._streams[stream])
+        if work.kind == "host_copy":  # a copy engine does it
+            self._end(Span(work, stream, start_s, start_s + seconds))
+        else:
+            self._end(Span(work, stream, start_s, self._gpus[stream % MAX_DEVICES].occupy(start_s, seconds)))
+
+    def _communicate(self, work: Work, stream: int, seconds: float) -> Iterator[Callable[[], object]]:
+        group = work.group
+        start_s = ready_s = max(self._host_s, self._streams[stream], self._communicators[group])
+        if work.kind == "send":
+            self._network.sent[group].append(start_s + seconds)
+        else:
+            self._calls[group] += 1
+            arrivals = self._network.arrivals[group, self._calls[group]]
+            arrivals.append(ready_s)
+            yield lambda: len(arrivals) >= self._network.members[group]
+            start_s = max(arrivals)
+        if seconds:
+            self._gpus[stream % MAX_DEVICES].occupy(start_s, self._costs.interference * seconds)
+        self._communicators[group] = start_s + seconds
+        self._end(Span(work, stream, ready_s, start_s + seconds))
+
+    def _end(self, span: Span) -> None:
+        assert math.isfinite(span.end_s), span
+        self._streams[span.stream] = span.end_s
+        self.timeline.spans.append(span)
+
+
+def replay(recordings: Sequence[Recording], costs: Costs) -> list[Timeline]:
+    """Return a timeline for each recording. Ranks without a recording never keep the others waiting."""
+    network = _Network(recordings)
+    ranks = [_Rank(recording, costs, network) for recording in recordings]
+    waiting: dict[Iterator[Callable[[], object]], Callable[[], object]] = {
+        rank.run(): lambda: True for rank in ranks
+    }
+    while waiting:
+        # If all wait, then the recording of a peer has ended.
+        for run in [run for run, can_go_on in waiting.items() if can_go_on()] or list(waiting):
+            blocked = next((can_go_on for can_go_on in run if not can_go_on()), None)
+            if blocked is None:
+                del waiting[run]
+            else:
+                waiting[run] = blocked
+    return [rank.timeline for rank in ranks]
