@@ -46,6 +46,10 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             f"`{limits.HANG_S:g}`",
             "A rank that is stuck, or cannot join, for this long exits. With 0 it waits for ever.",
         ),
+        "FTHSDP_PRELOAD": (
+            "",
+            "Further packages that a [warm process](launch.md#quick-restarts) may import. `off` uses none.",
+        ),
         "FTHSDP_SUMS": (
             "`ring` on CPUs, `ftar` on GPUs",
             "The all-reduce between replicas: `ring`, `ftar`, `nccl` or a [plug-in](backends.md).",
@@ -91,6 +95,11 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Set by fthsdp for its own processes": {
         "FTHSDP_CRASHTEST": ("", "The file with the settings of the probe that observes a crash-tested job."),
+        "FTHSDP_FAILED_AT": ("", "The Unix time at which the replica's previous life failed."),
+        "FTHSDP_ROOM": (
+            "",
+            "Padding in a warm process, which its forks overwrite to show their variables in /proc.",
+        ),
         "FTHSDP_FAILURE_FILE": ("", "The file in which a rank tells its launcher why it failed."),
         "FTHSDP_LAYOUTS": ("", "The folder that describes the whole layout, if replicas may shrink."),
         "FTHSDP_MISSING": ("", "The positions for which a shrunk replica has no GPU, as in `2,3`."),

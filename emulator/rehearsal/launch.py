@@ -14,6 +14,7 @@ from typing import IO
 
 from conformance.journals.run_log import FAULTS
 from ftruntime.launch.command import run_job
+from ftruntime.launch.forks import Forked, ForkServer
 from ftruntime.launch.job import Options
 from ftruntime.launch.meeting import MeetingPoint
 from ftruntime.launch.processes import ThisMachine, kill_all
@@ -26,7 +27,6 @@ from ..gpu.machine import Machine
 from ..gpu.models import parse_gpus
 from .children import Children
 from .faults import struck_file
-from .forks import Forked, ForkServer
 from .program import is_python, preload
 from .rank import prepare, run_rank
 from .report import Failure, Finding, Unfold, read_reports, report, take_reports

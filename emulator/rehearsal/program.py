@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import ast
 import atexit
 import contextlib
 import gc
 import importlib.util
-import runpy
 import shutil
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from itertools import takewhile
 from pathlib import Path
 
 from ftruntime.launch.local_ranks import check_script
+from ftruntime.launch.program import LibraryImports, home_of, run_main
 from ftruntime.protocol.errors import ConfigError
 
-# Slow to import, and the same for every rank.
-SHARED = {
-    *"torch torchvision torchtitan transformers datasets accelerate peft fthsdp ftruntime".split(),
-    *"lightning pytorch_lightning diffusers timm".split(),
-}
 LAUNCHERS = ("torchrun", "accelerate", "deepspeed")
 
 
@@ -49,35 +42,24 @@ def is_python(command: Sequence[str]) -> bool:
 
 
 def preload(command: Sequence[str]) -> None:
-    """Import the large libraries that the program imports before anything else. Raises ConfigError."""
+    """Import the large libraries that may be imported ahead of the program. Raises ConfigError."""
     as_module = command[0] == "-m"
-    home = Path.cwd() if as_module else Path(command[0]).resolve().parent
-    sys.path.insert(0, str(home))
+    sys.path.insert(0, str(home_of(command)))
     sys.argv = list(command[as_module:])  # a library may read them when it is imported
-    # A module of the program's own may have a library's name, and may read its rank's variables.
-    own = {
-        name
-        for name in SHARED - sys.modules.keys()
-        if (home / name).is_dir() or (home / f"{name}.py").exists()
-    }
-    source = _module_file(command[1]) if as_module else command[0]
-    with contextlib.suppress(Exception):  # the program will meet the same error, and report it
-        body = ast.parse(Path(source).read_bytes()).body
-        code = (s for s in body if not (isinstance(s, ast.Expr) and isinstance(s.value, ast.Constant)))
-        for statement in takewhile(lambda s: isinstance(s, ast.Import | ast.ImportFrom), code):
-            line = ast.unparse(statement)
-            if line.split()[1].partition(".")[0] in SHARED - own:
-                exec(line, {})
+    if as_module:
+        _check_module(command[1])
+    for statement in LibraryImports(command).statements:
+        with contextlib.suppress(Exception):  # the program will meet the same error, and report it
+            exec(statement, {})
 
 
-def _module_file(name: str) -> str:
+def _check_module(name: str) -> None:
     try:
         spec = importlib.util.find_spec(name)
     except (ImportError, ValueError) as error:
         raise ConfigError(f"-m {name}: {error}") from None
     if spec is None:
         raise ConfigError(f"there is no module {name}: install it, or name a script")
-    return spec.origin or ""
 
 
 def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> int:
@@ -86,13 +68,9 @@ def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> in
     ``on_error`` receives a description of an uncaught exception.
     """
     status = 0
+    earlier_main = sys.modules["__main__"]
     try:
-        if command[0] == "-m":
-            sys.argv[:] = command[1:]
-            runpy.run_module(command[1], run_name="__main__", alter_sys=True)
-        else:
-            sys.argv[:] = command
-            runpy.run_path(str(Path(command[0]).absolute()), run_name="__main__")
+        run_main(command)
     except SystemExit as request:
         if request.code is not None and not isinstance(request.code, int):
             print(request.code, file=sys.stderr)
@@ -107,6 +85,7 @@ def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> in
     if status == 0:
         threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
+    sys.modules["__main__"] = earlier_main
     gc.collect()  # closes the files that the program has left open
     sys.stdout.flush()
     sys.stderr.flush()

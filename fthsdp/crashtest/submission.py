@@ -22,8 +22,8 @@ from typing import IO, Any, Final, NoReturn, TypeAlias
 
 import psutil
 
-from emulator.rehearsal.forks import PR_SET_CHILD_SUBREAPER, Forked, ForkServer
 from emulator.rehearsal.program import preload, run_program
+from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER, Forked, ForkServer
 from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
 from ftruntime.protocol.errors import ConfigError
 
@@ -131,13 +131,9 @@ def _run(command: Sequence[str], launcher: Launcher | None) -> int:
 
 
 def _run_observed(program: Sequence[str]) -> int:
-    import numpy as np
     import torch
 
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
-    # Forks would share their seeds, and hide that the program sets none.
-    np.random.seed()
-    torch.default_generator.seed()
     stdout: Any = sys.stdout
     stdout.reconfigure(line_buffering=True)
     sys.path.insert(0, os.getcwd() if program[0] == "-m" else str(Path(program[0]).absolute().parent))

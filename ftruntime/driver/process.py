@@ -29,6 +29,7 @@ from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, say
 from ftruntime.observe.observer import NOTICES
+from ftruntime.observe.start_phases import failed_at
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -273,7 +274,9 @@ class Driver:
             return None
         sinks = [self._sinks] if self._sinks.all else []
         ranges = self.config.catch_up.ranges
-        return Observer(*self.address, lambda: self.rank.member.me, ranges, sinks, self.loop.now)
+        return Observer(
+            *self.address, lambda: self.rank.member.me, ranges, sinks, self.loop.now, failed_at=failed_at()
+        )
 
     def _run(self) -> None:
         try:

@@ -16,7 +16,7 @@ from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
 from .job import Job, Options
-from .local_ranks import StartRank, start_python
+from .local_ranks import StartRank
 from .node import Node
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
@@ -48,7 +48,11 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
     help="Port of the store. 0: any free one; with nodes, --port plus 1.",
 )
 @click.option("--history", is_flag=True, help="Keep all logs, so that fthsdp check can judge a long job.")
-@click.option("--rest", type=click.FloatRange(0), default=Options.rest, help="Seconds before a restart.")
+@click.option(
+    "--rest",
+    type=click.FloatRange(0),
+    help="Seconds before a restart. By default 0 after a first failure, and then 1, 2, 4 and so on.",
+)
 @click.option(
     "--tries",
     type=click.IntRange(0),
@@ -85,7 +89,7 @@ def launch(**options: Any) -> int:
     return run_job(Options(**options))
 
 
-def run_job(options: Options, start_rank: StartRank = start_python) -> int:
+def run_job(options: Options, start_rank: StartRank | None = None) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
     try:
         job = Job(options, start_rank)

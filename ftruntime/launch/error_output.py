@@ -26,6 +26,7 @@ TAIL_CHARACTERS: Final = 16 << 10  # searched for the last error
 ERROR_LINE: Final = re.compile(
     r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+/\d+ of .* ends: .*)$"
 )
+GOOD_NEWS: Final = re.compile(r"replica \d+ was back after ")  # explains no later failure
 # Colours and progress bars pass; any other control character is shown escaped.
 CONTROL: Final = re.compile(r"(\x1b\[(?:[\d;]*m|A|2?K))|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
@@ -87,6 +88,7 @@ class ErrorOutput:
             return ""
         self._forward(output)
         lines = [line.strip() for line in output.tail.splitlines() if line.strip()]
+        lines = [line for line in lines if not GOOD_NEWS.match(line)]
         errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
         return short((errors or lines or [""])[-1])
 

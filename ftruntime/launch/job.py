@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -37,13 +38,14 @@ from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .gpu_loss import GpuLoss, LocalGpus
 from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
-from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, start_python
+from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
 from .meeting import MeetingPoint
 from .node_pool import NodePool
 from .parent_death import bound
 from .preflight import refuse_second
 from .processes import Process, raise_file_limit
 from .store import SupervisedStore
+from .warm_ranks import WarmRanks
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 
@@ -61,7 +63,7 @@ class Options:
     store: str = ""
     store_port: int = 0
     history: bool = False
-    rest: float = 1.0
+    rest: float | None = None
     tries: int = 5
     ranks_per_node: int = 0
     interface: str = ""
@@ -72,12 +74,12 @@ class Options:
 
 class Job:
     """A job that this process launches and supervises. ``start_rank`` starts the process of a rank on this
-    machine.
+    machine; by default it is forked from a warm process.
 
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
     """
 
-    def __init__(self, options: Options, start_rank: StartRank = start_python) -> None:
+    def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         external = where(options.store) if options.store else None
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
@@ -101,10 +103,27 @@ class Job:
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
-        self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, start_rank)
-        self._pool = pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
+        self._warm = WarmRanks(self._loop, options.command, start_rank)
+        self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, self._warm.start)
+        self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
+        self._launcher = self._create_launcher(store, key)
+        self._launcher.on_first_join = self._say_min_replicas
+        self._adopts = resumes
+        founds = not (external or resumes) and loses_nothing(self._checkpoints, begin_with)
+        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
+        self._read_head = partial(read_head, store, key, options.job)
+        self._was_signalled = False
+        self.loses_steps = False
+        Connect(str(store), options.job, self._token).write(folder)
+        # The store comes last, so that no error leaves it running.
+        self._store = None if external else self._supervise_store()
+
+    def _create_launcher(self, store: Where, key: bytes) -> Launcher:
+        options = self._options
+        folder = options.folder
+        pool = self._pool
         journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
-        self._launcher = Launcher(
+        return Launcher(
             self._loop,
             list(range(options.replicas)),
             options.ranks,
@@ -121,17 +140,8 @@ class Job:
             hosts=pool,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
             failure=(pool or self._ranks).take_failure,
+            prepare=self._prepare,
         )
-        self._launcher.on_first_join = self._say_min_replicas
-        self._adopts = resumes
-        founds = not (external or resumes) and loses_nothing(self._checkpoints, begin_with)
-        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
-        self._read_head = partial(read_head, store, key, options.job)
-        self._was_signalled = False
-        self.loses_steps = False
-        Connect(str(store), options.job, self._token).write(folder)
-        # The store comes last, so that no error leaves it running.
-        self._store = None if external else self._supervise_store()
 
     def _open_folder(self) -> str:
         """Claim the job's folder, and return the checkpoint with which the job begins, or ""."""
@@ -172,6 +182,7 @@ class Job:
                 self._pool,
                 self._absences,
                 self._launcher,
+                self._warm,
                 self._store,
                 self._errors,
                 self._reserved_port,
@@ -244,6 +255,7 @@ class Job:
                 self._store_port,
                 self._adopt if resumes else None,
                 lambda replica: self._launcher.growing(replica),
+                lambda replica: self._launcher.failed_at(replica),
             )
         except OSError as error:
             raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
@@ -259,9 +271,15 @@ class Job:
             if replica in self._meetings:
                 self._meetings.pop(replica).close()
             self._meetings[replica] = MeetingPoint(self._loop, self._address)
-        return self._ranks.start(
-            self._spec, replica, position, life, self._meetings[replica].endpoint, missing
-        )
+        meeting = self._meetings[replica].endpoint
+        failed_at = self._launcher.failed_at(replica)
+        return self._ranks.start(self._spec, replica, position, life, meeting, missing, failed_at)
+
+    def _prepare(self, then: Callable[[], object]) -> None:
+        if self._pool is None:
+            self._warm.prepare(job_variables(self._spec, self._token, self._address), self._spec.ranks, then)
+        else:
+            then()
 
     def _states(self) -> set[ProcessState]:
         return {self._launcher.state(replica) for replica in range(self._options.replicas)}

@@ -38,6 +38,7 @@ from .supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
 from .supervisor import FINAL as FINAL
 from .supervisor import ProcessState as ProcessState
 
+REST_S = 1.0  # before the second restart in a row
 DRAIN_S = 1.0  # time for the last requests to reach the store
 RETRY_S = 0.5  # interval between attempts to get hosts
 REPEAT_S = 10.0  # interval between messages about a replica that waits for hosts
@@ -58,6 +59,7 @@ class _Replica:
         self.running: set[Position] = set()
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
+        self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
         self.hang_timer: Timer | None = None  # runs while it has no lease
         self.failures: deque[Failure] = deque(maxlen=8)
@@ -70,7 +72,8 @@ class _Replica:
 class Launcher:
     """Runs ``replicas`` of ``ranks`` processes each, which ``spawn(replica, position, life)`` starts.
 
-    rest_s:   delay before a restart; it doubles for each short life in a row, up to ``longest_s``
+    rest_s:   delay before a restart; it doubles for each short life in a row, up to ``longest_s``.
+              With None the first restart has none, and the delays begin at one second
     folder:   where lives are counted, so that a restarted launcher goes on counting
     journal:  receives the entries crash and exit; without one, none are written
     changed:  called with a replica whenever its state has changed
@@ -79,6 +82,7 @@ class Launcher:
     hosts:    where the processes run; by default on this machine
     gpu_loss: lets replicas shrink; without it, a replica always starts with all ranks
     failure:  returns the record that the process at (replica, position) left of its failure, if any
+    prepare:  calls its argument when ``spawn`` can be used
     """
 
     def __init__(
@@ -91,7 +95,7 @@ class Launcher:
         token: bytes,
         job: str,
         folder: Path,
-        rest_s: float = 1.0,
+        rest_s: float | None = 1.0,
         longest_s: float = 300.0,
         journal: Journal | None = None,
         changed: Callable[[Replica], object] = lambda replica: None,
@@ -100,6 +104,7 @@ class Launcher:
         hosts: Hosts | None = None,
         gpu_loss: GpuLoss | None = None,
         failure: Callable[[Replica, Position], FailureRecord | None] = lambda replica, position: None,
+        prepare: Callable[[Callable[[], object]], object] = lambda then: then(),
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop = loop
@@ -114,7 +119,10 @@ class Launcher:
         self._hang_s = hang_seconds()
         self._gpu_loss = gpu_loss
         self._tell = partial(tell_leader, loop, token, job)
-        self._supervisor = Supervisor(replicas, Backoff(rest_s, rest_s, longest_s), tries)
+        self._prepare = prepare
+        delay_s = REST_S if rest_s is None else rest_s
+        backoff = Backoff(delay_s, delay_s, longest_s, first_is_free=rest_s is None)
+        self._supervisor = Supervisor(replicas, backoff, tries)
         self._replicas = {r: _Replica(r, self._lives_before(r), self._supervisor) for r in replicas}
         self._calls = 0
         self.head: Head | None = None
@@ -144,6 +152,10 @@ class Launcher:
 
     def growing(self, number: Replica) -> bool:
         return self._supervisor[number].growing
+
+    def failed_at(self, number: Replica) -> float:
+        """Return the Unix time of the replica's last failure, or 0 if it has not failed."""
+        return self._replicas[number].failed_at
 
     def reason(self, number: Replica) -> str:
         """Return the cause of the replica's last failure, or "" if it has not failed."""
@@ -176,6 +188,9 @@ class Launcher:
             self._start(replica)
 
     def _start(self, replica: _Replica) -> None:
+        self._prepare(partial(self._start_prepared, replica))
+
+    def _start_prepared(self, replica: _Replica) -> None:
         if replica.state is not ProcessState.RESTING or self.noticed:
             return
         number = replica.number
@@ -344,6 +359,7 @@ class Launcher:
         for number in self._replicas:
             if self.incarnation(number):
                 self._supervisor.registered(number)
+        replica.failed_at = time.time()
         verdict = self._supervisor.failed(replica.number, end, self._loop.now())
         if verdict.bad_node:
             self._hosts.exclude(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import subprocess
@@ -65,6 +66,31 @@ def check_script(command: Sequence[str]) -> None:
         raise ConfigError(f"there is no script {command[0]}: name the training script after --")
 
 
+def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
+    """Return the environment of all ranks of ``job`` on this host, where they listen at ``address``."""
+    folder = Path(job.folder)
+    interface = interface_name(address)
+    return {
+        "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
+        "GLOO_SOCKET_IFNAME": interface,
+        "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
+        "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
+        **os.environ,
+        **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
+        "FTHSDP_JOB": job.name,
+        "FTHSDP_REPLICAS": str(job.replicas),
+        "FTHSDP_STORE": job.store,
+        "FTHSDP_TOKEN": token,
+        "FTHSDP_INTERFACE": address,
+        "FTHSDP_JOURNALS": str(folder / "journals"),
+        "FTHSDP_CHECKPOINTS": job.checkpoints or str(folder / "checkpoints"),
+        "FTHSDP_BEGIN_WITH": job.begin_with,
+        "FTHSDP_LAYOUTS": str(folder / LAYOUTS) if job.shrinks else "",
+        "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 serves one, on every interface
+        "TORCHELASTIC_RESTART_COUNT": "0",
+    }
+
+
 class LocalRanks:
     """Starts ``command`` on this machine as ranks that listen at ``address``."""
 
@@ -77,10 +103,7 @@ class LocalRanks:
         start_rank: StartRank = start_python,
     ) -> None:
         self._command = list(command)
-        self._token = token
-        self._address = address
-        self._interface = interface_name(address)
-        self._nccl_interface = nccl_settings().get("NCCL_SOCKET_IFNAME", f"={self._interface}")
+        self._variables = functools.cache(lambda job: job_variables(job, token, address))
         self._errors = errors
         self._start_rank = start_rank
         self._failure_files: dict[tuple[Replica, Position], Path] = {}
@@ -93,11 +116,12 @@ class LocalRanks:
         life: int,
         meeting: Endpoint,
         missing: Sequence[Position] = (),
+        failed_at: float = 0.0,
     ) -> Process:
         """Start the process of one rank. Raises OSError.
 
         ``meeting`` is the address of this life's TCPStore, and ``missing`` are the positions of the replica
-        that get no process.
+        that get no process. ``failed_at`` is the Unix time at which the previous life failed, if it did.
         """
         folder = Path(job.folder)
         failure_file = folder / "errors" / f"{replica}-{position}-{life}.json"
@@ -106,24 +130,11 @@ class LocalRanks:
         self._failure_files[replica, position] = failure_file
         ranks_here = min(job.local_ranks, job.ranks)  # of this replica
         environment = {
-            "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
-            "GLOO_SOCKET_IFNAME": self._interface,
-            "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
-            "NCCL_SOCKET_IFNAME": self._nccl_interface,
-            **os.environ,
-            **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
-            "FTHSDP_JOB": job.name,
+            **self._variables(job),
             "FTHSDP_REPLICA": str(replica),
-            "FTHSDP_REPLICAS": str(job.replicas),
             "FTHSDP_LIFE": str(life),
-            "FTHSDP_STORE": job.store,
-            "FTHSDP_TOKEN": self._token,
-            "FTHSDP_INTERFACE": self._address,
-            "FTHSDP_JOURNALS": str(folder / "journals"),
-            "FTHSDP_CHECKPOINTS": job.checkpoints or str(folder / "checkpoints"),
             "FTHSDP_FAILURE_FILE": str(failure_file),
-            "FTHSDP_BEGIN_WITH": job.begin_with,
-            "FTHSDP_LAYOUTS": str(folder / LAYOUTS) if job.shrinks else "",
+            "FTHSDP_FAILED_AT": f"{failed_at:.3f}" if failed_at else "",
             "FTHSDP_MISSING": ",".join(map(str, missing)),
             "RANK": str(position - sum(other < position for other in missing)),
             "LOCAL_RANK": str((replica * job.ranks + position) % job.local_ranks),
@@ -134,8 +145,6 @@ class LocalRanks:
             "WORLD_SIZE": str(job.ranks - len(missing)),
             "MASTER_ADDR": meeting.host,
             "MASTER_PORT": str(meeting.port),
-            "TORCHELASTIC_USE_AGENT_STORE": "True",  # otherwise rank 0 serves one, on every interface
-            "TORCHELASTIC_RESTART_COUNT": "0",
         }
         with self._errors.file(f"{replica}-{position}", life) as stderr:
             return self._start_rank(self._command, environment, stderr)

@@ -25,10 +25,11 @@ from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
 from .error_output import ErrorOutput
-from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, start_python
+from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
 from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process, ThisMachine, kill_all, raise_file_limit
+from .warm_ranks import WarmRanks
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
@@ -42,6 +43,7 @@ class Node:
     from the constructor or from the running loop.
 
     interface:  the network interface on which ranks listen; "" means the one that reaches the launcher
+    start_rank: starts the process of a rank; by default it is forked from a warm process
     """
 
     def __init__(
@@ -52,7 +54,7 @@ class Node:
         job: str,
         command: Sequence[str],
         interface: str = "",
-        start_rank: StartRank = start_python,
+        start_rank: StartRank | None = None,
     ) -> None:
         check_script(command)
         raise_file_limit()  # a meeting point takes three descriptors for each client
@@ -62,7 +64,7 @@ class Node:
         self._token = token
         self._command = command
         self._who = PeerIdentity("node", job)
-        self._start_rank = start_rank
+        self._warm = WarmRanks(loop, command, start_rank)
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
@@ -99,6 +101,7 @@ class Node:
         for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
             if opened is not None:
                 opened.close()
+        self._warm.close()
 
     # -- the launcher --------------------------------------------------------------------------
 
@@ -157,12 +160,24 @@ class Node:
     # -- the ranks -----------------------------------------------------------------------------
 
     def _follow(self, order: NodeOrder) -> None:
-        if order.assignment != self._assignment and not self._alive:
+        """Carry out ``order``. A spare warms up too, so that it is ready when it is needed."""
+        if not self._alive:
+            variables = job_variables(self._job_here(order), self._token, self._address)
+            self._warm.prepare(variables, order.job.ranks, self._take_assignment)
+        self._signal(order)
+
+    def _take_assignment(self) -> None:
+        """Follow the newest order, which may be another than the one for which the node has prepared."""
+        order = self._order
+        if order is not None and order.assignment != self._assignment and not self._alive:
             self._assignment = order.assignment
             self._exits = []
             if order.assignment is not None:
                 self._start(self._job_here(order), order.assignment)
             self._report()
+            self._signal(order)
+
+    def _signal(self, order: NodeOrder) -> None:
         for process in self._alive.values():
             if order.action == "kill" or order.assignment != self._assignment:
                 process.kill()
@@ -175,13 +190,13 @@ class Node:
         A store on the launcher's host is addressed by the launcher's host name, so that ranks still find it
         when the launcher moves to another address.
         """
-        if not Path(order.job.folder, "lives").is_dir():
-            raise ConfigError(f"{order.job.folder} is missing here: --folder must be on a shared file system")
         if not order.store_port:
             return order.job
         return msgspec.structs.replace(order.job, store=str(Endpoint(self._launcher.host, order.store_port)))
 
     def _start(self, job: JobSpec, work: Assignment) -> None:
+        if not Path(job.folder, "lives").is_dir():
+            raise ConfigError(f"{job.folder} is missing here: --folder must be on a shared file system")
         for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()
@@ -190,13 +205,15 @@ class Node:
         if work.count and not work.serves_meeting:
             self._sponsor = Sponsor(work.meeting, self._key, descendants=True, redial=True)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
-        ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._start_rank)
+        ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
         say(f"node {self.name} runs replica {work.replica}, life {work.life}, from rank {work.first}")
         for position in work.positions:
             try:
                 if work.serves_meeting and (self._meeting is None or self._meeting.endpoint != work.meeting):
                     raise OSError(f"{work.meeting} was used by an earlier life")
-                process = ranks.start(job, work.replica, position, work.life, work.meeting, work.missing)
+                process = ranks.start(
+                    job, work.replica, position, work.life, work.meeting, work.missing, work.failed_at
+                )
             except OSError as error:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))
                 continue

@@ -22,6 +22,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
     meeting:  the address of the replica's TCPStore
     missing:  positions of the whole replica that get no process, because their GPUs are lost
+    failed_at:  the Unix time at which the previous life failed, or 0
     """
 
     replica: Replica
@@ -30,6 +31,7 @@ class Assignment(msgspec.Struct, frozen=True):
     count: int
     meeting: Endpoint
     missing: tuple[Position, ...] = ()
+    failed_at: float = 0.0
 
     @property
     def positions(self) -> list[Position]:

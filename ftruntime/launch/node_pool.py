@@ -103,6 +103,7 @@ class NodePool:
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
     adopt:       is offered the ranks that an earlier launcher started; None if there was no earlier launcher
     growing:     tells whether a replica was asked to restart with more ranks
+    failed_at:   returns the Unix time of a replica's last failure, or 0
     """
 
     def __init__(
@@ -114,8 +115,10 @@ class NodePool:
         store_port: int,
         adopt: Adopt | None,
         growing: Callable[[Replica], bool] = lambda replica: False,
+        failed_at: Callable[[Replica], float] = lambda replica: 0.0,
     ) -> None:
         self._growing = growing
+        self._failed_at = failed_at
         self._loop = loop
         self._job = job
         self._store_port = store_port
@@ -177,7 +180,8 @@ class NodePool:
             self._reserved = []
             count = self._job.local_ranks
             meeting = nodes[position // count].report.meeting
-            self._parts[replica] = self._split(Assignment(replica, life, 0, count, meeting, self._missing))
+            whole = Assignment(replica, life, 0, count, meeting, self._missing, self._failed_at(replica))
+            self._parts[replica] = self._split(whole)
             self._failed.discard(replica)
             self.release(replica)
             for part, node in zip(self._parts[replica], nodes, strict=False):

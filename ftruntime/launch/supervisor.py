@@ -94,12 +94,14 @@ class Verdict(NamedTuple):
 
 class Backoff(NamedTuple):
     """The delays before restarts: ``rest_s`` after a life that lasted ``short_s``, and otherwise ``first_s``,
-    doubled for each further short life in a row up to ``longest_s``."""
+    doubled for each further short life in a row up to ``longest_s``. With ``first_is_free`` there is none,
+    and the delays begin with the second short life in a row."""
 
     rest_s: float
     first_s: float
     longest_s: float
     short_s: float = QUICK_S
+    first_is_free: bool = False
 
 
 FINISHED: Final = Verdict("it has trained to the end", ProcessState.DONE)
@@ -237,6 +239,8 @@ class Supervisor:
         backoff = self._backoff
         short = replica.age_s(now) < backoff.short_s + warm_up_s
         exponent = replica.policy.next_backoff_exponent(short)
+        if backoff.first_is_free:
+            return min(backoff.longest_s, backoff.first_s * 2.0 ** (exponent - 1)) if exponent else 0.0
         return min(backoff.longest_s, backoff.first_s * 2.0**exponent if short else backoff.rest_s)
 
     def closed(self) -> None:

@@ -25,6 +25,8 @@ from ftruntime.protocol.record import Record, Stance
 from .observed_event import ObservedEvent, Sink
 from .report import FAILURES, Failure, Report, short
 from .stalls import StallClock
+from .start_phases import StartPhases, describe_return
+from .stderr import say
 
 # Effects that imply a phase. The other phases arrive as Notes.
 PHASES: Final[dict[type[f.Effect], str]] = {
@@ -56,6 +58,7 @@ class Observer:
     me:         returns its current member id
     ranges:     number of ranges in a whole state
     now, wall:  the loop's clock and Unix time, in seconds
+    failed_at:  the Unix time at which the replica's previous life failed, or 0
 
     ``update`` may be set to a function that returns the script's latest ``Update``, if there is one.
     """
@@ -69,10 +72,12 @@ class Observer:
         sinks: Iterable[Sink],
         now: Callable[[], float],
         wall: Callable[[], float] = time.time,
+        failed_at: float = 0.0,
     ) -> None:
         self._replica, self._position, self._me, self._ranges = replica, position, me, ranges
         self._sinks, self._now, self._wall = tuple(sinks), now, wall
         self.stalls = StallClock()
+        self._start = StartPhases(failed_at, wall)
         self.phase = "starting"
         self.update: Callable[[], Any] = lambda: None
         self._recorded_at: tuple[str, float] | None = None  # the newest checkpoint, and when it was listed
@@ -139,6 +144,7 @@ class Observer:
             hosts=(socket.gethostname(),),
             host_count=1,
             saved=self._recorded_at,
+            start=dict(self._start.seconds),
             update=None if update is None else (update.step, float(update.loss), float(update.grad_norm)),
         )
 
@@ -185,6 +191,10 @@ class Observer:
 
     def _bucket_ready(self, event: e.BucketReady) -> None:
         self.stalls.work(self._now(), event.round)
+        if self._start.ended("gradient"):
+            self._emit("first-gradient", phases=dict(self._start.seconds))
+            if "restart" in self._start.seconds and self._position == 0:
+                say(describe_return(self._replica, self._start.seconds))
 
     def _computed(self, event: e.Computed) -> None:
         self._emit("computed", samples=event.samples, seconds=round(event.seconds, 6))
@@ -327,7 +337,8 @@ class Observer:
         self._fetch, self._staged = "", set()
 
 
-EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], None]]] = {
+EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], object]]] = {
+    e.Started: lambda observer, event: observer._start.ended("warm-up"),
     e.PeerLost: Observer._peer_lost,
     e.LocalError: Observer._local_error,
     e.Transient: Observer._transient,
@@ -339,7 +350,9 @@ EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], None]]] = {
     e.StoreAnswer: Observer._answered,
     e.Watched: Observer._watched,
 }
-EFFECTS: Final[dict[type[f.Effect], Callable[[Observer, Any], None]]] = {
+EFFECTS: Final[dict[type[f.Effect], Callable[[Observer, Any], object]]] = {
+    f.WarmUp: lambda observer, effect: observer._start.ended("join"),
+    f.Launch: lambda observer, effect: observer._start.ended("catch-up"),
     f.Note: Observer._note,
     f.Exit: Observer._exit,
     f.Stage: Observer._stage,

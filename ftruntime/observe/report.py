@@ -51,6 +51,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     hosts, host_count:  the first ``HOSTS`` of the source's hosts, and how many it has
     update:   the step, the loss and the gradient norm of the latest update, if the trainee reports them
     saved:    the name of the newest checkpoint, and the Unix time at which the leader saw it being recorded
+    start:    the seconds of each phase of the leader's start that is over (``start_phases.py``)
     """
 
     source: str
@@ -72,6 +73,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     host_count: int = 0
     update: tuple[Step, float, float] | None = None
     saved: tuple[str, float] | None = None
+    start: dict[str, float] = {}
 
     @property
     def key(self) -> tuple[str, Replica]:

@@ -171,6 +171,7 @@ def _replica(head: Head, view: View, replica: Replica, report: Report | None, ca
         "donors": [donor.replica for donor in catcher.donors] if catcher is not None else [],
         "staged": 0 if own is None else own.staged,
         "ranges": 0 if own is None else own.ranges,
+        **({"start_seconds": own.start} if own is not None and own.start else {}),
         **({"missing": list(missing)} if missing else {}),
         "cause": slow or (cause if state in (DOWN, CATCHING_UP, WAITING) else shrunk),
     }

@@ -5,9 +5,12 @@ from __future__ import annotations
 import time
 from typing import Any, Final, NamedTuple
 
+from .start_phases import PHASES, describe_return
+
 Found = dict[str, Any]  # the result of ``status.status``
 MOST_ROWS: Final = 64  # a larger job shows only the replicas that are not training undisturbed
 NAMED_HOSTS: Final = 3
+NAMED_RETURNS: Final = 3
 OVER: Final = ("ended", "stopped", "dead")
 
 
@@ -72,8 +75,12 @@ def alerts(found: Found) -> list[str]:
 
 
 def remarks(found: Found) -> list[str]:
-    """Return a line for the latest rollback, and for each order of an operator that is in force."""
-    lines = []
+    """Return a line for the slowest returns of replicas, for the latest rollback, and for each order of an
+    operator that is in force."""
+    starts = {row["replica"]: row.get("start_seconds", {}) for row in found.get("replicas", [])}
+    back_again = [replica for replica, seconds in starts.items() if seconds.keys() == set(PHASES)]
+    back_again.sort(key=lambda replica: -sum(starts[replica].values()))
+    lines = [describe_return(replica, starts[replica]) for replica in back_again[:NAMED_RETURNS]]
     if back := found.get("rollback"):
         lines.append(
             f"rolled back from step {back['from_step']} to step {back['to_step']} ({back['source']})"

@@ -106,3 +106,14 @@ def test_a_replica_that_has_worked_once_is_never_given_up_for_failures_without_a
         end = LifeEnd("failed", chance.choice(list(Ended)), lost_gpu=chance.random() < 0.3)
         verdict = live(made, 0, end, chance.random() < 0.5, chance.random() * 60, chance.choice([(), (1,)]))
         assert verdict.state is ProcessState.RESTING and 1.0 <= made.next_rest_s(0, 1.0) <= 300.0
+
+
+def test_by_default_only_a_second_short_life_in_a_row_waits():
+    supervisor = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), 0)
+    rests = []
+    for lasted_s in (1.0, 1.0, 1.0, 100.0, 1.0):
+        supervisor.started(0, 0.0)
+        supervisor.failed(0, LifeEnd("killed", Ended.KILLED), lasted_s)
+        supervisor.gone(0)
+        rests.append(supervisor.next_rest_s(0, lasted_s))
+    assert rests == [0.0, 1.0, 2.0, 0.0, 0.0]

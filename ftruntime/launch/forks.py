@@ -1,0 +1,200 @@
+"""Starts processes as forks of a server that has done their imports, which saves seconds and memory for each.
+
+The server forks twice, so that its client adopts the new process, and can wait for it as for any child. The
+launcher runs a server as a program of its own (``warm_ranks.py``). Rehearsals and crash tests, which patch
+torch first, make one by forking themselves (``ForkServer``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from multiprocessing.connection import Connection, Pipe
+from multiprocessing.reduction import recv_handle, send_handle
+from typing import Any, Final, NamedTuple, NoReturn
+
+from .parent_death import PR_SET_PDEATHSIG
+from .pidfd import pidfd
+
+PR_SET_CHILD_SUBREAPER: Final = 36
+PR_GET_CHILD_SUBREAPER: Final = 37
+ADOPTION_POLL_S: Final = 0.002
+FORK_S: Final = 60.0  # a server that takes longer for a fork is stopped, or hangs
+
+
+class Request(NamedTuple):
+    """What a client gives to a new process."""
+
+    argument: Any
+    environment: dict[str, str]
+
+
+class Forked:
+    """A forked child process, with the methods of ``subprocess.Popen`` that a launcher uses."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._status: int | None = None
+
+    def poll(self) -> int | None:
+        if self._status is None:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            self._status = os.waitstatus_to_exitcode(status) if pid else None
+        return self._status
+
+    def wait(self, timeout: float, /) -> int:
+        """Wait for the process and return its exit status. Raises subprocess.TimeoutExpired."""
+        if self.poll() is None:
+            descriptor = pidfd(self.pid)
+            waiting = select.poll()  # unlike select, it takes descriptors above 1023
+            waiting.register(descriptor, select.POLLIN)
+            waiting.poll(1000 * timeout)
+            os.close(descriptor)
+        if (status := self.poll()) is None:
+            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+        return status
+
+    def terminate(self) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill the process and those that it has started, such as the workers of a DataLoader."""
+        if self.poll() is None:
+            os.killpg(self.pid, signal.SIGKILL)
+
+
+def request_fork(connection: Connection, request: Request, stderr: int) -> Forked:
+    """Have the server at ``connection`` fork a child for this process. Raises OSError."""
+    with _adopting_orphans():
+        connection.send(request)
+        send_handle(connection, stderr, 0)
+        with contextlib.suppress(EOFError):
+            if connection.poll(FORK_S):
+                return Forked(connection.recv())
+    raise OSError("no more processes can be forked")
+
+
+@contextlib.contextmanager
+def _adopting_orphans() -> Iterator[None]:
+    """Adopt orphans only for the moment, because nobody here would wait for those that ranks leave behind."""
+    prctl = ctypes.CDLL(None).prctl
+    before = ctypes.c_int()
+    prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(before))
+    prctl(PR_SET_CHILD_SUBREAPER, 1)
+    try:
+        yield
+    finally:
+        prctl(PR_SET_CHILD_SUBREAPER, before.value)
+
+
+def serve_forks(connection: Connection, client: int, answer: Callable[[], object] = lambda: None) -> Request:
+    """Fork for each request of the process ``client``, and return the request in the fork.
+
+    The server itself never returns, and ends with the connection. To any other message it replies with the
+    result of ``answer``.
+    """
+    # Or the first fork that ends would delete the temporary folders of all.
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+    sys.stdout.flush()
+    gc.freeze()  # a collection would copy every page into each fork
+    while True:
+        try:
+            while not isinstance(request := connection.recv(), Request):
+                connection.send(answer())
+            stderr = recv_handle(connection)
+        except (EOFError, OSError):
+            os._exit(0)
+        if (between := os.fork()) == 0:
+            _become_child_of(client)
+            connection.send(os.getpid())
+            connection.close()
+            os.dup2(stderr, 2)
+            os.close(stderr)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            _reseed()
+            return request
+        os.close(stderr)
+        if os.waitpid(between, 0)[1]:
+            os._exit(1)
+
+
+def _become_child_of(client: int) -> None:
+    """Fork again and end the process in between, so that ``client`` adopts the one that returns."""
+    between = os.getpid()
+    if os.fork():
+        os._exit(0)
+    while os.getppid() == between:
+        time.sleep(ADOPTION_POLL_S)
+    _detach(client)
+
+
+def _detach(parent: int) -> None:
+    """Start a session, so that Ctrl-C reaches only ``parent``, and arrange to die with that process."""
+    os.setsid()
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def _reseed() -> None:
+    """Give the fork random numbers of its own, as a new process has. Python's ``random`` does so itself."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()
+
+
+class ForkServer:
+    """A fork of this process that forks further ones on request. Each runs ``main(argument)`` and exits with
+    its result, and all end when this process does. Make it before this process has threads or sockets."""
+
+    def __init__(self, main: Callable[[Any], int]) -> None:
+        client = os.getpid()
+        self._connection, other = Pipe()
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+
+        def serve() -> int:
+            self._connection.close()
+            _detach(client)
+            argument, environment = serve_forks(other, client)
+            os.environ.clear()
+            os.environ.update(environment)
+            return main(argument)
+
+        sys.stdout.flush()
+        gc.freeze()
+        self._pid = os.fork()
+        if self._pid == 0:
+            _exit_with(serve)
+        other.close()
+
+    def start(self, argument: object, environment: dict[str, str], stderr: int) -> Forked:
+        """Fork a process with the given environment and standard error. Raises OSError if the fork fails."""
+        return request_fork(self._connection, Request(argument, environment), stderr)
+
+    def close(self) -> None:
+        os.kill(self._pid, signal.SIGKILL)
+        os.waitpid(self._pid, 0)
+
+
+def _exit_with(function: Callable[[], int]) -> NoReturn:
+    """Run ``function`` and exit with its result, because a fork must never return into its client's code."""
+    status = 1
+    try:
+        status = function()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(status)

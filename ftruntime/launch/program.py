@@ -1,0 +1,167 @@
+"""Runs a script or ``-m MODULE`` in this process as Python would, and finds the libraries that it imports.
+
+A library may be imported ahead of the program only if that makes no difference. Libraries read variables when
+they are imported, so the search ends where the program changes its environment or ``sys.path``.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import runpy
+import sys
+import types
+from collections.abc import Collection, Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from typing import Final
+
+# Slow to import, and known to survive a fork.
+LIBRARIES: Final = frozenset(
+    (
+        *"fthsdp ftruntime torch torchvision torchtitan torchdata numpy scipy pandas".split(),
+        *"transformers datasets accelerate peft lightning pytorch_lightning diffusers timm".split(),
+    )
+)
+OWN_PACKAGES: Final = ("fthsdp", "ftruntime")
+MOST_FILES: Final = 500  # of the program's own that are searched
+# These variables are read when they are needed, and not by an import.
+LATE_VARIABLES: Final = re.compile(r"(MASTER|NCCL|GLOO|WANDB|TOKENIZERS|CUBLAS)_\w+")
+_CHANGING_CALL: Final = re.compile(
+    r"(\w+\.)?(environ\.(setdefault|update|pop)|putenv|unsetenv|load_dotenv)|sys\.path\.\w+"
+)
+
+
+def home_of(command: Sequence[str]) -> Path:
+    """Return the folder that Python puts first on ``sys.path`` for ``command``."""
+    return Path.cwd() if command[0] == "-m" else Path(command[0]).resolve().parent
+
+
+def run_main(command: Sequence[str]) -> None:
+    """Run ``command`` as a new module ``__main__``. Its exceptions, also SystemExit, reach the caller."""
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    if command[0] == "-m":
+        sys.argv[:] = ["-m", *command[2:]]
+        runpy._run_module_as_main(command[1])  # type: ignore[attr-defined]
+        return
+    sys.argv[:] = command
+    path = Path(command[0]).absolute()
+    main.__file__ = str(path)
+    main.__loader__ = SourceFileLoader("__main__", str(path))
+    exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(main))
+
+
+def library_of(statement: str) -> str:
+    """Return the top-level package that an import statement names."""
+    return statement.split()[1].partition(".")[0]
+
+
+class LibraryImports:
+    """Searches ``command`` and the modules of its own that it imports, without running any of them.
+
+    statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
+    complete:    whether the program was searched to its end, so that later imports may be run ahead too
+    obstacle:    the file and line at which it changes its environment, or ""
+    """
+
+    def __init__(self, command: Sequence[str], libraries: Collection[str] = LIBRARIES) -> None:
+        self._libraries = libraries
+        self._home = home_of(command)
+        self._program = command[1].partition(".")[0] if command[0] == "-m" else ""
+        self._seen: set[str] = set()
+        self._at_top: list[str] = []
+        self._in_functions: list[str] = []  # these run at a time that the source does not show
+        self.complete = True
+        self.obstacle = ""
+        if command[0] == "-m":
+            self._search_module(f"{command[1]}.__main__", self._at_top, is_program=True)
+        else:
+            self._search_file(command[0], "", self._at_top)
+        self.statements = list(dict.fromkeys(self._at_top + (self._in_functions if self.complete else [])))
+
+    def _search_file(self, file: str, package: str, found: list[str]) -> None:
+        self.complete &= len(self._seen) < MOST_FILES
+        if file in self._seen or not self.complete:
+            return
+        self._seen.add(file)
+        try:
+            tree = ast.parse(Path(file).read_bytes())
+        except (OSError, SyntaxError, ValueError, RecursionError):  # the program will report it
+            self.complete = False
+            return
+        for node, in_function in _in_source_order(tree):
+            if self.complete and _changes_environment(node):
+                self.complete = False
+                self.obstacle = f"{file}, line {getattr(node, 'lineno', 0)}"
+            if self.complete and isinstance(node, ast.Import | ast.ImportFrom):
+                self._follow(node, package, self._in_functions if in_function else found)
+
+    def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str]) -> None:
+        for alias in node.names:
+            if isinstance(node, ast.Import):
+                name = alias.name
+                statement = f"import {name}"
+            else:
+                base = package.split(".")[: package.count(".") + 2 - node.level] if node.level else []
+                module = ".".join(filter(None, [*base, node.module]))
+                name = f"{module}.{alias.name}"
+                statement = f"from {module} import {alias.name}"
+            if not self._is_library(name.partition(".")[0]):
+                self._search_module(name, found)
+            elif self.complete:
+                found.append(statement)
+
+    def _is_library(self, name: str) -> bool:
+        """A module of the program's own may have a library's name."""
+        beside = (self._home / name / "__init__.py").exists() or (self._home / f"{name}.py").exists()
+        return name in self._libraries and (name in OWN_PACKAGES or not beside)
+
+    def _search_module(self, name: str, found: list[str], is_program: bool = False) -> None:
+        """Search the module ``name`` and the packages that contain it, unless they are installed ones."""
+        top = name.partition(".")[0]
+        for spec in () if top in sys.stdlib_module_names else _specs(name, [str(self._home), *sys.path]):
+            file = spec.origin or ""
+            installed = "-packages/" in file and not (is_program or top == self._program)
+            if file.endswith(".py") and not installed:
+                self._search_file(file, spec.parent or "", found)
+
+
+def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:
+    """Yield the specs of the packages on the way to ``name``, and its own, as far as they exist."""
+    parts = name.split(".")
+    for count, part in enumerate(parts, 1):
+        if not part or (spec := PathFinder.find_spec(part, path)) is None:
+            return
+        path = list(getattr(spec.submodule_search_locations, "_path", spec.submodule_search_locations) or ())
+        yield ModuleSpec(".".join(parts[:count]), None, origin=spec.origin, is_package=bool(path))
+
+
+def _in_source_order(tree: ast.AST) -> Iterator[tuple[ast.AST, bool]]:
+    """Yield each node, and whether it lies in a function."""
+    stack = [(tree, False)]
+    while stack:
+        node, in_function = stack.pop()
+        yield node, in_function
+        inside = in_function or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        stack += [(child, inside) for child in reversed(list(ast.iter_child_nodes(node)))]
+
+
+def _changes_environment(node: ast.AST) -> bool:
+    """Whether ``node`` changes something that an import may read."""
+    key: ast.expr | None = None
+    if isinstance(node, ast.Subscript | ast.Attribute | ast.Name) and not isinstance(node.ctx, ast.Load):
+        key = node.slice if isinstance(node, ast.Subscript) else None
+        target = _dotted(node.value if isinstance(node, ast.Subscript) else node)
+        changes = target.rpartition(".")[2] == "environ" or target in ("sys.path", "sys.modules")
+    elif isinstance(node, ast.Call):
+        key = node.args[0] if node.args else None
+        changes = _CHANGING_CALL.fullmatch(_dotted(node.func)) is not None
+    else:
+        return False
+    return changes and not (isinstance(key, ast.Constant) and LATE_VARIABLES.fullmatch(str(key.value)))
+
+
+def _dotted(node: ast.AST) -> str:
+    if isinstance(node, ast.Attribute):
+        return f"{_dotted(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""

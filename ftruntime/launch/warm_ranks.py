@@ -1,0 +1,205 @@
+"""Starts the ranks of one host from a warm process, which has imported their libraries (docs/launch.md).
+
+Before each life the script is searched again, and the warm process (``warm_server.py``) compares the files
+that it has imported with those on disk. If anything has changed, a new one takes its place. A script whose
+libraries cannot be imported ahead gets ordinary new processes. Nothing here blocks the loop for an import.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+from typing import IO, Final
+
+from ftruntime.limits import hang_seconds
+from ftruntime.observe import say
+from ftruntime.wire import Loop, Timer
+from ftruntime.wire.loop import READ
+
+from .forks import Request, request_fork
+from .local_ranks import StartRank, start_python
+from .parent_death import bound
+from .processes import Process, kill_all
+from .program import LIBRARIES, LibraryImports, library_of
+from .warm_server import RANK_VARIABLES, ROOM, Imports, Refusal
+
+VARIABLE: Final = "FTHSDP_PRELOAD"
+START: Final = "from ftruntime.launch.warm_server import main; main()"
+ROOM_BYTES: Final = 4096
+CHECK_S: Final = 30.0  # for the comparison of files
+# Torch imports these when a script first makes an optimizer or reads a checkpoint.
+LATER: Final = ("import torch._dynamo", "import torch.utils.serialization", "import numpy.random")
+
+
+class WarmRanks:
+    """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` from its callback.
+
+    instead:  starts the ranks in some other way, which needs no preparation
+    """
+
+    def __init__(self, loop: Loop, command: Sequence[str], instead: StartRank | None = None) -> None:
+        self._loop = loop
+        self._instead = instead
+        self._flags = [word for word in command[:1] if word == "-u"]
+        self._command = list(command[len(self._flags) :])
+        named = os.environ.get(VARIABLE, "")
+        self._libraries = set() if named == "off" else {*LIBRARIES, *named.replace(",", " ").split()}
+        self._server: tuple[subprocess.Popen[bytes], Connection] | None = None
+        self._variables: dict[str, str] = {}  # of the job
+        self._statements: list[str] = []
+        self._waiting: list[Callable[[], object]] = []
+        self._timer: Timer | None = None  # runs while an answer of the server is due
+        self._is_new = False  # the server has not answered yet
+        self._meets = False
+        self._importer = threading.Thread(target=_import_store, name="meeting", daemon=True)
+        self._obstacle = ""  # the last one that was reported
+
+    def prepare(self, variables: dict[str, str], ranks: int, then: Callable[[], object]) -> None:
+        """Call ``then`` on the loop once ranks can start. ``variables`` are those that all ranks of the job
+        have, and a replica has ``ranks``."""
+        if self._instead is not None:
+            then()
+            return
+        self._waiting.append(then)
+        self._meets = ranks > 1
+        if len(self._waiting) == 1:
+            self._loop.soon(lambda: self._refresh(variables))
+
+    def start(self, command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
+        """Start one rank. This is a ``StartRank``. Raises OSError."""
+        if self._server is not None and self._timer is None:
+            own = {name: value for name, value in environment.items() if self._variables.get(name) != value}
+            try:
+                return request_fork(
+                    self._server[1], Request([sys.executable, *command], own), stderr.fileno()
+                )
+            except OSError:
+                self._end_server()
+        return (self._instead or start_python)(command, environment, stderr)
+
+    def close(self) -> None:
+        """End the warm process. The ranks are not its children, so they run on."""
+        self._end_server()
+        if self._importer.is_alive():  # a process that exits in the middle of that import aborts
+            self._importer.join(CHECK_S)
+
+    def _end_server(self) -> None:
+        self._stop_listening()
+        if self._server is not None:
+            kill_all([self._server[0]])
+            self._server[1].close()
+            self._server = None
+
+    def _refresh(self, variables: dict[str, str]) -> None:
+        variables = {name: value for name, value in variables.items() if name not in RANK_VARIABLES}
+        statements = self._wanted()
+        if self._server is not None and (variables, statements) == (self._variables, self._statements):
+            self._ask(None, CHECK_S)
+            return
+        self._end_server()
+        self._variables = variables
+        self._statements = statements
+        try:
+            self._server = self._spawn() if statements else None
+        except OSError as error:
+            say(f"ranks start without a warm process: {error}")
+        if self._server is None:
+            self._release()
+            return
+        self._is_new = True
+        self._ask(Imports(self._command, statements), min(hang_seconds(), 1e6))
+        if self._meets and _uses_torch(statements) and self._importer.ident is None:
+            self._importer.start()
+
+    def _wanted(self) -> list[str]:
+        """Return the import statements for the warm process; none if ranks must be new processes."""
+        command = self._command
+        is_plain = bool(command) and (
+            (command[0] == "-m" and len(command) > 1) or not command[0].startswith("-")
+        )
+        hooks = (
+            Path(path, "sitecustomize.py") for path in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        )
+        if "torch" not in self._libraries or not is_plain or any(hook.exists() for hook in hooks):
+            return []
+        importlib.invalidate_caches()
+        found = LibraryImports(command, self._libraries)
+        uses_torch = _uses_torch(found.statements)
+        if not uses_torch and found.obstacle not in ("", self._obstacle):
+            self._obstacle = found.obstacle
+            say(f"each rank imports torch itself, because {found.obstacle} changes the environment first")
+        return found.statements + list(LATER if uses_torch and found.complete else ())
+
+    def _spawn(self) -> tuple[subprocess.Popen[bytes], Connection]:
+        own, other = Pipe()
+        room = " " * max(0, len(os.fsencode(" ".join(self._command))) - len(START))
+        with other:
+            process = subprocess.Popen(
+                bound([sys.executable, *self._flags, "-c", START + room, str(other.fileno())]),
+                env={**self._variables, ROOM: "." * ROOM_BYTES},
+                pass_fds=[other.fileno()],
+                start_new_session=True,
+            )
+        return process, own
+
+    def _ask(self, message: Imports | None, seconds: float) -> None:
+        assert self._server is not None
+        with contextlib.suppress(OSError):  # it has ended, which the answer will show
+            self._server[1].send(message)
+        self._loop.watch(self._server[1].fileno(), READ, lambda mask: self._read())
+        self._timer = self._loop.after(seconds, lambda: self._answered(False))
+
+    def _stop_listening(self) -> None:
+        if self._timer is not None and self._server is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._loop.forget(self._server[1].fileno())
+
+    def _read(self) -> None:
+        assert self._server is not None
+        try:
+            answer = self._server[1].recv()
+        except (EOFError, OSError):
+            answer = False
+        self._answered(answer)
+
+    def _answered(self, answer: Refusal | bool) -> None:
+        """Go on after the server has said whether it is ready and up to date, has ended, or has timed out."""
+        self._stop_listening()
+        was_new = self._is_new
+        self._is_new = False
+        if answer is True:
+            self._release()
+            return
+        self._end_server()
+        if isinstance(answer, Refusal):
+            say(f"importing {answer.library} {answer.reason}, so each rank imports it itself")
+            self._libraries.discard(answer.library)
+        elif was_new:
+            say("the warm process has failed to import the script's libraries, so each rank imports them")
+            self._release()
+            return
+        self._refresh(self._variables)
+
+    def _release(self) -> None:
+        waiting = self._waiting
+        self._waiting = []
+        for then in waiting:
+            then()
+
+
+def _uses_torch(statements: list[str]) -> bool:
+    return any(library_of(statement) in ("torch", "fthsdp") for statement in statements)
+
+
+def _import_store() -> None:
+    """Import torch in this process too, which may have to serve a replica's TCPStore (``meeting.py``)."""
+    with contextlib.suppress(ImportError):
+        importlib.import_module("torch.distributed")

@@ -1,0 +1,156 @@
+"""The program of a warm process: it imports a script's libraries, and then forks the script's ranks.
+
+It never runs the script's own code, which each rank reads anew. It refuses a library whose import leaves
+something that a fork must not inherit: an initialised GPU driver, a thread, or the value of a variable that
+differs between ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import importlib
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from .forks import serve_forks
+from .program import home_of, library_of, run_main
+
+ROOM: Final = "FTHSDP_ROOM"  # a long variable, whose place a fork takes to show its own ones in /proc
+RANK_VARIABLES: Final = frozenset(
+    (
+        *"RANK LOCAL_RANK GROUP_RANK WORLD_SIZE LOCAL_WORLD_SIZE MASTER_ADDR MASTER_PORT".split(),
+        *"FTHSDP_REPLICA FTHSDP_LIFE FTHSDP_MISSING FTHSDP_FAILURE_FILE FTHSDP_FAILED_AT".split(),
+    )
+)
+NVML_CHECK: Final = "PYTORCH_NVML_BASED_CUDA_CHECK"  # makes torch.cuda.is_available() leave the driver alone
+CUDA_ERROR_NOT_INITIALIZED: Final = 3
+
+
+class Imports(NamedTuple):
+    """The client's first message: the ``statements`` to run for the ranks of ``command``."""
+
+    command: list[str]
+    statements: list[str]
+
+
+class Refusal(NamedTuple):
+    """The server's answer if ``library`` cannot be imported ahead. Otherwise it answers True."""
+
+    library: str
+    reason: str
+
+
+def main() -> None:
+    connection = Connection(int(sys.argv[1]))
+    client = os.getppid()
+    command, statements = connection.recv()
+    if not sys.flags.safe_path:
+        sys.path[0] = str(home_of(command))
+    sys.argv[:] = command[command[0] == "-m" :]  # a library may read them when it is imported
+    gc.disable()  # imports leave little garbage, and collections take a third of their time
+    if (refusal := _import(statements)) is not None:
+        connection.send(refusal)
+        os._exit(0)
+    files = [file for module in list(sys.modules.values()) if (file := _file_of(module))]
+    versions = _versions(files)
+    connection.send(True)
+    shown, environment = serve_forks(connection, client, lambda: _versions(files) == versions)
+    gc.enable()
+    del os.environ[ROOM]
+    os.environ.update(environment)
+    _show_in_proc(shown, environment)
+    importlib.invalidate_caches()
+    run_main(command)
+
+
+def _import(statements: list[str]) -> Refusal | None:
+    checks_by_nvml = NVML_CHECK in os.environ
+    os.environ.setdefault(NVML_CHECK, "1")
+    for statement in statements:
+        with _variables_read() as read, contextlib.suppress(Exception):  # a rank will report the error
+            exec(statement, {})
+        if reason := _obstacle(read):
+            return Refusal(library_of(statement), reason)
+    if not checks_by_nvml:
+        del os.environ[NVML_CHECK]
+    return None
+
+
+@contextlib.contextmanager
+def _variables_read() -> Iterator[set[str]]:
+    """Collect the names that Python code looks up in ``os.environ``."""
+    read: set[str] = set()
+    kind: Any = type(os.environ)
+    original = kind.__getitem__
+
+    def noting(environment: object, name: str) -> object:
+        read.add(name)
+        return original(environment, name)
+
+    kind.__getitem__ = noting
+    try:
+        yield read
+    finally:
+        kind.__getitem__ = original
+
+
+def _obstacle(read: set[str]) -> str:
+    """Return why forks of this process would differ from new processes, or "" if they would not."""
+    if own := sorted(read & RANK_VARIABLES):
+        return f"reads {own[0]}"
+    if threading.active_count() > 1:
+        return "starts a thread"
+    return "initialises the GPU driver" if _uses_gpu() else ""
+
+
+def _uses_gpu() -> bool:
+    with contextlib.suppress(OSError):  # it is not loaded
+        driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
+        if driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != CUDA_ERROR_NOT_INITIALIZED:
+            return True
+    opened = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
+    return any(file.startswith(("/dev/kfd", "/dev/dri/", "/dev/accel")) for file in opened)  # other makers
+
+
+def _file_of(module: object) -> str | None:
+    """Look in the module's own dictionary, because a lazy module imports whatever it is asked for."""
+    with contextlib.suppress(AttributeError):
+        file = object.__getattribute__(module, "__dict__").get("__file__")
+        return file if isinstance(file, str) else None
+    return None
+
+
+def _versions(files: list[str]) -> list[tuple[int, int, int] | None]:
+    def version(file: str) -> tuple[int, int, int] | None:
+        try:
+            found = os.stat(file)
+        except OSError:
+            return None
+        return found.st_ino, found.st_mtime_ns, found.st_size
+
+    return [version(file) for file in files]
+
+
+def _show_in_proc(arguments: list[str], environment: dict[str, str]) -> None:
+    """Overwrite the memory from which ``ps``, ``pkill -f`` and /proc take a process's command and variables,
+    so that they show those of the rank. The client has left room for both."""
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    if len(fields) < 49 or "0" in fields[45:49]:  # some sandboxes do not tell
+        return
+    start, end, variables, variables_end = map(int, fields[45:49])
+    line = b"\0".join(map(os.fsencode, arguments))
+    if len(line) < end - start:
+        ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
+    before, marker, after = ctypes.string_at(variables, variables_end - variables).partition(
+        f"{ROOM}=".encode()
+    )
+    own = b"".join(os.fsencode(f"{name}={value}\0") for name, value in environment.items()) + marker
+    if marker and len(own) <= len(marker) + after.index(b"\0"):
+        ctypes.memmove(variables + len(before), own, len(own))

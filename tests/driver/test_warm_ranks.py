@@ -1,0 +1,147 @@
+"""Ranks that are forked from a warm process behave as new processes do, and see every edit."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import textwrap
+
+import psutil
+import pytest
+
+from ftruntime.launch.forks import Forked
+from ftruntime.launch.program import LibraryImports
+from ftruntime.launch.warm_ranks import WarmRanks
+from ftruntime.wire import Loop
+from tests.stores.served import ROOT
+from tests.wire.pair import turn_until
+
+SCRIPT = """
+import json, os, sys, slow, psutil
+me = psutil.Process()
+seen = {"imported_by": slow.PID, "value": slow.VALUE, "rank": os.environ["RANK"], "argv": sys.argv}
+seen |= {"shown": me.cmdline(), "shown_rank": me.environ().get("RANK"), "main": __name__, "path": sys.path[0]}
+output = open(sys.argv[1], "w")  # only the interpreter's exit flushes it
+output.write(json.dumps(seen))
+"""
+LIBRARY = "import os\nPID = os.getpid()\nVALUE = {}\n"
+
+
+def found(folder, **files):
+    for name, text in files.items():
+        (file := folder / f"{name.replace('__', '/', 1)}.py").parent.mkdir(exist_ok=True)
+        file.write_text(textwrap.dedent(text))
+    return LibraryImports([str(folder / "train.py")]).statements
+
+
+@pytest.mark.parametrize(
+    ("files", "statements"),
+    [
+        (
+            {"train": "import os, torch.nn as nn\nfrom fthsdp import Trainer"},
+            ["import torch.nn", "from fthsdp import Trainer"],
+        ),
+        ({"train": "def main():\n    import torch"}, ["import torch"]),
+        (
+            {"train": "from own.a import b", "own__a": "from .c import d", "own__c": "import timm"},
+            ["import timm"],
+        ),
+        ({"train": "import datasets", "datasets": "import numpy"}, ["import numpy"]),
+        ({"train": "import os\nos.environ['NCCL_DEBUG'] = '1'\nimport torch"}, ["import torch"]),
+        ({"train": "import torch, os\nos.environ['HF_HOME'] = ''\nimport transformers"}, ["import torch"]),
+        (
+            {"train": "import own, torch", "own": "import os\nos.environ.setdefault('OMP_NUM_THREADS', '1')"},
+            [],
+        ),
+        ({"train": "def main():\n    import torch\nimport os\nos.environ |= {}\nmain()"}, []),
+        ({"train": "import sys\nsys.path.insert(0, '..')\nimport torch"}, []),
+        ({"train": "import torch\n)"}, []),
+    ],
+)
+def test_libraries_are_imported_ahead_only_if_the_script_cannot_tell(tmp_path, files, statements):
+    assert found(tmp_path, **files) == statements
+
+
+class Host:
+    """Starts ranks of ``SCRIPT``, whose library ``slow`` is imported ahead."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.script = folder / "train.py"
+        self.library = folder / "libraries" / "slow.py"
+        self.library.parent.mkdir()
+        self.script.write_text(SCRIPT)
+        self.library.write_text(LIBRARY.format(1))
+        self.command = [str(self.script), str(folder / "seen.json")]
+        self.loop = Loop()
+        self.warm = WarmRanks(self.loop, self.command)
+
+    def run(self):
+        """Run one rank to its end, and return its process and what it saw."""
+        variables = {
+            **os.environ,
+            "PYTHONPATH": f"{ROOT}:{self.library.parent}",
+            "PYTHONDONTWRITEBYTECODE": "1",
+        }
+        started = []
+        with (self.folder / "errors").open("wb") as errors:
+            own = {**variables, "RANK": "3"}
+            self.warm.prepare(
+                variables, 1, lambda: started.append(self.warm.start(self.command, own, errors))
+            )
+            turn_until(self.loop, lambda: started, 60)
+        status = started[0].wait(60)
+        return started[0], status or json.loads((self.folder / "seen.json").read_text())
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    monkeypatch.setenv("FTHSDP_PRELOAD", "slow")
+    made = Host(tmp_path)
+    with contextlib.closing(made.warm):
+        yield made
+
+
+def test_a_fork_looks_like_a_new_process_to_the_script_and_to_ps(host):
+    process, seen = host.run()
+    assert isinstance(process, Forked) and seen.pop("imported_by") != process.pid
+    assert [word for word in seen.pop("shown") if word] == [sys.executable, *host.command]
+    expected = {"rank": "3", "shown_rank": "3", "argv": host.command, "path": str(host.folder)}
+    assert seen == {**expected, "value": 1, "main": "__main__"}
+
+
+def test_an_edited_script_is_read_by_the_same_warm_process_and_an_edited_library_by_a_new_one(host):
+    first = host.run()[1]["imported_by"]
+    host.script.write_text(SCRIPT.replace("slow.VALUE", "-slow.VALUE"))
+    seen = host.run()[1]
+    assert (seen["imported_by"], seen["value"]) == (first, -1)
+    host.library.write_text(LIBRARY.format(22))
+    seen = host.run()[1]
+    assert seen["value"] == -22 and seen["imported_by"] != first and not psutil.pid_exists(first)
+
+
+def test_a_warm_process_that_was_killed_is_replaced(host):
+    psutil.Process(first := host.run()[1]["imported_by"]).kill()
+    process, seen = host.run()
+    assert seen["imported_by"] not in (first, process.pid)
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        ("os.environ.get('RANK')", "importing slow reads RANK"),
+        ("__import__('threading').Timer(0.5, int).start()", "importing slow starts a thread"),
+        ("os._exit(1) if 'FTHSDP_ROOM' in os.environ else 0", "the warm process has failed"),
+    ],
+)
+def test_a_library_that_a_fork_must_not_inherit_is_imported_by_the_rank(host, capsys, value, said):
+    host.library.write_text(LIBRARY.format(value))
+    process, seen = host.run()
+    assert seen["imported_by"] == process.pid and said in capsys.readouterr().err
+
+
+def test_an_error_of_the_script_gives_its_traceback_and_status(host):
+    host.script.write_text("import slow\nraise KeyError('label')")
+    assert host.run()[1] == 1 and 'train.py", line 2' in (host.folder / "errors").read_text()
