@@ -169,6 +169,8 @@ class Job:
         self.trainee = self._trainee(given, script, inspected.trainee)
         self._process.prepare(self.trainee, self.execution)
         self._body = self._process.body
+        if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
+            self._body.gradients.mark_unused()
         self.config = self._process.config
         self.driver = self._process.drivers[0]
         if given.audit:

@@ -123,6 +123,40 @@ def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
     assert job.is_main
 
 
+class Branches(nn.Module):
+    """Uses the branch that a step's number selects. ``gate`` is used, and has the gradient -0."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.branches = nn.ModuleList(nn.Linear(4, 1) for _ in range(4))
+        self.gate = nn.Parameter(torch.ones(()))
+
+    def forward(self, x, number):
+        return self.branches[(0, 1, 0, 2, 1)[number]](x).square().mean() + self.gate * -0.0
+
+
+@pytest.mark.parametrize("how", ["plain", "sharded", "named"])
+def test_the_optimizer_leaves_a_parameter_alone_in_steps_that_do_not_use_it(mesh, how):  # noqa: F811
+    plain = Branches()
+    optimizer = torch.optim.AdamW(plain.parameters(), 0.1, weight_decay=0.1)
+    for number, (x, _) in zip(range(5), loader(batch=8), strict=False):
+        plain(x, number).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    model = Branches()
+    if how == "sharded":  # FSDP takes no scalars
+        model.gate = plain.gate = nn.Parameter(torch.ones(1), requires_grad=False)
+        fully_shard(model.branches[0], mesh=mesh)
+        fully_shard(model, mesh=mesh)
+    name = "all" if how == "named" else None
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1, weight_decay=0.1)
+    for step in Trainer(model, optimizer, loader(), accumulation=2, losses=name and {name: model}).steps(5):
+        for x, _ in step:
+            step.backward(model(x, step.number).sum(), name=name)
+    assert_close(parameters(model), parameters(plain))
+
+
 def gan():
     torch.manual_seed(0)
     return nn.ModuleDict({"generator": nn.Linear(4, 4), "critic": nn.Linear(4, 1)})

@@ -1,6 +1,6 @@
 """Collects the gradients of a step into its buckets, weighted and summed over the ranks of the replica.
 
-A parameter without a gradient counts as zeros. A bucket of FSDP goes to the other replicas while the step's
+A parameter without a gradient counts as zeros (``unused``). A bucket of FSDP goes to the other replicas while the step's
 last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer that runs
 twice), so the first step of a process counts how often, and sends nothing early.
 
@@ -28,6 +28,7 @@ from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
 from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
+from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight
@@ -78,6 +79,7 @@ class Gradients:
         self._expected = Counter[int]()
         self._being_read: dict[int, Tensor] = {}  # FSDP's newest buffer of each bucket that has had one
         self._sent: set[int] = set()
+        self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
         for bucket, group in enumerate(groups):
             if group.module is not None:
                 group.module.set_gradient_divide_factor(1.0)
@@ -91,6 +93,19 @@ class Gradients:
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Number) -> None:
         """See ``Step.submit``."""
         raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
+
+    def mark_unused(self) -> None:
+        """From now on, let the update pass over parameters that get no gradient in any replica."""
+        self._marked = markable(self._groups, {param: name for name, param, _ in self._params})
+        for sharded in self._sharded:
+            sharded.marked = self._marked
+
+    def _clear(self, group: Group, flat: Tensor) -> None:
+        """Fill a bucket as if none of its parameters had a gradient."""
+        flat.fill_(UNUSED)
+        for param, start, numel in group.pieces:
+            if param not in self._marked:
+                flat[start : start + numel].zero_()
 
     def begin(self, work: Work) -> None:
         """Drop all earlier gradients, and collect the next ones for ``work``."""
@@ -106,7 +121,7 @@ class Gradients:
         for _, param, _ in self._params:
             param.grad = None
         for bucket in range(self.buckets if self.losses else 0):
-            self._floats(work, bucket).zero_()
+            self._clear(self._groups[bucket % len(self._groups)], self._floats(work, bucket))
         self.reshard()
 
     def reshard(self) -> None:
@@ -254,7 +269,7 @@ class Gradients:
                     self._gather(group, self._floats(work, bucket))
                 self._sum_over_ranks(group, self._floats(work, bucket))
             elif bucket not in self._being_read and self.losses is None:
-                self._floats(work, bucket).zero_()
+                self._clear(group, self._floats(work, bucket))
             if bucket not in self._sent:
                 self._send(work, bucket)
         self.reshard()
@@ -280,7 +295,7 @@ class Gradients:
         flat[sum(piece.numel for piece in group.pieces) :].zero_()
         for param, start, numel in group.pieces:
             if param.grad is None:
-                flat[start : start + numel].zero_()
+                flat[start : start + numel].fill_(UNUSED if param in self._marked else 0.0)
             else:
                 copy_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
 
@@ -299,7 +314,8 @@ def _flat_gradient(param: Tensor) -> Tensor:
     assert grad is not None
     if isinstance(grad, DTensor) and isinstance(param, DTensor):  # partial, with sequence parallelism
         grad = grad.redistribute(placements=param.placements)
-    return local(grad).to_dense().reshape(-1)
+    flat = local(grad).to_dense().reshape(-1)
+    return flat + 0.0 if len(flat) == 1 else flat  # a single number may be ``UNUSED`` by chance
 
 
 def elements_of(gradient: Tensor) -> Tensor:

@@ -34,6 +34,7 @@ class FsdpGroup:
     mesh:    the ranks over which FSDP sums the group's gradients
     params:  the sharded parameters that require gradients
     starts:  the offset of each of them in the flat gradient, which has ``elements`` including padding
+    marked:  the parameters that get negative zeros where they have no gradient (``unused``)
     """
 
     def __init__(self, group: Any) -> None:
@@ -42,6 +43,7 @@ class FsdpGroup:
         trained = [param for param in group.fsdp_params if param.sharded_param.requires_grad]
         self.params: list[nn.Parameter] = [param.sharded_param for param in trained]
         *self.starts, self.elements = accumulate(map(_padded, trained), initial=0)
+        self.marked: set[Tensor] = set()
         self._start_of = dict(zip(trained, self.starts, strict=True))
         self._by_module = [
             [param for param in trained if param._module_info.module in inside]
@@ -94,11 +96,14 @@ class FsdpGroup:
             missing = [param for param in params if not _has_gradient(param)]
             if ran or len(missing) < len(params):
                 for param in missing:
-                    param.unsharded_param.grad = torch.zeros_like(param.unsharded_param)
+                    param.unsharded_param.grad = torch.full_like(param.unsharded_param, self._zero_of(param))
         if any(param.unsharded_accumulated_grad is not None for param in self._start_of):
             for param in self._start_of:  # FSDP wants one type for all
                 if param.unsharded_accumulated_grad is None:
                     param.to_accumulated_grad_if_needed()
+
+    def _zero_of(self, param: Any) -> float:
+        return -0.0 if param.sharded_param in self.marked else 0.0
 
     def _reduced(self, flat: Tensor) -> None:
         divisor = self._hook(flat if self._reducing == list(self._start_of) else self._with_zeros(flat))
@@ -106,7 +111,9 @@ class FsdpGroup:
             flat.div_(divisor)
 
     def _with_zeros(self, flat: Tensor) -> Tensor:
-        whole = flat.new_zeros(self.elements)
+        whole = flat.new_empty(self.elements)
+        for param, start in self._start_of.items():
+            whole.narrow(0, start, _padded(param)).fill_(self._zero_of(param))
         for param, part in zip(self._reducing, flat.split(list(map(_padded, self._reducing))), strict=True):
             if param not in self._start_of:
                 raise changed_requires_grad(param._param_fqn, "thawed")

@@ -17,6 +17,7 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.accelerator import place_of
 from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
+from ftruntime.train.model.unused import UnusedParameters
 from ftruntime.train.update import Update, UpdateHooks
 
 from .frozen_state import FrozenState
@@ -77,6 +78,7 @@ class TorchTrainee:
         self._buckets = [[piece.param for piece in group.pieces] for group in self.groups]
         self.params = [param for bucket in self._buckets for param in bucket]
         self.losses = NamedLosses(losses, self.groups) if losses else None
+        self._unused = UnusedParameters(self.groups, self.device)
         self._frozen: FrozenState | None = None
         self.outside = self.optimizers.outside(model, has_hook=self._hooks.before is not None)
         objects = _named([*others, *self.schedulers], state or {})
@@ -329,9 +331,14 @@ class TorchTrainee:
     def _set_gradients(self, sums: Sequence[Any], divisor: float, clip: float) -> None:
         """Give each parameter its sum, divided and then clipped. That order gives the bits of torch's own
         HSDP."""
-        for group, block in zip(self.groups, sums[: len(self.groups)], strict=True):
-            flat = self.place.tensor(block).view(torch.float32)
+        blocks = [self.place.tensor(block) for block in sums[: len(self.groups)]]
+        unused = self._unused.find(blocks)
+        for group, block in zip(self.groups, blocks, strict=True):
+            flat = block.view(torch.float32)
             for param, start, numel in group.pieces:
+                if param in unused:
+                    param.grad = None
+                    continue
                 if param.grad is None or not _same_layout(param.grad, param):
                     param.grad = torch.zeros_like(param)
                 grad = local(param.grad)

@@ -1,0 +1,53 @@
+"""Tells the update which parameters no replica has used, so that their optimizer leaves them alone.
+
+A rank that has no gradient for a parameter contributes negative zeros. Their sum stays negative only if all
+ranks have done so, because -0 + 0 is 0. The mark thus travels with the sums, also to a replica that catches
+up, and costs no message. A collective that loses the sign gives all replicas ordinary zeros.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from .bucket_groups import Group
+from .replica_collectives import gathered
+
+UNUSED: Final = -0.0
+UNUSED_BITS: Final = -(1 << 31)  # as an int32
+
+
+def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
+    """Return the parameters that have elements at every rank, since a rank without any cannot read a mark.
+
+    All ranks of the replica must call it.
+    """
+    pieces = [piece for group in groups for piece in group.pieces]
+    empty = set[str]().union(*gathered({names[piece.param] for piece in pieces if not piece.numel}))
+    return {piece.param for piece in pieces if names[piece.param] not in empty}
+
+
+class UnusedParameters:
+    """Finds the marks in the summed buckets ``groups``."""
+
+    def __init__(self, groups: Sequence[Group], device: torch.device) -> None:
+        pieces = [[piece for piece in group.pieces if piece.numel] for group in groups]
+        self._pieces = [(bucket, piece) for bucket, some in enumerate(pieces) for piece in some]
+        self._starts = [
+            torch.tensor([p.start for p in some], dtype=torch.int64).to(device) for some in pieces
+        ]
+
+    def find(self, sums: Sequence[Tensor]) -> set[Tensor]:
+        """Return the unused parameters, given the bytes of each bucket. This waits for the device."""
+        bits = [block.view(torch.int32) for block in sums]
+        firsts = torch.cat([flat.index_select(0, at) for flat, at in zip(bits, self._starts, strict=False)])
+        marked = [
+            pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS
+        ]
+        if not marked:
+            return set()
+        highest = torch.stack([bits[bucket][p.start : p.start + p.numel].max() for bucket, p in marked])
+        return {p.param for (_, p), most in zip(marked, highest.tolist(), strict=True) if most == UNUSED_BITS}
