@@ -320,7 +320,7 @@ def _flat_gradient(param: Tensor) -> Tensor:
 
 def elements_of(gradient: Tensor) -> Tensor:
     """Return the dense tensor that holds this rank's elements of ``gradient``, sharing its memory."""
-    shard = local(gradient)
+    shard = gradient._local_tensor if isinstance(gradient, DTensor) else gradient
     return shard._values() if shard.is_sparse else shard
 
 

@@ -84,8 +84,11 @@ class FsdpGroup:
 
     def _post_backward(self, *unused: Any) -> None:
         if self._group.reduce_grads:
-            self._add_zeros()
-            self._reducing = [param for param in self._group.fsdp_params if _has_gradient(param)]
+            self._reducing = list(filter(_has_gradient, self._group.fsdp_params))
+            if self._reducing != list(self._start_of):
+                self._add_zeros()
+                self._reducing = list(filter(_has_gradient, self._group.fsdp_params))
+            self._unify_types()
         type(self._group).post_backward(self._group)
 
     def _add_zeros(self) -> None:
@@ -97,6 +100,8 @@ class FsdpGroup:
             if ran or len(missing) < len(params):
                 for param in missing:
                     param.unsharded_param.grad = torch.full_like(param.unsharded_param, self._zero_of(param))
+
+    def _unify_types(self) -> None:
         if any(param.unsharded_accumulated_grad is not None for param in self._start_of):
             for param in self._start_of:  # FSDP wants one type for all
                 if param.unsharded_accumulated_grad is None:

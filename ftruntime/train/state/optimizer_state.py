@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from operator import is_not
 from typing import Any
 
 from torch import Tensor
@@ -120,13 +121,16 @@ class OptimizerState:
 
     def _entries(self) -> list[Any]:
         """Return the objects at the top of each parameter's state, which is quick."""
-        states = (state for table in self._optimizers.states for state in table.values())
-        return [value for state in states for value in (state.values() if type(state) is dict else [state])]
+        found: list[Any] = []
+        for table in self._optimizers.states:
+            for state in table.values():
+                found += state.values() if type(state) is dict else [state]
+        return found
 
     def changed(self) -> bool:
         """Return whether an entry of the state was added, removed or replaced since the last update."""
         now = self._entries()
-        return len(now) != len(self._seen) or any(a is not b for a, b in zip(now, self._seen, strict=True))
+        return len(now) != len(self._seen) or any(map(is_not, now, self._seen))
 
     def commit(self) -> None:
         """Record the optimizers after an update, in which they may have made or replaced tensors."""
