@@ -31,6 +31,7 @@ from ftruntime.protocol.skips import ahead, merged
 
 from .catalogue import BadCheckpoint, durable, manifest, recorded
 from .notes import read_note, write_note
+from .phase_ends import earlier_ends
 
 FORMAT: Final = 1
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
@@ -127,9 +128,10 @@ def _has_origin(folder: Path) -> bool:
     return run is not None and (run.config.origin != Origin() or (folder / SKIPS).exists())
 
 
-def _age(checkpoint: Path) -> tuple[int, int]:
+def _age(checkpoint: Path) -> tuple[int, int, int]:
     """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
     that a damaged file in an old checkpoint is no obstacle."""
     run = read_run(checkpoint.parent)
     named = re.match(r"step-(\d+)", checkpoint.name)
-    return (0 if run is None else run.number), (int(named[1]) if named else 0)
+    phase = len(earlier_ends(checkpoint.parent))
+    return phase, (0 if run is None else run.number), (int(named[1]) if named else 0)

@@ -78,7 +78,8 @@ def take_over(
         return successor(head, job=first.job, by=None)
     skips = head.steering.skips if config.origin.ledger else ()
     rollback = None
-    if head.end.step > first.end.step:
+    next_phase = not config.origin.ledger and head.stored(head.end.lineage)  # it counts from 0 again
+    if head.end.step > first.end.step and not next_phase:
         source = head.checkpoints[-1].name if head.checkpoints else "initial"
         rollback = Rollback(first.round, head.end.step, first.end.step, first.end.lineage, source)
     return msgspec.structs.replace(

@@ -29,6 +29,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
 from .audit import audit_facts
+from .checkpoints.phases import Phase
 from .execution import Execution
 from .feeds import feed_of
 from .feeds.ramp import Ramp
@@ -50,7 +51,7 @@ from .process import RankProcess, Script
 from .state.buffers import Buffers
 from .state.objects import Stateful
 from .state.optimizers import Optimizers
-from .state.seeds import random_state_kept
+from .state.seeds import random_state_kept, saved_random_state
 from .state.shard_trainee import NoOptimizer, ShardTrainee
 from .state.trainee import TorchTrainee
 from .update import Schedule, Update, UpdateHook, UpdateHooks
@@ -89,7 +90,8 @@ class Job:
     _work: Work | None = None  # while the body runs
     _guards: StateGuards | None = None  # once the loop has begun
     _left_early = _ended = False
-    _has_joined: ClassVar[set[tuple[str, int]]] = set()  # the stores and replicas of this process's loops
+    # By store and replica, what leads on from the last loop that this process has left.
+    _next_phase: ClassVar[dict[tuple[str, int], Callable[[], Phase]]] = {}
 
     def __init__(
         self,
@@ -147,6 +149,7 @@ class Job:
         """Prepare this process to join the job."""
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
+        phase = self._phase_after_last_loop()
         self._failures = FailureReport()
         data = given.source if given.data is None else given.data
         self._feed = feed_of(data, epochs=given.epochs, max_damaged=given.max_damaged)
@@ -155,14 +158,11 @@ class Job:
         self._metrics = given.metric_names
         settings = given.settings()
         self.me = self._find_job(settings)
-        if self._standalone is None and self._membership in Job._has_joined:
-            raise ConfigError(
-                "the script makes a second Trainer, and a launch runs one job: choose the phase by "
-                "step.number in one loop, or launch the script once for each phase (docs/train.md)"
-            )
+        self._follows = Job._next_phase.get(self._membership)
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
         inspected = self._inspect(given)
-        script = self._script(given, inspected, settings)
+        self._restore_random_state = saved_random_state(device_of(inspected.model))
+        script = self._script(given, inspected, settings)._replace(phase=phase)
         self.layout = script.layout
         self._buffers = script.buffers
         self._process = self._process_of(script)
@@ -172,10 +172,22 @@ class Job:
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
         self.config = self._process.config
+        if not self._process.drivers:
+            return
         self.driver = self._process.drivers[0]
         if given.audit:
             whole = self.driver.device.state.trainee is self.trainee and not self.me.missing
             self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
+
+    def _phase_after_last_loop(self) -> Phase | None:
+        """Return the phase of a script's later Trainer. Raises SystemExit if that needs a new life."""
+        if not (Job._next_phase and launched()):
+            return None
+        me = environment()
+        go_on = Job._next_phase.get((str(me.store), me.replica))
+        if go_on is not None and not self.execution.resumes:
+            raise ConfigError("a rehearsal runs one Trainer: rehearse each phase by itself")
+        return None if go_on is None else go_on()
 
     def _script(self, given: Arguments, inspected: Inspected, settings: dict[str, Any]) -> Script:
         model, optimizers, layout, buffers, form, _ = inspected
@@ -232,7 +244,8 @@ class Job:
     @property
     def step(self) -> int:
         """The number of updates that the state contains."""
-        return self.driver.device.state.step
+        end = self._process.phase.end
+        return self.driver.device.state.step if end is None else end.step
 
     @property
     def last_update(self) -> Update | None:
@@ -271,18 +284,26 @@ class Job:
             raise ConfigError(f"until is {until}: a job ends with step 1 at the earliest")
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
+        if self._follows is not Job._next_phase.get(self._membership):
+            raise ConfigError("this Trainer was made before another's loop ran: make it after that loop")
         self._started = True
         self._feed.until = until or 0
-        self._process.pause_watchdogs(self._standalone is not None)
-        with closing(self._make_guards()) as guards:
-            self._guards = guards
-            for work in self._process.works(until or 0):
-                yield from self._attempt(work, guards)
-        self._process.stop()
+        if self._process.drivers:
+            self._process.pause_watchdogs(self._standalone is not None)
+            with closing(self._make_guards()) as guards:
+                self._guards = guards
+                for work in self._process.works(until or 0):
+                    yield from self._attempt(work, guards)
+            self._process.stop()
         self._ended = True
-        Job._has_joined.add(self._membership)
+        self._restore_random_state()  # what the script draws next must not depend on what this life trained
+        self._lead_on(partial(self._process.phase.following, self._process.head))
         self._failures.finished(self._name, self.step)
         self._close()
+
+    def _lead_on(self, next_phase: Callable[[], Phase]) -> None:
+        if self._standalone is None:
+            Job._next_phase[self._membership] = next_phase
 
     @property
     def _membership(self) -> tuple[str, int]:
@@ -313,7 +334,7 @@ class Job:
     def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
         self._left_early = True
-        Job._has_joined.add(self._membership)
+        self._lead_on(_refuse_phase_after_break)
         self._process.pause(True, final=True)
         if sys.is_finalizing() or threading.get_ident() != loop_thread:
             return  # the loop was only collected as garbage, and the driver could not answer
@@ -336,7 +357,8 @@ class Job:
                 "job.stop() is called outside the loop: call it in the body or in a hook, without break"
             )
         if not (self._ended or self._in_warm_up) and self.me.position == 0:
-            order_stop(self.driver)
+            if (head := order_stop(self.driver)) is not None:
+                self._process.phase.note_stop(head)
 
     @property
     def _in_warm_up(self) -> bool:
@@ -366,7 +388,7 @@ class Job:
         if self.trainee.updating:
             raise ConfigError("job.pause() is called in an update: move the long work into the loop's body")
         work = self._work
-        already = self.driver.watchdog.paused
+        already = any(driver.watchdog.paused for driver in self._process.drivers)
         began_s = time.monotonic()
         self._process.pause_watchdogs(True)
         in_round = work is not None and work.plan is not None and not already
@@ -405,3 +427,7 @@ class Job:
                 f"the script changed {changed} in job.pause() and did not put it back: restore it before the "
                 "pause ends, or change it in after_update="
             )
+
+
+def _refuse_phase_after_break() -> Phase:
+    raise ConfigError("a second Trainer follows a break, which ends only one replica's loop: use job.stop()")

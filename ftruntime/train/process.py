@@ -25,6 +25,7 @@ from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.going_back import describe_saved, saved_step
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Ranges
@@ -32,6 +33,7 @@ from ftruntime.seams import Ranges
 from .arguments import check_agrees
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
+from .checkpoints.phases import Phase
 from .checkpoints.resumption import Resumption
 from .checkpoints.script_settings import ScriptSettings, update_settings
 from .configure import job_config, state_digest
@@ -72,13 +74,15 @@ class Script(NamedTuple):
     audit: bool
     standalone: bool
     epochs: int | None = None
+    phase: Phase | None = None
 
 
 class RankProcess:
     """Runs one rank of a replica. All ranks construct it and call its methods together. Raises ConfigError.
 
     updated, hooks:  the module and hooks from which the Trainer builds the trainee for ``prepare``
-    drivers:         one driver for each position that this process runs, the lowest position first
+    drivers:         one driver for each position that this process runs, the lowest position first; none if
+                     the job is past the script's ``phase``
     """
 
     body: Body
@@ -93,6 +97,7 @@ class RankProcess:
         self.updated = script.model
         self.hooks = script.hooks
         self.audit = script.audit
+        self.phase = script.phase or Phase(me)
         self._description = b""
         self._stateless = False
 
@@ -104,6 +109,10 @@ class RankProcess:
         self.body = Body(trainee, self._layout, self._feed, script.form)
         samples = self._samples(script.samples_per_step, script.accumulation)
         self.config = self._configured(samples, execution.resumes)
+        if self.phase.end is not None:
+            self.drivers = []
+            self.phase.pass_over(trainee)
+            return
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
         trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
@@ -114,6 +123,8 @@ class RankProcess:
             self._resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
             self._description = self._resumption.description
             self._stateless = self._resumption.stateless
+        if shelf is not None:
+            self.phase.record(shelf.folder)
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), shelf)]
         if me.journals is not None and me.position == 0:
@@ -152,12 +163,18 @@ class RankProcess:
             raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
         settings = {"samples_per_step": samples, "save_last": None if me.checkpoints is None else True}
         config = job_config(me, trainee, trainee.more_bucket_bytes, settings | script.settings)
-        more = {"max_norm": float(script.max_norm or 0), "epochs": script.epochs}
+        more = {
+            "max_norm": float(script.max_norm or 0),
+            "epochs": script.epochs,
+            "the phase": self.phase.number,
+        }
         if config.batch == "constant" or config.recompute_every:
             more["the microbatch"] = self._feed.batch
         self._resumption = Resumption(
-            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, resumes
+            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, resumes, self.phase
         )
+        if self.phase.end is not None:
+            return config
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
         config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
@@ -210,7 +227,8 @@ class RankProcess:
         if resumption.joins:
             return named() if resumption.take_initial_state(self.config) else shelf
         if self._script.form.adopts_state and not self._script.standalone:
-            shelf = named() if adopt_initial_state(self.trainee, me, self.config, shelf) else shelf
+            adopted = adopt_initial_state(self.trainee, me, self.config, shelf, self.phase.earlier)
+            shelf = named() if adopted else shelf
         if shelf is not None and self.config.origin.ledger:
             keep_initial_state(self.trainee, shelf)
         return shelf
@@ -301,8 +319,7 @@ class RankProcess:
         """
         for driver in self.drivers:
             driver.stop()
-        leader = self.drivers[0].rank.leader
-        head = None if leader is None else leader.session.client.head
+        head = self.head
         if head is None or (self._script.standalone and self._me.checkpoints is None):
             return
         if self.config.save_last and saved_step(head) < head.end.step:
@@ -311,9 +328,15 @@ class RankProcess:
         elif RankProcess.is_main(self):
             say(f"replica {self._me.replica}: the training has ended, and {describe_saved(head)}")
 
+    @property
+    def head(self) -> Head | None:
+        """The newest head that this process has seen, if it leads its replica."""
+        leader = self.drivers[0].rank.leader if self.drivers else None
+        return None if leader is None else leader.session.client.head
+
     def is_main(self) -> bool:
         """See ``Trainer.is_main``."""
-        return trained_last(self.drivers[0])
+        return trained_last(self.drivers[0]) if self.drivers else self.phase.is_main
 
     def is_main_after_break(self) -> bool:
         """Return ``is_main`` for a script that has left its loop before the job's end. This may wait."""

@@ -27,6 +27,7 @@ from fthsdp import Trainer, replica_mesh
 from ftruntime.launch.job import Job, Options
 from ftruntime.train import configure
 
+from . import two_phases
 from .running import ROOT
 from .scripts import Both, Centred, loader, loss_of, network, two_optimizers
 
@@ -222,6 +223,7 @@ JOBS = {
     "drift": partial(launch, partial(small, drift)),
     "mistake": partial(launch, partial(small, mistake), tries=2),
     "refused": partial(launch, partial(small, refused, min_replicas=2), tries=5),
+    "phases": partial(launch, two_phases.converted, ranks=2, tries=5),
     "resumed": resumed,
     "resharded": resharded,
     "gpt": partial(example, "gpt_ft.py --steps 16 --block 16 --width 16 --eval-every 8"),

@@ -3,7 +3,7 @@
 A job keeps its initial state as a checkpoint anyway. The first replica that has written one claims it for the
 job, and the others load it unless they already hold the same state. The folder of checkpoints contains:
 
-    starts/KEY/N/claim.json    names that checkpoint; KEY hashes the job's name, token, shape and origin
+    starts/KEY/N/claim.json    names that checkpoint; KEY hashes name, token, shape, origin and phase
     starts/KEY/N/REPLICA-LIFE  marks each process start that has used the claim
 
 A job never uses a life number twice. A process that finds its own mark therefore belongs to a new job, and
@@ -14,6 +14,7 @@ states.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ import msgspec
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import create_once, delete, durable
 from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.phase_ends import PhaseEnd
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say
@@ -46,18 +48,24 @@ class Claim(msgspec.Struct):
     format: int = FORMAT
 
 
-def adopt_initial_state(trainee: TorchTrainee, me: Environment, config: JobConfig, shelf: TorchShelf) -> bool:
+def adopt_initial_state(
+    trainee: TorchTrainee,
+    me: Environment,
+    config: JobConfig,
+    shelf: TorchShelf,
+    earlier: Sequence[PhaseEnd] = (),
+) -> bool:
     """Claim the state of ``trainee`` as the job's initial state, or load the state that another replica has
     claimed. Returns True if it loaded one.
 
-    ``shelf`` is the storage that belongs to this replica's own state. All ranks of the replica must call it.
-    Raises ConfigError.
+    ``shelf`` is the storage that belongs to this replica's own state, and ``earlier`` has the ends of the
+    script's earlier phases. All ranks of the replica must call it. Raises ConfigError.
     """
     checkpoints = shelf.folder.parent
     own = Claim(shelf.folder.name, me.replica)
     shapes = [(part.name, tuple(part.tensor.shape)) for part in trainee.content.parts]
     origin = [] if not config.origin.ledger else [config.origin]
-    run = (config.job, me.token, me.replicas, me.ranks, shapes, *origin)
+    run = (config.job, me.token, me.replicas, me.ranks, shapes, *origin, *earlier)
     key = hashlib.blake2b(repr(run).encode(), digest_size=8)
     try:
         file = location(

@@ -6,6 +6,7 @@
     a run, and no change to its state or shape      joins the run
     a stopped run, and such a change                begins a new run with the newest checkpoint
     a running one, and a change to its updates      raises ConfigError, which names the change
+    a run of another phase of the script            see ``phases.py``
 
 A process that joins a run needs no checkpoint. If it cannot read the run's initial state, or would only
 replace it with a later one, it starts *stateless*, and gets its first state as any catcher does.
@@ -49,6 +50,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
+from .phases import Phase
 from .restore import load_state, refuse_other_model
 from .script_settings import ScriptSettings
 
@@ -86,8 +88,10 @@ class Resumption:
         script: ScriptSettings,
         requested: JobConfig,
         looks: bool,
+        phase: Phase,
     ) -> None:
         self._me = me
+        self._phase = phase
         self._trainee = trainee
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
@@ -103,11 +107,13 @@ class Resumption:
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
             head, run, running, _ = self._found
+            self._locate_phase()
             keeps = head is None or head.checkpoints or head.steering.skips
-            if run is None or not (running or keeps or run.config.origin.ledger):
-                self._begin()
-            else:
+            is_in_phase = phase.end is None and not phase.is_new
+            if is_in_phase and run is not None and (running or keeps or run.config.origin.ledger):
                 self._resume(run)
+            elif is_in_phase:
+                self._begin()
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot continue: {error}") from None
         if looks and me.checkpoints is not None and (head is None or run is not None):
@@ -165,6 +171,22 @@ class Resumption:
         # Either the store has lost the head and others may be about to rebuild it, or the job never began.
         run = read_run(self._folder(noted), noted.digest()) or Run(noted)
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
+
+    def _locate_phase(self) -> None:
+        """Tell the phase where the job is. Only the phase that the job begins in uses ``begin_with``."""
+        head = self._found.head
+        run = self._found.run
+        path = self._me.begin_with
+        if head is not None:
+            self._phase.locate(self._folder_of(head), head.stored(head.end.lineage))
+        elif run is not None:
+            self._phase.locate(self._folder(run.config), None)
+        elif path is not None and self._is_own(path):
+            self._phase.locate(path.parent, path.name)
+        else:
+            self._phase.locate(None, None)
+        if self._phase.earlier and (head is not None or run is not None):
+            self._me = replace(self._me, begin_with=None)
 
     def _described(self, head: Head, noted: JobConfig | None, records: Iterable[Record]) -> Run | None:
         """Return the description of the run of ``head`` from its folder, or else from the ``records`` of

@@ -1,8 +1,8 @@
 """Collects the gradients of a step into its buckets, weighted and summed over the ranks of the replica.
 
-A parameter without a gradient counts as zeros (``unused``). A bucket of FSDP goes to the other replicas while the step's
-last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer that runs
-twice), so the first step of a process counts how often, and sends nothing early.
+A parameter without a gradient counts as zeros (``unused``). A bucket of FSDP goes to the other replicas while
+the step's last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer
+that runs twice), so the first step of a process counts how often, and sends nothing early.
 
 Gradients that have not reached their bucket yet are all in one *unit*, by which they are multiplied on their
 way there (``loss_scale``).

@@ -12,9 +12,10 @@ from ftruntime.protocol.head import Head
 from ftruntime.stores.query import Connect, Unreachable
 
 
-def order_stop(driver: Driver) -> None:
+def order_stop(driver: Driver) -> Head | None:
     """Make the step that the job is training now its last, and wait until the store has that order.
 
+    Returns the head with the order, or None if it was needless.
     Raises Unreachable if the store does not answer within ``timeouts.round``.
     """
     settings = driver.settings
@@ -22,8 +23,10 @@ def order_stop(driver: Driver) -> None:
     outcome: Future[Outcome] = Future()
     seconds = driver.config.timeouts.round
     driver.loop.call(lambda: HeadChange(driver.loop, at, _stop_once, outcome.set_result, seconds))
-    if isinstance(error := outcome.result(), Unreachable):
-        raise error
+    result = outcome.result()
+    if isinstance(result, Unreachable):
+        raise result
+    return result if isinstance(result, Head) else None
 
 
 def _stop_once(head: Head) -> Head:

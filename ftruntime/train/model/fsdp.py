@@ -134,8 +134,8 @@ def changed_requires_grad(name: str, change: str) -> ConfigError:
     change.
     """
     return ConfigError(
-        f"parameter {name} was {change} after the Trainer was made: keep requires_grad=True throughout, and "
-        "give it a parameter group whose scheduled learning rate is 0 while it should not change"
+        f"parameter {name} was {change} after the Trainer was made: change requires_grad between the loops "
+        "of two Trainers, or keep it True and give the parameter's group a rate of 0 for a while"
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -27,18 +27,28 @@ def seed_torch(device: torch.device, seed: int) -> None:
         torch.get_device_module(device).manual_seed(seed)
 
 
-@contextmanager
-def random_state_kept(device: torch.device) -> Iterator[None]:
-    """Restore the global random generators when the block ends."""
+def saved_random_state(device: torch.device) -> Callable[[], None]:
+    """Return a function that gives the global random generators their present state again."""
     of_python = random.getstate()
     of_numpy = np.random.get_state()
     of_host = torch.get_rng_state()
     of_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
-    try:
-        yield
-    finally:
+
+    def restore() -> None:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
         torch.set_rng_state(of_host)
         if of_device is not None:
             torch.get_device_module(device).set_rng_state(of_device, device)
+
+    return restore
+
+
+@contextmanager
+def random_state_kept(device: torch.device) -> Iterator[None]:
+    """Restore the global random generators when the block ends."""
+    restore = saved_random_state(device)
+    try:
+        yield
+    finally:
+        restore()

@@ -1,0 +1,181 @@
+"""Leads a script with several Trainers through its phases (docs/train.md).
+
+A life registers with the job only once, so it trains one phase. When it reaches the next Trainer, it notes
+the end of its phase and restarts. Every later life runs the script from the top, as after any failure:
+
+    the job is              the Trainer
+    ----------------------  ---------------------------------------------------------------------------
+    past its phase          loads that phase's last checkpoint, and its loop has no step
+    at the end of the one   begins a new run, which replaces the store's head (``registry.take_over``)
+    before
+    in its phase            joins or continues the job, as a script's only Trainer does
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from ftruntime.checkpoints import BadCheckpoint, folder_of
+from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.phase_ends import PhaseEnd, earlier_ends, own_end, write_earlier_ends, write_end
+from ftruntime.driver.process import AGAIN
+from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.replica_collectives import at_first_rank, gathered
+from ftruntime.train.state.trainee import TorchTrainee
+
+from .restore import load_state, refuse_other_model
+
+STOPPED: Final = "stopped-by-script.json"  # the step after which the script has stopped the run
+MAIN_IS_THROUGH: Final = "main-rank-is-through"  # an empty file: the main rank has reached the next Trainer
+KEEP_PHASE: Final = "keep the Trainers of ended phases in the script as they were, and their last checkpoints"
+
+
+class Phase:
+    """The phase of one Trainer, which follows the ``earlier`` ones. Raises ConfigError.
+
+    All ranks of a replica call its methods together, unless a method says otherwise.
+
+    end:      is set if the job is past this phase
+    is_new:   whether the job is at the end of the phase before
+    is_main:  whether this is the main rank of an ended phase, and has yet to reach the next Trainer
+    """
+
+    def __init__(self, me: Environment, earlier: tuple[PhaseEnd, ...] = ()) -> None:
+        self._me = me
+        self.earlier = earlier
+        self.end: PhaseEnd | None = None
+        self.is_new = False
+        self.is_main = False
+
+    @property
+    def number(self) -> int:
+        """The number of the phase, counted from 1."""
+        return len(self.earlier) + 1
+
+    def locate(self, folder: Path | None, last: str | None) -> None:
+        """Find out where the job is, whose run is in ``folder`` and at the checkpoint ``last``.
+
+        ``last`` is "" if the newest state is not saved, and None if the store does not say.
+        """
+        ends = at_first_rank(self._me.position, lambda: _ends(folder, last))
+        if len(ends) < len(self.earlier):
+            say(f"replica {self._me.replica} restarts, because the job is back in an earlier phase")
+            raise SystemExit(AGAIN)
+        if len(ends) > len(self.earlier):
+            self.end = ends[len(self.earlier)]
+        elif ends and folder is not None:
+            self.is_new = ends[-1].run == folder.name
+
+    def record(self, folder: Path) -> None:
+        """Note in the ``folder`` of a run which phases came before it."""
+
+        def write() -> None:
+            if earlier_ends(folder) != self.earlier:
+                write_earlier_ends(folder, self.earlier)
+
+        if self.earlier:
+            self._write(write)
+
+    def pass_over(self, trainee: TorchTrainee) -> None:
+        """Give ``trainee`` the last state of this phase, which has ended."""
+        me = self._me
+        end = self.end
+        assert end is not None
+        path = self._folder(end) / end.checkpoint
+        try:
+            refuse_other_model(trainee, path, KEEP_PHASE)
+            load_state(trainee, path, me.position, me.ranks, all_buffers=end.ranks == me.ranks)
+        except BadCheckpoint as error:
+            raise ConfigError(
+                f"the end of phase {self.number} cannot be loaded ({error}): {KEEP_PHASE}"
+            ) from None
+        if me.position == 0:
+            self.is_main = me.replica == end.main and not (self._folder(end) / MAIN_IS_THROUGH).exists()
+            say(f"replica {me.replica} passes over phase {self.number}, which has ended at step {end.step}")
+
+    def note_stop(self, head: Head) -> None:
+        """Note that the script has stopped this phase, and not an operator the job. Only rank 0 calls it."""
+        if self._me.checkpoints is not None:
+            with contextlib.suppress(OSError):  # the last checkpoint reports such a disk
+                write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
+
+    def following(self, head: Head | None) -> Phase:
+        """Return the next phase, if this life has passed over this one. Otherwise raise SystemExit.
+
+        ``head`` is the last one that rank 0 has seen, if this life has trained the phase.
+        """
+        me = self._me
+        if me.checkpoints is None:
+            raise ConfigError("a second Trainer needs checkpoints of the first: set FTHSDP_CHECKPOINTS")
+        if me.layouts is not None:
+            raise ConfigError("a script with a second Trainer cannot shrink: leave --on-gpu-loss out")
+        end = self.end or at_first_rank(me.position, lambda: self._reached(head))
+        if end is None:
+            raise SystemExit(0)
+        folder = self._folder(end)
+        if self.end is None:
+            self._write(lambda: write_end(folder, end))
+        if self.is_main or (self.end is None and me.replica == end.main and me.position == 0):
+            with contextlib.suppress(OSError):  # at worst a later life exports again
+                durable(folder / MAIN_IS_THROUGH)
+        if self.end is not None:
+            return Phase(me, (*self.earlier, end))
+        gathered(None)  # the launcher ends all ranks when the first one exits
+        if me.position == 0:
+            say(f"replica {me.replica} restarts to begin phase {self.number + 1}")
+        raise SystemExit(AGAIN)
+
+    def _reached(self, head: Head | None) -> PhaseEnd | None:
+        """Return the end of the phase that has finished with ``head``, or None if an operator has stopped
+        it."""
+        me = self._me
+        assert head is not None and me.checkpoints is not None
+        folder = folder_of(me.checkpoints, head.chain[0].lineage)
+        step = head.end.step
+        with _on_disk():
+            if step == head.until != head.goal and read_note(folder / STOPPED, int) != step:
+                say(f"replica {me.replica} ends in phase {self.number}, because the job was told to stop")
+                return None
+        if not (checkpoint := head.stored(head.end.lineage)):
+            raise ConfigError(
+                f"a second Trainer needs the last step of the first, and step {step} is not saved: remove "
+                "save_last=False, or repair the folder of checkpoints"
+            )
+        contributors = head.end.contributors
+        return PhaseEnd(
+            folder.name, checkpoint, step, me.ranks, contributors[0].replica if contributors else 0
+        )
+
+    def _folder(self, end: PhaseEnd) -> Path:
+        assert self._me.checkpoints is not None
+        return self._me.checkpoints / end.run
+
+    def _write(self, write: Callable[[], object]) -> None:
+        with _on_disk():
+            at_first_rank(self._me.position, write)
+
+
+def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
+    """Return the ends of all phases that the job is past. An end that it has gone back from is none."""
+    if folder is None:
+        return ()
+    try:
+        own = own_end(folder)
+        return (*earlier_ends(folder), *([own] if own and last in (None, own.checkpoint) else []))
+    except OSError:  # such a host can still join a first phase, and the run's settings refuse any other
+        return ()
+
+
+@contextlib.contextmanager
+def _on_disk() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"the job cannot note the end of its phase: {error}") from None
