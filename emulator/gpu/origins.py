@@ -19,7 +19,7 @@ _LIBRARIES = {
     "nn/parallel/": "DDP's buffers",
     "optim/": "temporaries of the optimizer",
 }
-_CALL = torch.nn.Module._wrapped_call_impl.__code__
+_CALL = torch.nn.Module._wrapped_call_impl
 
 
 def origin(size: int) -> str:
@@ -33,7 +33,7 @@ def origin(size: int) -> str:
     frame: FrameType | None = sys._getframe(1)
     built_in = ""
     while frame is not None:
-        if frame.f_code is _CALL:
+        if frame.f_code is _CALL.__code__:
             kind = type(frame.f_locals["self"])
             if not kind.__module__.startswith("torch.") or kind.__name__.startswith("FSDP"):
                 return f"activations of {kind.__name__.removeprefix('FSDP')}"
