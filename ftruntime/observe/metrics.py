@@ -97,6 +97,7 @@ class Metrics:
                 | "exit"
                 | "unsaved"
                 | "outrun"
+                | "lagging"
                 | "not-finite"
                 | "skipped"
                 | "corrupt" as kind

@@ -45,6 +45,7 @@ NOTICES: Final = {
     "unreadable": True,
     "rollback": False,
     "outrun": True,
+    "lagging": True,
     "not-finite": True,
     "skipped": False,
     "corrupt": False,

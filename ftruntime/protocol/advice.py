@@ -10,7 +10,7 @@ from .blame import culprits
 from .config import JobConfig, Timeouts
 from .head import Fate, Head, Status
 from .ids import MemberId
-from .plan import Kind
+from .plan import Catcher, Kind
 from .planner import Members
 from .record import Stance
 
@@ -98,7 +98,19 @@ def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
     """
     if any(not members.live(head, m) or members.said_no(m, head.round) for m in head.plan.contributors):
         return False
-    return any(_hurries(config, head, members, catcher.member) for catcher in head.plan.catchers)
+    return any(
+        _hurries(config, head, members, catcher.member) or _lacks_sums(head, members, catcher)
+        for catcher in head.plan.catchers
+    )
+
+
+def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
+    """Whether ``catcher`` has asked to be waited for, and still receives the sums of the open round. One that
+    has stopped reporting delays at most two rounds."""
+    record = members.record(catcher.member)
+    if record is None or not (record.lagging and catcher.holds and members.live(head, catcher.member)):
+        return False
+    return record.round == head.round - 1 or (record.round, record.stance) == (head.round, Stance.RUNNING)
 
 
 def time_to_spare(t: Timeouts) -> float:

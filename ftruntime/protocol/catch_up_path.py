@@ -69,6 +69,16 @@ class CatchUpPath:
         held = self.rounds.get(round)
         return held is not None and held.holding is Holding.BROKEN
 
+    def complete(self, round: Round) -> bool:
+        """Whether every rank holds all sums of ``round``."""
+        held = self.rounds.get(round)
+        return held is not None and held.holding is Holding.COMPLETE
+
+    def incomplete(self, head: Head) -> int:
+        """Count the held rounds, committed or open, of which some rank lacks sums."""
+        lacking = (entry for entry in self.rounds.values() if entry.holding is not Holding.COMPLETE)
+        return sum(head.fate_of(entry.plan) is not Fate.CLOSED for entry in lacking)
+
     def done(self, round: Round) -> None:
         del self.rounds[round]
 
@@ -110,6 +120,8 @@ class CatchUpPath:
 
     def useless(self, head: Head, held_step: int) -> Round | None:
         """A held round that will never be applied: closed, cut off, broken, or already contained."""
+        if self.target is not None:  # a state that a rollback has cut off contains none of the new rounds
+            held_step = min(held_step, self.target.step)
         for round, entry in self.rounds.items():
             fate = head.fate_of(entry.plan)
             past = entry.plan.base.step < held_step or entry.holding is Holding.BROKEN

@@ -61,7 +61,7 @@ class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How a returning replica catches up (design 3.5).
 
     mode:         how a catcher gets the running rounds' sums: from outside the ring (``tap``), or as a member
-                  that sends ``zeros`` (CPUs only)
+                  that sends ``zeros``, which is the Trainer's default on GPUs
     window:       the most steps that a catcher holds; after that it fetches a newer state
     donors:       the most donors that serve one catcher
     ranges:       the number of checksummed ranges into which a shard is cut
@@ -355,7 +355,8 @@ def _complaints(c: JobConfig) -> Iterator[str]:
             f"chain_limit {c.chain_limit} is less than twice catch_up.window {c.catch_up.window}: "
             "a catcher could fall off the chain; raise chain_limit"
         )
-    if c.catch_up.mode == "zeros" and c.ftar.sums != "ring":
+    # A plug-in might count a catcher as the second member that has the sums, and then lose a commit.
+    if c.catch_up.mode == "zeros" and c.ftar.sums not in ("ring", "ftar", "nccl"):
         yield f"catch_up.mode is zeros, which ftar.sums {c.ftar.sums} has no place for: use tap"
     if c.not_finite == "exclude" and c.ftar.sums != "ring":
         yield f"not_finite is exclude, which only ftar.sums ring can do, and it is {c.ftar.sums}: use skip"

@@ -243,7 +243,7 @@ class Leader(Orders):
         """The ranks' vote on a round that they run or hold."""
         run = self.run
         if run is None or run.round != vote.round:
-            self._held_vote(vote)
+            self._held_vote(vote, out)
         elif vote.yes:
             run.yes, run.scalars = True, vote.scalars
             if vote.timing is not None and vote.timing.step == run.plan.base.step:
@@ -259,8 +259,10 @@ class Leader(Orders):
         self._pacing.measured(message.timing, missed=True)
         self._reconcile(out)
 
-    def _held_vote(self, vote: m.Vote) -> None:
+    def _held_vote(self, vote: m.Vote, out: list[Effect]) -> None:
         self.way.vote(vote.round, vote.yes, vote.scalars)
+        if self.way.broken(vote.round) and (head := self.session.client.head) is not None:
+            self._watch_tap(head, self.way.incomplete(head), out, broken=True)
         if vote.report is not None:
             self._accused = vote.report.accused
 
@@ -534,6 +536,7 @@ class Leader(Orders):
             layout=self.layout,
             growing=self._grow_after is not None,
             stalled=self._stalled if has_penalty(head, self.session.me) else 0,
+            lagging=self.tap_lag.is_awaited(head.round),
             unsaved=self._last_save.failures_at(self.held.lineage),
             description=self.session.description,
         )
@@ -562,7 +565,8 @@ class Leader(Orders):
             return Stance.NO, ()
         if head.round in (self._refused, self._broken) or self.way.broken(head.round):
             return Stance.NO, self._accused
-        return Stance.RUNNING, self._accused
+        served = self.tap_lag.is_awaited(head.round) and self.way.complete(head.round)
+        return (Stance.YES if served else Stance.RUNNING), self._accused
 
     def _gives_time(self, head: Head, out: list[Effect]) -> bool:
         """Whether to delay the commit of a complete round to give a catcher more time."""

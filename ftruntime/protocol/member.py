@@ -135,11 +135,11 @@ class Member(Voter):
 
     def _contribute_zeros(self, begin: m.Begin, now: float, out: list[Effect]) -> None:
         ring = self._summed_share(begin, False).ring
-        assert ring is not None
         out.append(Hold(begin.plan, begin.task))
-        ring.start(now, out)
-        for bucket in range(len(self._config.ftar.buckets)):
-            ring.bucket_ready(bucket, now, out)
+        if ring is not None:
+            ring.start(now, out)
+            for bucket in range(len(self._config.ftar.buckets)):
+                ring.bucket_ready(bucket, now, out)
 
     def _summed_share(self, begin: m.Begin, contributing: bool) -> Share:
         task, ftar, round = begin.task, self._config.ftar, begin.plan.round

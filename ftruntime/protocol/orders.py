@@ -26,6 +26,7 @@ from .run import WHOLE, Run, RunState
 from .session import Session
 from .steering import save_asked_of
 from .stragglers import Stragglers
+from .tap_lag import TapLag
 from .task import task_of
 from .update_check import UpdateCheck
 
@@ -74,6 +75,7 @@ class Orders:
         "run",
         "session",
         "updates",
+        "tap_lag",
         "way",
     )
 
@@ -84,6 +86,7 @@ class Orders:
         self.run: Run | None = None
         self.way = CatchUpPath()
         self.updates = UpdateCheck()
+        self.tap_lag = TapLag()
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
@@ -385,6 +388,7 @@ class Orders:
         self.down.append(m.Begin(plan, task_of(plan, self.session.me, self._strict(head, plan), patience_s)))
         if self.session.me in plan.contributors:
             self.run, self._outrun = Run(plan), 0
+            self.tap_lag = TapLag()
             share = self._config.timeouts.round / self._config.timeouts.close
             out.append(SetTimer("round", plan.round, plan.durations.close_after * share))
         catcher = plan.catcher(self.session.me)
@@ -438,6 +442,11 @@ class Orders:
             if catcher is not None and head.plan.restore:
                 self._catch_up(head, head.plan, catcher, out)
 
+    def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
+        """Name this replica, and have the others wait for it, if its sums are too many ``steps`` late."""
+        if self._config.catch_up.mode == "tap":
+            self.tap_lag = self.tap_lag.after(self._config, head.round, steps, broken, out)
+
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
         """Hold this round's sums, and fetch the plan's target unless the held rounds are enough."""
         way, fetch = self.way, catcher.fetch
@@ -445,6 +454,7 @@ class Orders:
         going = (way.target is None or way.staged) and not way.gap(head, self.held.lineage)
         if catcher.holds:
             way.begin(plan)
+            self._watch_tap(head, way.incomplete(head) - 1, out)
         if fetch is None or fetch.lineage == self.held.lineage or going:
             return
         known = way.target is not None and way.target.lineage == fetch.lineage

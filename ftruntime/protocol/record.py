@@ -58,6 +58,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     unsaved:   how often it has failed to save ``held`` before it exits (``last_save.py``)
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     description: the settings of its process (``description.py``); empty in an emulation
+    lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
     """
 
     member: MemberId
@@ -79,6 +80,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     unsaved: int = 0
     stalled: Round = 0
     description: bytes = b""
+    lagging: bool = False
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

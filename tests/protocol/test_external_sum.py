@@ -15,6 +15,7 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.external_sum import ENDS, MOVES, ExternalSum, ExternalSumState
+from ftruntime.protocol.task import Part
 
 from .builders import job
 
@@ -47,8 +48,9 @@ def test_an_external_sum_is_aborted_once_and_completes_once(whole, report):
 class Beside(World):
     """With an all-reduce that does whatever ``ftruntime.seams.AllReduce`` allows, whenever it likes.
 
-    summing:  (round, rank) -> the contributors' ranks of its position
-    laid:     gradients that were given to it;  whole: who has all sums;  asked: who is to give up
+    summing:  (round, rank) -> the ring's ranks of its position
+    laid:     gradients that were given to it, None for zeros;
+    whole:    who has all sums;  asked: who is to give up
     """
 
     def __init__(self, config):
@@ -73,10 +75,10 @@ class Beside(World):
             self.asked.add((effect.round, at))
             return
         super()._compute(at, device, effect, event)
-        if isinstance(effect, f.Launch):
+        if isinstance(effect, f.Launch) or (isinstance(effect, f.Hold) and effect.task.part is Part.ZEROS):
             round = effect.plan.round
-            self.summing[round, at] = [(member.replica, at[1]) for member in effect.plan.contributors]
-            self.laid[round, at] = device.gradient
+            self.summing[round, at] = [(member.replica, at[1]) for member in effect.plan.ring()]
+            self.laid[round, at] = device.gradient if isinstance(effect, f.Launch) else None
 
     def crash(self, replica, seen=True):
         for key in [key for key in self.summing if key[1][0] == replica]:
@@ -92,7 +94,8 @@ class Beside(World):
         for (round, at), ranks in self.summing.items():
             others = [(round, rank) for rank in ranks if rank != at]
             if (round, at) in self.whole:
-                if not others or self.whole & set(others):
+                contributors = {other for other in others if self.laid[other] is not None}
+                if not contributors or self.whole & contributors:
                     yield "well", round, at
             elif all((round, rank) in self.laid for rank in ranks):
                 yield "whole", round, at
@@ -104,7 +107,8 @@ class Beside(World):
             self.whole.add((round, at))
             buffer = self.devices[at].buffers.get(round)
             if buffer is not None:
-                total = tuple(sorted(self.laid[round, rank] for rank in self.summing[round, at]))
+                laid = (self.laid[round, rank] for rank in self.summing[round, at])
+                total = tuple(sorted(gradient for gradient in laid if gradient is not None))
                 buffer.reduced = [total] * self.config.ftar.shape(1).finished_total
             return
         self._end((round, at))
@@ -133,11 +137,13 @@ def behind(world, step):
     return [at for at, device in world.devices.items() if device.state[0] < step]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(34))
 def test_one_death_loses_no_commit_whatever_the_all_reduce_does(seed):
     draw = random.Random(seed)
     replicas = draw.choice((2, 3))
-    config = job(replicas, ranks_per_replica=draw.choice((1, 2)), scalars=0, ftar=FTAR)
+    # The chain must be long enough to keep the state of a replica that has fallen far behind.
+    settings = {"catch_up": {"window": 4, "mode": ("tap", "zeros")[seed % 2]}, "chain_limit": 256}
+    config = job(replicas, ranks_per_replica=draw.choice((1, 2)), scalars=0, ftar=FTAR, **settings)
     world = Beside(config)
     for replica in range(replicas):
         world.start(replica)

@@ -323,6 +323,13 @@ def test_a_rollback_discards_the_fetch_and_the_held_rounds():
     assert c.leader.held == held(CONFIG, 0)
 
 
+def test_a_catcher_with_a_later_state_that_was_cut_off_keeps_its_held_rounds():
+    c, head = catcher(step=9)
+    c.yes(head.round)
+    c.see(goes_on(head, 2))
+    assert c.asked(m.Outcome) == [] and head.round in c.leader.way.rounds
+
+
 def test_a_catcher_fetches_again_when_it_holds_more_rounds_than_its_window():
     c, head = catcher()
     while c.leader.way.target is not None:
