@@ -58,6 +58,7 @@ COMMANDS: dict[str, Command] = {
     "node": Command(
         "ftruntime.launch.command:node", "Offer this host to a launcher, for ranks or as a spare."
     ),
+    "doctor": Command("fthsdp.doctor.command:doctor", "Check the GPUs and the network of one or two hosts."),
     "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
     "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
     "tell": Command("ftruntime.launch.tell:tell", "Send an operator's command to a training job."),
@@ -187,6 +188,7 @@ def main() -> None:
       fthsdp faults list                              where faults strike, and what was reached
       fthsdp explore --timers 0 --rounds 0            every order of the events of a small job
       fthsdp conformance parity examples/deaths.json  do all drivers decide the same?
+      fthsdp doctor                                   can this host's GPUs and network run a job?
       fthsdp launch --replicas 3 -- train.py          train with real processes
       fthsdp node head:29650 -- train.py              offer this host to a launcher
       fthsdp status runs/mine                         the live status of a training job

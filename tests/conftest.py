@@ -14,7 +14,7 @@ from hypothesis.internal.conjecture import providers
 from tests.order import dealt
 
 # Before anything imports Triton, as torch may: its own library is made for the interpreter, or it is not.
-# TRITON_INTERPRET=0 is for tests that need a GPU (benchmarks/ftar/hardware.py).
+# TRITON_INTERPRET=0 is for tests that need a GPU.
 os.environ.setdefault("TRITON_INTERPRET", "1")
 
 # Tests run the reference core, and start no build in the background.

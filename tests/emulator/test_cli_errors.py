@@ -92,7 +92,7 @@ def test_an_unknown_command_lists_the_existing_ones():
     assert (result.exit_code, result.stderr) == (
         2,
         "fthsdp: no command 'emulat'; there are: emulate, replay, validate, sweep, crashtest, fuzz, faults, "
-        "explore, conformance, run, launch, node, status, checkpoints, tell, check, mutants\n",
+        "explore, conformance, run, launch, node, doctor, status, checkpoints, tell, check, mutants\n",
     )
 
 

@@ -1,0 +1,179 @@
+"""``fthsdp doctor``: starts the members, limits the time of each check, and prints and saves the findings."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Final
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from fthsdp.cli import UserError, to_write
+from ftruntime.launch.parent_death import bound
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.wire import Endpoint, checked_token, local_address
+from ftruntime.wire.ends import family
+from ftruntime.wire.interface import resolve
+
+from .findings import KILL, MEETING, STOPPED, Begun, Finding, Report, Request
+
+START_S: Final = 300.0  # for importing torch from a shared file system
+EXAMPLES: Final = """\b
+Examples:
+  fthsdp doctor                                       # two GPUs of this host
+  FTHSDP_TOKEN=... fthsdp doctor head:29660 --listen  # on the host head
+  FTHSDP_TOKEN=... fthsdp doctor head:29660           # on a second host
+"""
+
+
+@click.command(epilog=EXAMPLES)
+@click.argument("meeting", metavar="[HOST:PORT]", required=False)
+@click.option("--listen", is_flag=True, help="This is the first of two hosts, and HOST is its name.")
+@click.option("--interface", default="", help="Interface, network or address, as for fthsdp launch.")
+@click.option("--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU to check.")
+@click.option(
+    "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="Gradients of a round."
+)
+@click.option(
+    "--seconds",
+    default=10,
+    show_default=True,
+    type=click.IntRange(0, 86400),
+    help="How long sums are compared under load.",
+)
+@click.option(
+    "--out",
+    default="doctor.json",
+    show_default=True,
+    type=click.Path(path_type=Path),
+    callback=to_write,
+    help="The file for the findings.",
+)
+def doctor(
+    meeting: str | None, listen: bool, interface: str, gpu: int, mib: int, seconds: int, out: Path
+) -> None:
+    """Check one or two hosts before a job, and write the findings to one file.
+
+    It checks versions, the compiler, limits and the transport. Two processes then sum gradients with FTAR:
+    it compares their bits under load, measures GB/s beside NCCL, and kills one of them.
+
+    Exit status: 0 no check failed; 1 one did; 2 bad input.
+    """
+    try:
+        endpoint, token = _meeting_point(meeting, listen, interface)
+    except ConfigError as error:
+        raise UserError(str(error)) from None
+    request = Request(
+        index=int(meeting is not None and not listen),
+        host=endpoint.host,
+        port=endpoint.port,
+        remote=meeting is not None,
+        interface=interface,
+        gpu=gpu,
+        size_bytes=mib << 20,
+        seconds=seconds,
+    )
+    sys.exit(_examine(request, token, out))
+
+
+def _meeting_point(meeting: str | None, listen: bool, interface: str) -> tuple[Endpoint, str]:
+    """Return where the members meet, and their token. Raises ConfigError."""
+    if meeting is None:
+        if listen:
+            raise ConfigError(
+                "--listen needs this host's name and a port: write fthsdp doctor HOST:PORT --listen"
+            )
+        address = local_address(interface)
+        with socket.create_server((address, 0), family=family(address)) as free:
+            return Endpoint(address, free.getsockname()[1]), secrets.token_hex(16)
+    host, _, port = meeting.rpartition(":")
+    if not (host and port.isdecimal() and 0 < int(port) < 65536):
+        raise ConfigError(f"{meeting!r} is no HOST:PORT: write for example head:29660")
+    if not (token := os.environ.get("FTHSDP_TOKEN", "")):
+        raise ConfigError("two hosts need a token: set FTHSDP_TOKEN to the same secret on both")
+    checked_token(token)
+    endpoint = resolve(host.strip("[]"), int(port))
+    local_address(interface, endpoint)
+    return endpoint, token
+
+
+def _examine(request: Request, token: str, out: Path) -> int:
+    """Run the members of this host, and return the exit status. The file is current after each finding."""
+    findings: list[Finding] = []
+
+    def save(complete: bool) -> None:
+        report = Report(complete=complete, request=request, findings=findings)
+        out.write_bytes(msgspec.json.format(msgspec.json.encode(report)) + b"\n")
+
+    with contextlib.ExitStack() as stack:
+        process, pipe = stack.enter_context(_member(request, token))
+        if not request.remote:
+            stack.enter_context(_member(replace(request, index=1, gpu=request.gpu + 1), token))
+        for finding in _findings(request, process, pipe):
+            findings.append(finding)
+            save(complete=False)
+            where = f"host {finding.member + 1}: " if request.remote else ""
+            click.echo(f"{finding.status:8}{where}{finding.check}: {finding.text}{_ratio(findings)}")
+    save(complete=True)
+    failed = sum(finding.status == "failed" for finding in findings)
+    warned = sum(finding.status == "warning" for finding in findings)
+    click.echo(f"failed: {failed}, warnings: {warned}; the findings are in {out}")
+    return int(failed > 0)
+
+
+def _ratio(findings: list[Finding]) -> str:
+    """If the newest finding is the library's speed, return how FTAR's compares with it."""
+    rates = [found for found in findings if "bytes_per_second" in found.facts]
+    if len(rates) < 2 or rates[-1] is not findings[-1] or "ftar" in rates[-1].check:
+        return ""
+    ours, theirs = (found.facts["bytes_per_second"] for found in (rates[0], rates[-1]))
+    return f"; ftar has {ours / theirs:.2f} times that"
+
+
+@contextlib.contextmanager
+def _member(request: Request, token: str) -> Iterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
+    """Run a member, and give its process and the pipe of its messages."""
+    ours, theirs = os.pipe()
+    encoded = msgspec.json.encode(request).decode()
+    command = bound([sys.executable, "-P", "-m", "fthsdp.doctor.member", encoded, str(theirs)])
+    environment = {**os.environ, "FTHSDP_TOKEN": token}
+    process = subprocess.Popen(command, env=environment, pass_fds=[theirs], start_new_session=True)
+    os.close(theirs)
+    try:
+        with open(ours, "rb", buffering=0) as pipe:
+            yield process, pipe
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _findings(request: Request, process: subprocess.Popen[bytes], pipe: IO[bytes]) -> Iterator[Finding]:
+    """Yield a member's findings, and then a failure if it hangs or dies in a check."""
+    running = Begun("start", START_S)
+    while select.select([pipe], [], [], running.limit_s)[0]:
+        if not (line := pipe.readline()):
+            status = process.wait()
+            on_purpose = request.index == 1 and (running.check, status) == (KILL, -signal.SIGKILL)
+            if status not in (0, STOPPED) and not on_purpose:
+                yield Finding(
+                    running.check, "failed", f"the process ended with status {status}", {}, request.index
+                )
+            return
+        message = msgspec.json.decode(line, type=Finding | Begun)
+        if isinstance(message, Finding):
+            yield message
+            continue
+        running = message
+        if running.check == MEETING and request.remote:
+            click.echo(f"waiting for the other host at {Endpoint(request.host, request.port)}", err=True)
+    yield Finding(running.check, "failed", f"it has not ended in {running.limit_s:g} s", {}, request.index)

@@ -1,0 +1,116 @@
+"""Checks what a job needs of one host: libraries, GPU, compiler, limits, NICs and transport."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import resource
+import shutil
+from collections.abc import Callable
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from ftruntime.ftar import backends
+from ftruntime.ftar.device.cuda_driver import RDMA_DEVICES
+from ftruntime.ftar.transport import ucx
+from ftruntime.ftar.transport.nixl_wire import ucx_library
+from ftruntime.wire.nccl_settings import nccl_settings
+
+from .findings import Finding
+
+PACKAGES: Final = ("fthsdp", "torch", "triton", "nixl")
+LEAST_FILES: Final = 4096
+LEAST_SHARED_BYTES: Final = 1 << 30  # NCCL and data loaders fail in a container's default of 64 MiB
+SHARED_MEMORY: Final = Path("/dev/shm")
+
+
+def versions(device: str) -> Finding:
+    """List the versions of the libraries, and fail if FTAR lacks one."""
+    found = {"python": platform.python_version()}
+    for name in PACKAGES:
+        with contextlib.suppress(metadata.PackageNotFoundError):
+            found[name] = metadata.version(name)
+    if device != "cpu":
+        found["CUDA"] = str(torch.version.cuda)
+        found["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
+    text = ", ".join(f"{name} {version}" for name, version in found.items())
+    facts = found | {"system": platform.platform()}
+    if missing := backends.missing_modules("ftar"):
+        return Finding("versions", "failed", f"{text}; {backends.MISSING.format(missing[0])}", facts)
+    return Finding("versions", "ok", text, facts)
+
+
+def gpu(device: str) -> Finding:
+    if device == "cpu":
+        reason = "torch finds none" if torch.version.cuda else "this torch is built without CUDA"
+        return Finding("GPU", "warning", f"{reason}, so the other checks run on the CPU")
+    backends.platform.check(device)
+    properties = torch.cuda.get_device_properties(device)
+    flushes = backends.platform.flush(device) is not None
+    facts = {
+        "name": properties.name,
+        "capability": f"{properties.major}.{properties.minor}",
+        "count": torch.cuda.device_count(),
+        "flushes": flushes,
+    }
+    flush = "; RDMA writes are flushed" if flushes else ""
+    return Finding("GPU", "ok", f"{device} of {facts['count']} is a {properties.name}{flush}", facts)
+
+
+def compiler(device: str) -> Finding:
+    from ftruntime.ftar.native.loop import library
+
+    library()
+    return Finding("compiler", "ok", "FTAR's polling loop is built")
+
+
+def limits(device: str) -> Finding:
+    """Check the hard limits, up to which a rank raises its own."""
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+    shared_bytes = shutil.disk_usage(SHARED_MEMORY).total if SHARED_MEMORY.is_dir() else 0
+    facts = {"open_files": files, "locked_bytes": locked_bytes, "shared_memory_bytes": shared_bytes}
+    locked = "unlimited" if locked_bytes < 0 else f"{locked_bytes >> 20} MiB"
+    text = f"{files} open files, locked memory {locked}, {shared_bytes >> 20} MiB in {SHARED_MEMORY}"
+    remedies = []
+    if 0 <= files < LEAST_FILES:
+        remedies.append(f"raise ulimit -n to {LEAST_FILES}")
+    if shared_bytes < LEAST_SHARED_BYTES:
+        remedies.append(f"give {SHARED_MEMORY} at least {LEAST_SHARED_BYTES >> 20} MiB")
+    return Finding("limits", "warning" if remedies else "ok", "; ".join((text, *remedies)), facts)
+
+
+def transport(device: str) -> Finding:
+    """Ask UCX how gradients would travel, under the settings that a rank would have."""
+    found = ucx.transports(ucx_library())
+    ports = {
+        f"{port.parents[1].name}:{port.name}": [
+            _read(port / name) for name in ("state", "rate", "link_layer")
+        ]
+        for port in sorted(RDMA_DEVICES.glob("*/ports/*"))
+    }
+    settings = {name: value for name, value in os.environ.items() if name.startswith(("UCX_", "NCCL_"))}
+    facts = {"transports": found, "ports": ports, "settings": {**nccl_settings(), **settings}}
+    if device != "cpu" and (warning := ucx.warning(found)):
+        return Finding("transport", "warning", f"{ucx.describe(found)}; {warning}", facts)
+    return Finding("transport", "ok", ucx.describe(found), facts)
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8").strip()
+    except OSError as error:
+        return str(error.strerror)
+
+
+CHECKS: Final[dict[str, Callable[[str], Finding]]] = {
+    "versions": versions,
+    "GPU": gpu,
+    "compiler": compiler,
+    "limits": limits,
+    "transport": transport,
+}
