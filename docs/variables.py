@@ -54,6 +54,16 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "`ring` on CPUs, `ftar` on GPUs",
             "The all-reduce between replicas: `ring`, `ftar`, `nccl` or a [plug-in](backends.md).",
         ),
+        "FTHSDP_FTAR_DIRECT": (
+            "0",
+            "`1` lets a neighbour write finished sums into place on a GPU, which saves a copy and costs 8 "
+            "bytes a parameter ([FTAR](ftar.md#memory)).",
+        ),
+        "FTHSDP_NCCL_OVERLAP": (
+            "0",
+            "`1` lets `nccl` sums run beside the backward pass, at the risk of a "
+            "[deadlock](ftar.md#collective-libraries).",
+        ),
         "FTHSDP_FTAR_LOOP": (
             "",
             "`python` selects the slow reference loop of [FTAR](ftar.md). `native` forbids falling back "

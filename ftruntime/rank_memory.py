@@ -10,27 +10,21 @@ from typing import Final
 
 GRADIENT_VALUE_BYTES: Final = 4  # Gradients are summed in float32, whatever the model's type.
 WIRE_VALUE_BYTES: Final = {"same": GRADIENT_VALUE_BYTES, "bfloat16": 2}  # by ``Ftar.wire_dtype``
-# FTAR keeps the sums of this round, of the previous one, and of a failed round that may still be written to.
-SUM_BUFFERS: Final = 3
-
-
-def gradient_copies(*, accumulates: bool, sum_buffers: int = SUM_BUFFERS) -> int:
-    """Return how many buffers of the size of its gradients a rank has on its GPU at the peak of a step.
-
-    They are the parameters' own gradients, the runtime's buckets, and the sums. If a step ``accumulates``
-    several microbatches, FSDP also holds the gradients of the newest one.
-    """
-    return 2 + accumulates + sum_buffers
-
-
-def retry_copies(batch: str) -> int:
-    """Return how many more such buffers a retry takes: a constant batch adds to the gradients it kept."""
-    return int(batch == "constant")
+# A GPU holds a rank's gradients and their sums, with and without accumulation, and also in a recovery.
+GRADIENT_COPIES: Final = 2
+SLOT_SETS: Final = 3  # one to send from, one to receive into, and a spare one for a retry
+SLOT_SHARE: Final = 16  # All slots together take at most this fraction of the gradients' size.
+LEAST_CHUNK_BYTES: Final = 64 << 10
 
 
 def slot_bytes(slots: int, chunk_bytes: int) -> int:
-    """Return the bytes of the ring's slots, to send from and to receive into."""
-    return 2 * slots * chunk_bytes
+    """Return the bytes of all the ring's slots."""
+    return SLOT_SETS * slots * chunk_bytes
+
+
+def most_chunk_bytes(gradient_bytes: int, slots: int) -> int:
+    """Return the largest chunk with which the slots stay small beside a GPU's gradients."""
+    return max(LEAST_CHUNK_BYTES, gradient_bytes // (SLOT_SHARE * SLOT_SETS * slots) // 16 * 16)
 
 
 def wire_bytes(gradient_bytes: int, wire_dtype: str) -> int:

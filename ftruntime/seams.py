@@ -233,8 +233,7 @@ class OffersSumBuffers(Protocol):
     """An ``AllReduce`` that is faster with sums in memory of its own."""
 
     def sum_buffers(self, sizes: Sequence[int]) -> Sequence[Any] | None:
-        """``Summing.sums`` for one round, free again when no view of them is left; None: use any memory.
-        Called by another thread than the one that sums."""
+        """``Summing.sums`` for one round, free again when no view of them is left; None: use any memory."""
 
 
 class ConsensusStore(Protocol):

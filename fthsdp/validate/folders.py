@@ -13,13 +13,12 @@ from conformance.journals.run_log import read_config
 from emulator.rehearsal.planning import FILE, Planning, read_planning
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, gradient_copies
+from ftruntime.rank_memory import GRADIENT_COPIES, GRADIENT_VALUE_BYTES
 
 from .job import GIB, Source
 from .real_run import UNREADABLE, measure_run
 
 LEAST_FAILURES = 3  # Fewer failures of a real run say too little about their rate.
-REHEARSAL_SUM_BUFFERS = 1  # A rehearsal has one buffer of sums on its GPU, where FTAR has more.
 REHEARSE = "fthsdp run --replicas 2 --folder FOLDER"
 
 
@@ -138,9 +137,8 @@ def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
     rehearsed_ranks = folder.config.ranks_per_replica
     other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"
     predicted = Source("predicted", f"mock GPUs in {folder.path}{other_size}")
-    accumulates = _microbatches(folder.config) > 1
-    copies = gradient_copies(accumulates=accumulates, sum_buffers=REHEARSAL_SUM_BUFFERS)
-    activations = max(0, planning.peak_bytes - planning.state_bytes - copies * planning.gradient_bytes)
+    copies_bytes = GRADIENT_COPIES * planning.gradient_bytes
+    activations = max(0, planning.peak_bytes - planning.state_bytes - copies_bytes)
     state_bytes = planning.state_bytes / planning.gradient_bytes * GRADIENT_VALUE_BYTES
     figures = _model_size(folder, planning.gradient_bytes) | {
         "model.state_bytes": Figure(state_bytes, measured),

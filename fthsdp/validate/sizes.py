@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from emulator.cluster.network import Topology
 from emulator.devices.hardware import ComputeConfig, NetworkConfig
-from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, gradient_copies, retry_copies, slot_bytes, wire_bytes
+from ftruntime.rank_memory import GRADIENT_COPIES, GRADIENT_VALUE_BYTES, slot_bytes, wire_bytes
 
 from .job import GIB, Job
 
@@ -48,8 +48,7 @@ def sizes(job: Job) -> Sizes:
 def gpu_bytes(job: Job) -> int:
     """Return the peak memory of a GPU."""
     s = sizes(job)
-    copies = gradient_copies(accumulates=job.runtime.microbatches > 1) + retry_copies(job.runtime.batch)
-    return s.state + s.slots + s.activations + copies * s.gradients
+    return s.state + s.slots + s.activations + GRADIENT_COPIES * s.gradients
 
 
 def host_bytes(job: Job) -> int:

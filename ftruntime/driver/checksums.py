@@ -19,9 +19,12 @@ PIECE: Final = 1 << 20  # bytes that a processor's cache holds
 ROWS: Final = 256  # of a piece, in the earlier checksum of ranges
 
 
-def checksums(parts: Iterable[Bytes]) -> bytes:
-    """Return the concatenated 8-byte checksums of ``parts``."""
-    return b"".join(map(range_check, parts))
+def streamed_check(pieces: Iterable[Bytes]) -> bytes:
+    """Return the 8-byte checksum of the concatenation of ``pieces``, which ``range_check`` would give too."""
+    digest = xxhash.xxh3_64()
+    for piece in pieces:
+        digest.update(piece.data)
+    return digest.digest()
 
 
 def range_check(part: Bytes, before_block: Callable[[], object] = lambda: None) -> bytes:

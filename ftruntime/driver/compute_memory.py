@@ -6,7 +6,7 @@ always in host memory, because donors and checkpoints read them there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -14,7 +14,7 @@ import numpy as np
 from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
 
-from .checksums import finite
+from .checksums import HASHED_BYTES, finite, streamed_check
 from .ring_bytes import square_norm
 
 
@@ -61,6 +61,24 @@ class ComputeMemory(Protocol):
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
         """Create the all-reduce back end with ``make``, on a stream of its own. The thread that sums calls
         this first."""
+
+
+def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:
+    """Yield ``block`` in host memory, as it is after the mark ``after``. From a GPU the pieces come through
+    one pinned buffer, so each is valid only until the next is asked for."""
+    buffer = None if memory.on_cpu else memory.pool.take(HASHED_BYTES)
+    for start in range(0, len(block), HASHED_BYTES):
+        piece = block[start : start + HASHED_BYTES]
+        if buffer is None:
+            yield memory.fetch(piece)
+        else:
+            memory.save(piece, buffer[: len(piece)], after or memory.mark())
+            yield buffer[: len(piece)]
+
+
+def block_check(memory: ComputeMemory, block: Any, after: Any) -> bytes:
+    """Return the 8-byte checksum of ``block``, as it is after the mark ``after``."""
+    return streamed_check(host_pieces(memory, block, after))
 
 
 class OnHost:

@@ -56,19 +56,25 @@ def blocks(pool: Pool, geometry: Geometry) -> list[Bytes]:
 class RingBytes:
     """Holds the gradients and sums of one round at one member of the ring.
 
-    grads:  own gradient of each bucket; None for a member that sends zeros
+    grads:  own gradient of each bucket; None for a member that sends zeros of ``item`` bytes each
     sums:   the sums, complete once every chunk was taken; with one member, the own gradients
     """
 
     learned = False
 
     def __init__(
-        self, pool: Pool, geometry: Geometry, index: int, grads: Sequence[Bytes] | None, add: Add
+        self,
+        pool: Pool,
+        geometry: Geometry,
+        index: int,
+        grads: Sequence[Bytes] | None,
+        add: Add,
+        item: int = 4,
     ) -> None:
         self._add = add
         self._sums_at = geometry.members - 2  # the ring step at which a chunk becomes a sum
         self._table = layout(geometry, index)
-        self.grads = [_zeros(pool, size) for size in geometry.buckets] if grads is None else list(grads)
+        self.grads = [_zeros(pool, size, item) for size in geometry.buckets] if grads is None else list(grads)
         self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
 
     def produce(self, number: int) -> Bytes:
@@ -118,25 +124,11 @@ def whole_units(size: int) -> int:
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
-class SummedBytes:
-    """Holds the sums of ``grads`` that an external all-reduce writes into ``blocks``."""
-
-    learned = False
-
-    def __init__(self, grads: Sequence[Any], blocks: Sequence[Any], geometry: Geometry) -> None:
-        self.grads = grads
-        self.sums = [block[:size] for block, size in zip(blocks, geometry.buckets, strict=True)]
-        self._table = layout(geometry, 0)
-
-    def finished(self, index: int) -> Any:
-        """Return finished chunk ``index``, counted in the order of the ring's first member."""
-        spot = self._table.finished[index]
-        return self.sums[spot.bucket][spot.start : spot.end]
-
-
-def _zeros(pool: Pool, size: int) -> Bytes:
+def _zeros(pool: Pool, size: int, item: int) -> Bytes:
+    """Return negative zeros. They change no sum, while +0 would erase the marks of unused parameters."""
     block = pool.take(size)
     block.fill(0)
+    block[item - 1 :: item] = 0x80
     return block
 
 

@@ -100,7 +100,8 @@ class Work:
     not_finite:   the buckets in which a check found an infinity or a NaN
     discarded:    whether its gradients are only compared with others, so that it must leave no other trace
     repeated:     whether it is discarded and the next work must give the same gradients
-    replaceable:  whether an entry of ``grads`` may be replaced by other memory until its bucket is ready
+    lent:         whether ``grads`` is emptied when the training thread goes on, so that a script that still
+                  refers to the work keeps no memory
     began_s:      when the training thread took it up, on the monotonic clock
     waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
@@ -111,7 +112,7 @@ class Work:
         step: Step,
         ranges: tuple[SampleRange, ...],
         round: Round,
-        grads: list[Any],
+        grads: Sequence[Any],
         ready: Callable[[Work, int, Any], object],
     ) -> None:
         self.base = base
@@ -126,7 +127,8 @@ class Work:
         self.discarded = False
         self.began_s = 0.0
         self.waited_s: Callable[[], float] = lambda: 0.0
-        self.replaceable = self.repeated = False
+        self.repeated = False
+        self.lent = False
         self._report = ready
 
     def ready(self, bucket: int, event: Any = None) -> None:
@@ -167,6 +169,8 @@ class Stopped(Exception):
 class Worker:
     """The training thread's inbox. The protocol bounds how many items it can hold."""
 
+    _last_work: Work | None = None
+
     def __init__(self) -> None:
         self._inbox: queue.SimpleQueue[Item] = queue.SimpleQueue()
 
@@ -188,11 +192,15 @@ class Worker:
 
         Obsolete work is still done: the ranks of a replica compute together, and one of them may have begun.
         """
+        if self._last_work is not None and self._last_work.lent:
+            self._last_work.grads = []
+        self._last_work = None
         while True:
             item = self._inbox.get()
             if item is None:
                 raise Stopped
             if isinstance(item, Work):
                 item.began_s = time.monotonic()
+                self._last_work = item
                 return item
             carry_out([item])

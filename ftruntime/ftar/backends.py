@@ -7,7 +7,7 @@ import importlib.util
 import os
 import socket
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from ftruntime import plugins
 from ftruntime.native import BuildError
@@ -18,15 +18,20 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
-from .device.cuda_driver import remote_write_flush, require_supported
+from .device.cuda_driver import Flush, remote_write_flush, require_supported
 from .transport import ucx
-from .transport.wire import WireError
+from .transport.wire import Wire, WireError
 
 if TYPE_CHECKING:
+    import torch
+
     from .device.engine import Engine
+    from .device.stream import Stream
     from .native.loop import NativeLoop
 
 LOOP_VARIABLE: Final = "FTHSDP_FTAR_LOOP"
+DIRECT_VARIABLE: Final = "FTHSDP_FTAR_DIRECT"
+OVERLAP_VARIABLE: Final = "FTHSDP_NCCL_OVERLAP"
 NEEDS: Final = {"ftar": ("triton", "nixl")}
 MISSING: Final = "sums by ftar need {}, which is not here: pip install 'fthsdp[cuda,rdma]', or choose nccl"
 
@@ -39,13 +44,21 @@ def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[M
     options = AllReduceOptions(dtype, host, device, config)
     if config.ftar.sums == "ftar":
         _check_system(device)
+    for name in (DIRECT_VARIABLE, OVERLAP_VARIABLE):
+        if os.environ.get(name, "") not in ("", "0", "1"):
+            raise ConfigError(f"{name} is {os.environ[name]!r}: write 0 or 1")
     return lambda me: factory(me, options)
 
 
+def missing_modules(name: str) -> list[str]:
+    """Return the modules that the back end ``name`` needs and that are not installed. None is imported,
+    because nixl must not be loaded before its log level is set."""
+    return [module for module in NEEDS.get(name, ()) if importlib.util.find_spec(module) is None]
+
+
 def _factory(name: str) -> AllReduceFactory:
-    for module in NEEDS.get(name, ()):
-        if importlib.util.find_spec(module) is None:  # nixl must not be loaded before its log level is set
-            raise ConfigError(MISSING.format(module))
+    if missing := missing_modules(name):
+        raise ConfigError(MISSING.format(missing[0]))
     if name in BACKENDS:
         return BACKENDS[name]
     if not plugins.exists(plugins.ALL_REDUCES, name):
@@ -62,8 +75,7 @@ def _check_system(device: str) -> None:
     choice = os.environ.get(LOOP_VARIABLE, "")
     if choice not in ("", "native", "python"):
         raise ConfigError(f"{LOOP_VARIABLE} is {choice!r}: write native or python")
-    if device != "cpu":
-        require_supported(_gpu_index(device))
+    platform.check(device)
     try:
         if choice != "python":
             library()
@@ -76,15 +88,49 @@ def _gpu_index(device: str) -> int:
     return int(device.partition(":")[2] or 0)
 
 
-def _report_transport(me: MemberId, device: str) -> None:
-    """Print how this rank's gradients travel, and warn if a GPU has to do without RDMA."""
-    from .transport.nixl_wire import ucx_library
+class Platform:
+    """The parts of FTAR that depend on the hardware. A rehearsal puts its own in ``platform``."""
 
-    found = ucx.transports(ucx_library())
-    rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
-    say(f"{rank} sums by ftar over {ucx.describe(found)}")
-    if warning := ucx.warning(found):
-        say(f"WARNING: {rank}: {warning}")
+    def check(self, device: str) -> None:
+        """Raise ConfigError if FTAR cannot run on ``device``."""
+        if device != "cpu":
+            require_supported(_gpu_index(device))
+
+    def stream(self, device: str) -> tuple[Stream, int]:
+        """Return the stream on which kernels run for ``device``, and their number of thread blocks."""
+        from .device.kernels import INTERPRETED
+        from .device.processor import CpuStream
+        from .device.stream import CudaStream, InterpreterStream
+
+        if device != "cpu":
+            return CudaStream(device), 2
+        return (InterpreterStream(1) if INTERPRETED else CpuStream()), 1
+
+    def flush(self, device: str) -> Flush | None:
+        return None if device == "cpu" else remote_write_flush(_gpu_index(device))
+
+    def wire(self, me: MemberId, engine: Engine) -> Wire:
+        from .transport.nixl_wire import NixlWire
+
+        return NixlWire(me, engine.sent, engine.received)
+
+    def loop(self, me: MemberId, device: torch.device) -> NativeLoop | None:
+        from .native.loop import NativeLoop
+
+        return NativeLoop.on_nixl(me, device)
+
+    def report(self, me: MemberId, device: str) -> None:
+        """Print how this rank's gradients travel, and warn if a GPU has to do without RDMA."""
+        from .transport.nixl_wire import ucx_library
+
+        found = ucx.transports(ucx_library())
+        rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
+        say(f"{rank} sums by ftar over {ucx.describe(found)}")
+        if warning := ucx.warning(found):
+            say(f"WARNING: {rank}: {warning}")
+
+
+platform = Platform()
 
 
 def _needs_native_loop(device: str) -> bool:
@@ -92,12 +138,10 @@ def _needs_native_loop(device: str) -> bool:
 
 
 def _native_loop(me: MemberId, engine: Engine) -> NativeLoop | None:
-    from .native.loop import NativeLoop
-
     if os.environ.get(LOOP_VARIABLE) == "python":
         return None
     try:
-        return NativeLoop.on_nixl(me, engine.device)
+        return platform.loop(me, engine.device)
     except (BuildError, WireError) as error:
         if _needs_native_loop(engine.device.type):
             raise ConfigError(f"{error}; {LOOP_VARIABLE}=python does without the native loop") from None
@@ -109,14 +153,13 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     from .communicator import Communicator
     from .device.engine import Engine
     from .exchange import Patience
-    from .transport.nixl_wire import NixlWire
 
     dtype = options.dtype
     device = options.device
     config = options.config
     ftar = config.ftar
     chunk = config.timeouts.chunk
-    stream, blocks = _stream(device)
+    stream, blocks = platform.stream(device)
     sent_as = dtype if ftar.wire_dtype == "same" else ftar.wire_dtype
     engine = Engine(
         stream,
@@ -126,26 +169,18 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
         device=device,
         blocks=blocks,
         wire_dtype=sent_as,
-        flush=None if device == "cpu" else remote_write_flush(_gpu_index(device)),
+        flush=platform.flush(device),
     )
-    wire = NixlWire(me, engine.sent, engine.received)
+    wire = platform.wire(me, engine)
     patience = Patience(chunk=chunk, kernel=2 * chunk, retries=ftar.retries)
     if device != "cpu" and config.replicas > 1:
-        _report_transport(me, device)
+        platform.report(me, device)
     loop = _native_loop(me, engine)
     tier = Tier[ftar.tier.upper()]
-    return Communicator(engine, wire, me, loop=loop, patience=patience, tier_of=lambda peer: tier)
-
-
-def _stream(device: str) -> tuple[Any, int]:
-    """Return the stream on which kernels run for ``device``, and their number of thread blocks."""
-    from .device.kernels import INTERPRETED
-    from .device.processor import CpuStream
-    from .device.stream import CudaStream, InterpreterStream
-
-    if device != "cpu":
-        return CudaStream(device), 2
-    return (InterpreterStream(1) if INTERPRETED else CpuStream()), 1
+    direct = device == "cpu" or os.environ.get(DIRECT_VARIABLE) == "1"
+    return Communicator(
+        engine, wire, me, loop=loop, patience=patience, tier_of=lambda peer: tier, direct=direct
+    )
 
 
 def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
@@ -153,7 +188,19 @@ def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
     from .library.collective import Collective, Gloo, Nccl
 
     library = Gloo() if options.device == "cpu" else Nccl()
-    return Collective(me, library, options.dtype, host=options.host, patience=options.config.timeouts.chunk)
+    timeouts = options.config.timeouts
+    alone_on_gpu = (
+        options.config.ranks_per_replica == 1
+    )  # a replica of one rank has no collectives of its own
+    return Collective(
+        me,
+        library,
+        options.dtype,
+        host=options.host,
+        patience=timeouts.chunk,
+        overlaps=options.device == "cpu" or alone_on_gpu or os.environ.get(OVERLAP_VARIABLE) == "1",
+        step_s=timeouts.close,
+    )
 
 
 BACKENDS: Final[dict[str, AllReduceFactory]] = {"ftar": _communicator, "nccl": _nccl}

@@ -81,7 +81,7 @@ class NativeExchange(Exchange):
             window=spec.window.size,
             window_credit=spec.window.credit,
             window_gain=GAIN[spec.window.tier],
-            device=engine.device.index or 0,
+            device=self._loop.device_index,
             send_slots=engine.sent.data_ptr(),
             receive_slots=engine.received.data_ptr(),
             registered_sums=self.registered_sums,

@@ -11,9 +11,10 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from ftruntime.driver.compute_memory import host_pieces
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.rank_memory import GRADIENT_VALUE_BYTES
+from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, most_chunk_bytes
 
 from .arguments import check_agrees
 from .membership.environment import Environment
@@ -42,11 +43,18 @@ def job_config(
     buckets = (*(GRADIENT_VALUE_BYTES * group.elements for group in trainee.groups), *more_buckets)
     # The size is part of the digest: jobs with a source keep that of the first release.
     largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.on_cpu else CHUNK_BYTES
+    if not trainee.place.on_cpu:
+        largest = min(largest, most_chunk_bytes(sum(buckets), Ftar().slots))
     chunk = min(largest, max(1024, max(buckets, default=0) // me.replicas // 16 * 16))
     ftar = settings.get("ftar", {})
     if not isinstance(ftar, Ftar):
         ftar = {"buckets": buckets, "chunk_bytes": chunk, "sums": _sums(me, trainee), **ftar}
     settings = {"compare_every": 0 if "checksum_every" in settings else COMPARE_EVERY, **settings}
+    catching_up = settings.get("catch_up", {})
+    sums = ftar.sums if isinstance(ftar, Ftar) else ftar["sums"]
+    if sums in ("ftar", "nccl") and not (trainee.place.on_cpu or isinstance(catching_up, CatchUp)):
+        # A tap would carry the sums through host memory and TCP, which is far slower than the ring.
+        settings = {**settings, "catch_up": {"mode": "zeros", **catching_up}}
     # Each round that is kept for a catcher takes the memory of a gradient.
     settings = {"served_rounds": 4 if trainee.place.on_cpu else 1, **settings}
     config = load(
@@ -80,7 +88,8 @@ def state_digest(trainee: TorchTrainee) -> str:
     job."""
     digest = hashlib.blake2b(digest_size=16)
     for part in trainee.state():
-        digest.update(trainee.place.fetch(part).data)
+        for piece in host_pieces(trainee.place, part, None):
+            digest.update(piece.data)
     own = digest.digest()
     if not dist.is_initialized():
         return own.hex()

@@ -18,6 +18,7 @@ from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
+from ftruntime.driver.device.gradient_blocks import GradientBlocks
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.observe import say
@@ -45,6 +46,7 @@ from .loop.body import Body
 from .loop.forms import LoopForm
 from .membership.environment import Environment
 from .membership.main_rank import is_last_to_leave, trained_last
+from .model.accelerator import room_for_sums
 from .model.layout import ReplicaLayout
 from .state.buffers import Buffers
 from .state.norms import SquareNorm
@@ -290,7 +292,10 @@ class RankProcess:
 
     def _before_joining(self, until: int) -> Iterator[Work]:
         if self._script.warm_up:
-            yield self._warm_up_work(self.config, self._first_ranges(self.config.samples_per_step))
+            work = self._warm_up_work(self.config, self._first_ranges(self.config.samples_per_step))
+            with room_for_sums(self.trainee.place, self.config.ftar):
+                yield work
+                work.grads = []
 
     def _first_ranges(self, samples: int) -> Ranges:
         """Return the samples that this replica would train first if it were alone."""
@@ -300,7 +305,7 @@ class RankProcess:
 
     def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
         begins = beginning(config)
-        grads = [self.trainee.place.take(size) for size in config.ftar.buckets]
+        grads = GradientBlocks(self.trainee.place, config.ftar.buckets).gradients()
         return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
 
     def pause(self, paused: bool, final: bool = False) -> None:

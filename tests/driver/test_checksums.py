@@ -6,18 +6,18 @@ import numpy as np
 import pytest
 
 from ftruntime.driver import checksums as module
-from ftruntime.driver.checksums import checksums, finite, range_check, range_matches
+from ftruntime.driver.checksums import finite, range_check, range_matches
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 61])
 def test_every_bit_of_a_part_changes_its_checksum(size):
     part = np.random.default_rng(size).integers(0, 256, size, np.uint8)
-    before = checksums([part])
+    before = range_check(part)
     assert len(before) == 8
     for byte in range(size):
         for bit in range(8):
             part[byte] ^= 1 << bit
-            assert checksums([part]) != before
+            assert range_check(part) != before
             part[byte] ^= 1 << bit
 
 
@@ -26,7 +26,7 @@ def test_two_flips_of_the_same_bit_do_not_cancel():
     for bit in range(64):
         flipped = words.copy()
         flipped[[3, 40]] ^= np.uint64(1 << bit)
-        assert checksums([flipped.view(np.uint8)]) != checksums([words.view(np.uint8)])
+        assert range_check(flipped.view(np.uint8)) != range_check(words.view(np.uint8))
 
 
 def test_a_range_checksum_depends_on_the_words_and_their_order():

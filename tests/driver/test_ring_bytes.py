@@ -135,9 +135,11 @@ def test_a_tapping_catcher_ends_with_the_rings_sums():
 
 def test_a_member_that_sends_zeros_does_not_change_the_sum():
     grads = draw_grads(3, [30], 4)
+    for own in grads:
+        own[0].view(np.float32)[::7] = -0.0
     shape = geometry((120,), 3, 64, 4)
     with_zeros = reduce_all([*grads[:2], None], shape)
-    zeros = [np.zeros(120, np.uint8)]
+    zeros = [np.full(30, -0.0, np.float32).view(np.uint8)]
     assert bytes(with_zeros[2].sums[0]) == bytes(reduce_all([*grads[:2], zeros], shape)[0].sums[0])
 
 

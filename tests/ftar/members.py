@@ -138,7 +138,9 @@ class Members:
         skip: do not come. silent: contribute nothing. watch: entered by each thread for its call"""
         members = members or self.ids
         grads = {me: gradients(sizes, self.dtype, 1000 * seed + me.replica) for me in members}
-        grads |= {me: zeros(sizes) for me in silent}
+        for me in members if silent else ():  # a sum of negative zeros must keep its sign
+            for own in grads[me]:
+                own.view(getattr(torch, self.dtype))[:: 1 if me in silent else 7] = -0.0
         found, failed = {}, threading.Event()
 
         def run(me):

@@ -104,9 +104,12 @@ def test_nccl_error_handling_is_changed_only_for_ftars_own_groups(monkeypatch):
     """There is no GPU: only what torch would read is looked at."""
     name, made = "TORCH_NCCL_BLOCKING_WAIT", []
     options = types.SimpleNamespace(config=types.SimpleNamespace())
+    connected = []
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
 
     def group(store, rank, size, options):
         made.append((os.environ[name], os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"]))
+        return types.SimpleNamespace(eager_connect_single_device=connected.append)
 
     group.Options = lambda: options
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
@@ -118,6 +121,7 @@ def test_nccl_error_handling_is_changed_only_for_ftars_own_groups(monkeypatch):
         Nccl().group(None, 0, 2, 7.5)
         assert os.environ.get(name) == before
     assert made == [("1", "22")] * 2 and options.config.blocking is False
+    assert connected == [torch.device("cuda:3")] * 2
 
 
 def test_a_collective_of_a_library_without_a_watchdog_is_aborted_at_its_deadline():

@@ -10,7 +10,7 @@ import torch
 
 from fthsdp import Sharded, Trainer
 from ftruntime.driver import Work
-from ftruntime.driver.checksums import checksums
+from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.driver.device.accumulation import Accumulation
 from ftruntime.driver.device.duplication import Duplication
@@ -63,7 +63,7 @@ def test_every_flipped_bit_of_a_gradient_shows_in_a_duplicate_and_in_its_checksu
     variants = [right.clone() for _ in range(1 + 8 * len(right))]
     for bit, variant in enumerate(variants[1:]):
         variant[bit // 8] ^= 1 << bit % 8
-        assert checksums([variant.numpy()]) != checksums([right.numpy()])
+        assert range_check(variant.numpy()) != range_check(right.numpy())
     for variant in variants:
         passes = Duplication(place, lambda work, bucket, event: ready.append(bucket), differing.append)
         for grad, callback in ((right, passes.first), (variant, passes.second)):

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.driver.checksums import checksums  # noqa: E402
+from ftruntime.driver.checksums import range_check  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train.membership.environment import environment  # noqa: E402
 from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
@@ -198,7 +198,7 @@ def test_a_state_comparison_names_a_differing_rate_or_scheduler():
     one, other = make(), make()
     other.apply(sums_of(other), plan(), (float("nan"),))
     pairs = zip(one.compared(), other.compared(), strict=True)
-    differ = [name for (name, a), (_, b) in pairs if checksums([np.asarray(a)]) != checksums([np.asarray(b)])]
+    differ = [name for (name, a), (_, b) in pairs if range_check(np.asarray(a)) != range_check(np.asarray(b))]
     assert differ == ["lr of parameter group 0", "ExponentialLR", "the optimizer's numbers"]
 
 
@@ -207,8 +207,8 @@ def test_every_part_of_the_state_has_a_recognizable_name():
     names = trainee.names()
     assert len(names) == len(trainee.state()) == len(set(names))
     assert names[:2] == ["0.weight", "0.bias"] and "exp_avg of 2.weight" in names
-    sums = checksums(map(np.asarray, trainee.state()))
+    sums = b"".join(range_check(np.asarray(view)) for view in trainee.state())
     trainee.model[2].weight.data.view(torch.int32)[1, 3] ^= 1 << 9
-    after = checksums(map(np.asarray, trainee.state()))
+    after = b"".join(range_check(np.asarray(view)) for view in trainee.state())
     differ = [name for i, name in enumerate(names) if sums[8 * i : 8 * i + 8] != after[8 * i : 8 * i + 8]]
     assert differ == ["2.weight"]

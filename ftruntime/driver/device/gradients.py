@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from ftruntime.driver.ring_bytes import as_lists, whole_units
+from ftruntime.driver.ring_bytes import as_lists
 from ftruntime.driver.worker import Work
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.task import Task
@@ -16,6 +16,7 @@ from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
 from .duplication import Duplication
+from .gradient_blocks import GradientBlocks
 from .rank_state import RankState
 from .recomputation import Recomputation
 from .threads import DeviceThreads
@@ -37,8 +38,8 @@ class GradientCallbacks(NamedTuple):
 class Gradients:
     """Holds the gradients that this rank computes from ``state``, in buckets of ``bucket_bytes``.
 
-    check_finite:    whether each bucket is checked for infinities and NaNs before it is reported
-    reads_in_place:  whether the all-reduce looks a bucket up once it is ready, and takes it at any address
+    check_finite:  whether each bucket is checked for infinities and NaNs before it is reported
+    audit:         whether the journal reads the gradients of each work
     """
 
     def __init__(
@@ -49,19 +50,19 @@ class Gradients:
         bucket_bytes: tuple[int, ...],
         *,
         check_finite: bool,
-        reads_in_place: bool,
+        audit: bool,
     ) -> None:
         self._loop = loop
         self._state = state
         self._memory = state.memory
         self._threads = threads
         self._check_finite = check_finite
-        self._reads_in_place = reads_in_place
+        self._audit = audit
         self.bucket_bytes = bucket_bytes
         self.work: Work | None = None
         self.launched: Ranges = ()  # all samples in the gradients, also those of earlier parts
         self.earlier_parts: list[Work] = []  # parts that ``work`` adds to, and that the journal lacks
-        self.blocks: list[Any] = []  # the gradients of ``work``, padded to whole units
+        self.blocks: GradientBlocks | None = None  # the gradients of ``work``
         self.reported = 0  # the number of leading buckets of ``work`` that are ready
         self._accumulation: Accumulation | None = None
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
@@ -87,8 +88,7 @@ class Gradients:
         finished = partial(self._bucket_finished, callbacks, set())
         dtype = self._state.trainee.dtype
         self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation)
-        self.blocks = self.take_blocks()
-        grads = [block[:size] for block, size in zip(self.blocks, self.bucket_bytes, strict=True)]
+        self.blocks = GradientBlocks(self._memory, self.bucket_bytes)
         report = self._accumulation.__call__
         if (differs := callbacks.differs) is not None:
             passes = Duplication(
@@ -96,11 +96,9 @@ class Gradients:
             )
             self._compute_discarded(plan, ranges, passes.first, repeated=True)
             report = passes.second
-        self.work = Work(lineage, self._state.step, ranges, plan.round, grads, report)
+        self.work = Work(lineage, self._state.step, ranges, plan.round, self.blocks.gradients(), report)
         self.work.plan = plan
-        if self._reads_in_place and not self._memory.on_cpu:
-            self.work.replaceable = True
-            self.blocks = []  # so that a block is freed when it is replaced
+        self.work.lent = not (self._memory.on_cpu or self._audit)
         self._events = {}
         self.reported = 0
         self._state.worker.put(self.work)
@@ -116,20 +114,12 @@ class Gradients:
     def _compute_discarded(
         self, plan: Plan, ranges: Ranges, ready: Callable[[Work, int, Any], object], repeated: bool
     ) -> None:
-        grads = [self._memory.take(size) for size in self.bucket_bytes]
+        grads = GradientBlocks(self._memory, self.bucket_bytes).gradients()
         work = Work(self._state.lineage, self._state.step, ranges, plan.round, grads, ready)
         work.plan = plan
         work.discarded = True
         work.repeated = repeated
         self._state.worker.put(work)
-
-    def take_blocks(self) -> list[Any]:
-        """Allocate a block for the gradient, or the sum, of each bucket."""
-        blocks = [self._memory.take(whole_units(size)) for size in self.bucket_bytes]
-        for block, size in zip(blocks, self.bucket_bytes, strict=True):
-            if size < len(block):
-                block[size:] = 0  # the padding is summed too
-        return blocks
 
     def _bucket_finished(
         self, callbacks: GradientCallbacks, finished: set[int], work: Work, bucket: int, event: Any
@@ -190,7 +180,7 @@ class Gradients:
 
     def _forget_work(self) -> None:
         self.work = None
-        self.blocks = []
+        self.blocks = None
         self.earlier_parts = []
         self._accumulation = None
 

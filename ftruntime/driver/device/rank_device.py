@@ -43,7 +43,7 @@ class RankDevice:
             self._threads,
             config.ftar.buckets,
             check_finite=config.not_finite == "exclude",
-            reads_in_place=config.ftar.sums == "ftar",
+            audit=audit,
         )
         self.sums = RoundSums(loop, self.state, self.gradients, self._threads)
         self.snapshots = Snapshots(loop, self.state, self._threads, config.catch_up.ranges)

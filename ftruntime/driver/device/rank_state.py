@@ -12,8 +12,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from ftruntime.driver.checksums import checksums
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, block_check
 from ftruntime.driver.worker import Awaited, Order, Trainee, UpdatesInParts, Worker, compared_parts
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.plan import Base, Plan
@@ -98,7 +97,7 @@ class RankState:
 
         def compute() -> None:
             names, parts = zip(*compared_parts(self.trainee), strict=True)
-            sums = checksums(self.memory.fetch(part, last_change) for part in parts)
+            sums = b"".join(block_check(self.memory, part, last_change) for part in parts)
             self._loop.call(lambda: done(sums, names))
 
         self._checksums.append(self._threads.checksum(compute))
@@ -111,6 +110,7 @@ class RankState:
         """Queue the optimizer step from ``sums``. A trainee that updates in parts runs behind the copies."""
         in_parts = self._in_parts
         copies = self.unfinished_copies()
+        unapplied = [sums]  # emptied by the update, so that the sums are freed before the next round begins
 
         def wait_until_copied(view: int) -> None:
             for copy in copies:
@@ -118,9 +118,9 @@ class RankState:
 
         def update() -> None:
             if copies and in_parts is not None:
-                in_parts.apply_in_turn(sums, plan, scalars, wait_until_copied)
+                in_parts.apply_in_turn(unapplied.pop(), plan, scalars, wait_until_copied)
             else:
-                self.trainee.apply(sums, plan, scalars)
+                self.trainee.apply(unapplied.pop(), plan, scalars)
 
         awaited = copies if in_parts is None else ()
         self._change(update, plan.base.step + 1, plan.lineage_after, awaited, done)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftruntime.driver.checksums import checksums
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, block_check
 from ftruntime.driver.worker import Work
 
 
@@ -32,4 +31,5 @@ class Recomputation:
                 self._run(lambda: self._checksum(work))
 
     def _checksum(self, work: Work) -> None:
-        self._done(checksums(self._memory.fetch(grad, self._events[i]) for i, grad in enumerate(work.grads)))
+        checks = (block_check(self._memory, grad, self._events[i]) for i, grad in enumerate(work.grads))
+        self._done(b"".join(checks))

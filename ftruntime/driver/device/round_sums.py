@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any, Final
 
-from ftruntime.driver.ring_bytes import HeldBytes, RingBytes, SummedBytes, adder
+from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
 from ftruntime.driver.worker import ComputesNorm
-from ftruntime.memory import Bytes
+from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Summing
 from ftruntime.wire import Loop
 
+from .external_round import ExternalRound
 from .gradients import Gradients
 from .rank_state import RankState
 from .threads import DeviceThreads
@@ -40,8 +42,11 @@ class RoundSums:
         self._norm = (
             state.trainee.square_norm if isinstance(state.trainee, ComputesNorm) else self._plain_norm
         )
-        self.rounds: dict[Round, RingBytes | HeldBytes | SummedBytes] = {}
+        self.rounds: dict[Round, RingBytes | HeldBytes | ExternalRound] = {}
         self.kept: dict[Round, list[Any]] = {}
+        # A catch-up may hold a whole window of rounds, which is too much memory to pin.
+        self._held_in = self._memory.pool if self._memory.on_cpu else Pool()
+        self._measuring: Future[Any] | None = None
 
     def open(self, round: Round, geometry: Geometry, index: int, zeros: bool) -> None:
         """Open a round of the protocol's ring, in which this rank is member ``index``."""
@@ -49,29 +54,28 @@ class RoundSums:
         assert round not in self.rounds, f"round {round} is open already"
         assert zeros or work is not None, "FTAR sums gradients that were launched"
         grads = None if zeros or work is None else work.grads
-        self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add)
+        item = ITEM[self._state.trainee.dtype]
+        self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add, item)
 
-    def open_external(self, plan: Plan, geometry: Geometry, buffers: Sequence[Any] | None = None) -> Summing:
-        """Open a round of an external all-reduce, which may bring its own ``buffers`` for the sums."""
+    def open_external(self, plan: Plan, geometry: Geometry, zeros: bool) -> tuple[Summing, ExternalRound]:
+        """Open a round of an external all-reduce, and return its request, which has no sums yet."""
         memory = self._memory
         gradients = self._gradients
-        work = gradients.work
         assert plan.round not in self.rounds, f"round {plan.round} is open already"
-        assert work is not None, "what is summed was launched"
-        blocks = [b.numpy() if memory.on_cpu else b for b in buffers] if buffers else gradients.take_blocks()
-        self.rounds[plan.round] = SummedBytes(work.grads, blocks, geometry)
-        grads = work.grads if work.replaceable else [memory.tensor(block) for block in gradients.blocks]
-        sums = buffers or [memory.tensor(block) for block in blocks]
-        # The device runs behind the host, so a backward pass may still read this memory's old content (!).
-        begins = memory.mark()
-        return Summing(
-            plan.round, plan.ring(), gradients.bucket_bytes, grads, sums, events=work.events, begins=begins
-        )
+        # The device runs behind the host, so an update may still read the memory that the sums will get (!).
+        wanted = Summing(plan.round, plan.ring(), gradients.bucket_bytes, None, (), begins=memory.mark())
+        if not zeros:
+            assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
+            wanted = wanted._replace(grads=gradients.blocks.tensors(), events=gradients.work.events)
+        own = () if zeros or gradients.blocks is None else gradients.blocks.gradients()
+        held_in = self._held_in if zeros and not memory.on_cpu else None
+        opened = self.rounds[plan.round] = ExternalRound(memory, geometry, own, held_in, self._measuring)
+        return wanted, opened
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> None:
         """Open a round whose sums this rank receives from ring member ``index`` while it catches up."""
         assert round not in self.rounds, f"round {round} is open already"
-        self.rounds[round] = HeldBytes(self._memory.pool, geometry, index)
+        self.rounds[round] = HeldBytes(self._held_in, geometry, index)
 
     def drop(self, round: Round) -> bool:
         """Free the sums of ``round``, and return whether it was open."""
@@ -114,7 +118,7 @@ class RoundSums:
         if self._memory.on_cpu and sum(map(len, opened.sums)) <= SMALL_BYTES:
             self._loop.soon(measured())
         else:
-            self._threads.norm(lambda: self._loop.call(measured()))
+            self._measuring = self._threads.norm(lambda: self._loop.call(measured()))
 
     def _plain_norm(self, sums: Sequence[Any]) -> float:
         return self._memory.norm(sums, self._state.trainee.dtype)
@@ -124,7 +128,8 @@ class RoundSums:
         sums = self.rounds.pop(plan.round).sums
         self._state.apply(sums, plan, scalars, done)
         if plan.base.step % TRIM_EVERY_STEPS == 0:
-            self._threads.transfer(self._memory.pool.trim)
+            for pool in {self._memory.pool, self._held_in}:
+                self._threads.transfer(pool.trim)
         return sums
 
     def resources(self) -> dict[str, int]:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence, Set
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Set
+from typing import Final, NamedTuple
 
+from ftruntime.driver.device.external_round import ExternalRound
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.events import Summed
 from ftruntime.protocol.ids import MemberId, Round
@@ -56,11 +57,10 @@ class ExternalSums:
         self._patience = patience
         self._callbacks = callbacks
         self.card = b""
-        self._inbox: queue.SimpleQueue[Summing | None] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[tuple[Summing, ExternalRound | None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._over: Round = 0  # rounds up to this one are given up
         self._busy_with: Round = 0  # the round that the thread is in; 0: none
-        self._buffers: OffersSumBuffers | None = None
         self._lost: set[MemberId] = set()
         self._met: dict[MemberId, bytes] = {}
 
@@ -69,11 +69,11 @@ class ExternalSums:
         self._thread = threading.Thread(target=self._run, args=(me,), name="ft-sums", daemon=True)
         self._thread.start()
 
-    def sum(self, wanted: Summing, here: Set[MemberId]) -> None:
+    def sum(self, wanted: Summing, here: Set[MemberId], memory: ExternalRound | None = None) -> None:
         """Queue a round, whose result goes to ``SumCallbacks.summed``. ``here`` names the members that are
-        connected now, even if they were reported lost before."""
+        connected now, even if they were reported lost before. A given ``memory`` provides the sums."""
         self._lost = self._lost - here
-        self._inbox.put(wanted)
+        self._inbox.put((wanted, memory))
 
     def give_up(self, round: Round) -> None:
         """End the sum of ``round`` soon, if it has not ended."""
@@ -93,10 +93,6 @@ class ExternalSums:
         reason = f"the all-reduce of round {stuck_in} hangs {2 * self._patience:g} s after it was given up"
         self._callbacks.failed(ErrorReport(ErrorClass.LOCAL_FATAL, reason))
 
-    def sum_buffers(self, sizes: Sequence[int]) -> Sequence[Any] | None:
-        """Return the back end's own memory for the sums of one round, or None if it offers none."""
-        return None if self._buffers is None else self._buffers.sum_buffers(sizes)
-
     def lost(self, peer: MemberId) -> None:
         """Record that the process of ``peer`` is gone."""
         self._lost = {other for other in self._lost if other.replica != peer.replica} | {peer}
@@ -114,13 +110,12 @@ class ExternalSums:
         try:
             back_end = self._make(me)
             self.card = back_end.card
-            self._buffers = back_end if isinstance(back_end, OffersSumBuffers) else None
             self._loop.call(self._callbacks.made)
-            while (wanted := self._inbox.get()) is not None:
-                self._busy_with = wanted.round
-                ended = self._sum(me, back_end, wanted)
+            while (queued := self._inbox.get()) is not None:
+                self._busy_with = queued[0].round
+                ended = self._sum_into(me, back_end, *queued)
                 self._busy_with = 0
-                del wanted  # its memory may be used again
+                del queued  # its memory may be used again
                 self._report(ended)
             back_end.close()
         except Exception as error:
@@ -134,6 +129,17 @@ class ExternalSums:
 
     def _fail(self, report: ErrorReport) -> None:
         self._loop.call(lambda: self._callbacks.failed(report))
+
+    def _sum_into(
+        self, me: MemberId, back_end: AllReduce, wanted: Summing, memory: ExternalRound | None
+    ) -> Summed:
+        if memory is None:
+            return self._sum(me, back_end, wanted)
+        offered = back_end.sum_buffers(wanted.sizes) if isinstance(back_end, OffersSumBuffers) else None
+        ended = self._sum(me, back_end, wanted._replace(sums=memory.allocate(offered)))
+        if ended.whole:
+            memory.complete()
+        return ended
 
     def _sum(self, me: MemberId, back_end: AllReduce, wanted: Summing) -> Summed:
         # ``given_up`` must not refer to ``wanted``: the cycle would keep its memory alive (!).

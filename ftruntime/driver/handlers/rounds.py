@@ -62,10 +62,7 @@ class Rounds:
             else None,
         )
         reused = gradients.launch(plan, effect.task, effect.reuse, effect.kept, callbacks)
-        if self._external is None:
-            self._open(plan.round, effect.task, zeros=False)
-        else:
-            self._open_external(self._external, plan, effect.task)
+        self._open(plan, effect.task, zeros=False)
         if reused:
             if gradients.computed:
                 self._parts.journal.reused(plan.round)
@@ -95,24 +92,24 @@ class Rounds:
         self._parts.links.pause_bulk(paused)
         self._snapshots.pause_serving(paused)
 
-    def _open_external(self, external: ExternalSums, plan: Plan, task: Task) -> None:
+    def _open(self, plan: Plan, task: Task, zeros: bool) -> None:
+        """Open a round in which this rank is a member of the ring."""
+        shape = self._chunks.shape(task)
+        if self._external is None:
+            self._sums.open(plan.round, shape, task.index, zeros)
+            self._chunks.open(plan.round, shape.slots)
+            return
         position = self._parts.settings.position
         connected = {member for member in plan.ring() if self._parts.links.up((member.replica, position))}
-        shape = self._chunks.shape(task)
-        summing = self._sums.open_external(plan, shape, external.sum_buffers(shape.buckets))
-        external.sum(summing._replace(patience_s=task.patience_s), connected)
-
-    def _open(self, round: Round, task: Task, zeros: bool) -> None:
-        shape = self._chunks.shape(task)
-        self._sums.open(round, shape, task.index, zeros)
-        self._chunks.open(round, shape.slots)
+        wanted, opened = self._sums.open_external(plan, shape, zeros)
+        self._external.sum(wanted._replace(patience_s=task.patience_s), connected, opened)
 
     def hold(self, effect: f.Hold) -> None:
         """Allocate memory for the sums of a round that this rank holds while it catches up."""
         plan = effect.plan
         task = effect.task
         if task.part is Part.ZEROS:
-            self._open(plan.round, task, zeros=True)
+            self._open(plan, task, zeros=True)
         else:
             assert task.tap is not None
             shape = self._chunks.shape(task)

@@ -40,7 +40,7 @@ EXACT_BYTES: Final = 64 << 10  # buckets up to this size, which may hold counts,
 
 RECEIVED, OWN, SENT, KEPT, ELEMENTS, CHECK = range(6)  # the words of an operation
 ABSENT: Final = -1  # an offset that an operation does not have
-ZEROS: Final = -2  # the share of a member that does not contribute: no memory is read
+ZEROS: Final = -2  # the share of a member that does not contribute: -0, which changes no sum, not even -0
 
 Words = npt.NDArray[np.int64]
 

@@ -39,6 +39,7 @@ ABSENT = tl.constexpr(f.ABSENT)
 MIX_INDEX = tl.constexpr(checksum.MIX_INDEX)
 MIX_WORD = tl.constexpr(checksum.MIX_WORD)
 NAN = tl.constexpr(0x7FC00000)
+NEGATIVE_ZERO = tl.constexpr(-(1 << 31))  # as bits, because Triton drops the sign of the constant -0.0
 
 INTERPRETED: bool = knobs.runtime.interpret
 REST_S = 0.0001
@@ -176,6 +177,8 @@ def carry_out(
             result = tl.load(received + source * UNIT + at, mask=inside, other=0.0)
         if share != ABSENT:
             mine = tl.load(own + share * UNIT + at, mask=at < held, other=0.0)
+            zeros = tl.full([TILE], NEGATIVE_ZERO, tl.int32).to(tl.float32, bitcast=True)
+            mine = tl.where(share >= 0, mine, converted(zeros, own.dtype.element_ty))
             if source >= 0:
                 total = converted(result, tl.float32) + converted(mine, tl.float32)
                 result = converted(total, sent.dtype.element_ty)

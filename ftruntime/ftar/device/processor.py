@@ -18,6 +18,7 @@ from .checksum import checksum
 
 SPIN: Final = 200  # polls of TAIL before the thread begins to sleep between them
 SLEEP_S: Final = 20e-6
+LONG_SLEEP_S: Final = 1e-3
 
 
 class CpuStream:
@@ -108,7 +109,7 @@ def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
         elif time.monotonic_ns() - since_ns > words[f.DEADLINE]:
             words[f.EXPIRED] = epoch
         looks += 1
-        time.sleep(0 if looks < SPIN else SLEEP_S)
+        time.sleep(0 if looks < SPIN else SLEEP_S if looks < 2 * SPIN else LONG_SLEEP_S)
 
 
 def _result(
@@ -119,5 +120,5 @@ def _result(
     here = received[source * unit :][:count] if source >= 0 else None
     if share == f.ABSENT and here is not None:
         return here
-    mine = own[share * unit :][:count] if share >= 0 else own.new_zeros(count)
+    mine = own[share * unit :][:count] if share >= 0 else own.new_full((count,), -0.0)
     return mine if here is None else here + mine

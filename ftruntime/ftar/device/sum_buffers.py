@@ -15,12 +15,11 @@ from typing import Final
 import torch
 
 from ftruntime.memory import mapped
-from ftruntime.rank_memory import SUM_BUFFERS
 
 from .flags import padded
 
 ALIGNMENT_BYTES: Final = 512
-MAX_BUFFERS: Final = SUM_BUFFERS
+MAX_BUFFERS: Final = 3  # this round's, the previous one's, and a failed one's that may still be written to
 
 
 def offsets(sizes: Sequence[int]) -> list[int]:

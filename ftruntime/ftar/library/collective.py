@@ -69,13 +69,17 @@ class Nccl:
         ignore_graph_captures()  # on the thread that will query events and collectives
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
+        """Create a group, and begin to connect it on the current GPU."""
         options = _c10d.ProcessGroupNCCL.Options()
         options.config.blocking = False  # or a communicator that is being made could not be aborted
         options._timeout = timedelta(seconds=seconds)
         # torch reads this once. Without it, it waits half an hour for a member that never connects.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(CONNECT_FACTOR * seconds))))
         with _temporary_variable("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
-            return _c10d.ProcessGroupNCCL(store, rank, size, options)
+            group = _c10d.ProcessGroupNCCL(store, rank, size, options)
+        # The members have just met. By the first collective, one of them may be a whole step behind.
+        group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
+        return group
 
     def set_timeout(self, group: Group, seconds: float) -> None:
         _set_timeout(group, seconds)
@@ -126,6 +130,9 @@ class Collective:
 
     host:      address at which other members find this one
     patience:  seconds to wait for a member to arrive, and for a collective to end
+    overlaps:  whether a bucket is summed while later ones are computed. Two NCCL communicators of a GPU can
+               deadlock unless all ranks launch their kernels in one order, which two threads do not keep (!)
+    step_s:    how much longer a member that sends zeros waits, since the others first compute their gradients
 
     Only one thread may call it.
     """
@@ -133,7 +140,15 @@ class Collective:
     notices = False
 
     def __init__(
-        self, me: MemberId, library: Library, dtype: str = "float32", *, host: str, patience: float = 30.0
+        self,
+        me: MemberId,
+        library: Library,
+        dtype: str = "float32",
+        *,
+        host: str,
+        patience: float = 30.0,
+        overlaps: bool = True,
+        step_s: float = 0.0,
     ) -> None:
         if dtype not in DTYPES:
             raise ConfigError(f"gradients of {dtype} cannot be summed; choose one of {', '.join(DTYPES)}")
@@ -141,6 +156,8 @@ class Collective:
         self._library = library
         self._dtype = DTYPES[dtype]
         self._patience = patience
+        self._overlaps = overlaps
+        self._step_s = step_s
         self._rendezvous = Rendezvous(me, host)
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
@@ -170,6 +187,7 @@ class Collective:
             if not alone:
                 timeout_s = self._patience + wanted.patience_s
                 self._join(wanted, timeout_s)
+                timeout_s += self._step_s if wanted.grads is None else 0.0
                 if timeout_s != self._timeout_s:
                     self._library.set_timeout(self._group, timeout_s)
                     self._timeout_s = timeout_s
@@ -192,13 +210,17 @@ class Collective:
             self._targets = []  # their memory may be used again
 
     def _begin(self, wanted: Summing, alone: bool) -> list[Any]:
-        """Start a collective for each gradient as it becomes ready."""
+        """Start a collective for each gradient as it becomes ready, or else once all are."""
         works = []
-        for bucket in as_they_come(wanted):
+        buckets = as_they_come(wanted)
+        for bucket in buckets if self._overlaps else list(buckets):
             total = wanted.sums[bucket]
             # A collective that outlives its round must not write to the sums of a later one (!).
             target = total if alone or self._library.aborts else torch.empty_like(total)
-            target.zero_() if wanted.grads is None else target.copy_(wanted.grads[bucket])
+            if wanted.grads is None:
+                target.view(self._dtype).fill_(-0.0)
+            else:
+                target.copy_(wanted.grads[bucket])
             self._targets.append(target)
             if not alone:
                 works.append(self._sum(target.view(self._dtype)))

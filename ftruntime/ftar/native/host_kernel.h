@@ -56,13 +56,13 @@ void run_on_host(const Operation& operation, const Addresses& base) {
   if (received && own)
     store([=](int64_t i) { return Wire(float(received[i]) + float(own[i])); });
   else if (received && operation.own == FTAR_ZEROS)
-    store([=](int64_t i) { return Wire(float(received[i]) + 0.0f); });
+    store([=](int64_t i) { return Wire(float(received[i]) + -0.0f); });
   else if (received)
     store([=](int64_t i) { return received[i]; });
   else if (own)
     store([=](int64_t i) { return Wire(own[i]); });
   else
-    store([](int64_t) { return Wire(0.0f); });
+    store([](int64_t) { return Wire(-0.0f); });
 }
 
 }  // namespace ftar

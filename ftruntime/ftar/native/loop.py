@@ -1,4 +1,4 @@
-"""The Python side of ``loop.cpp``: builds it, and passes it memory and rounds (docs/ftar.md)."""
+"""The Python side of ``native_loop.cpp``: builds it, and passes it memory and rounds (docs/ftar.md)."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def library() -> ctypes.CDLL:
     """Compile the loop if necessary, and return the loaded library. Raises BuildError."""
     defines = [f"-DFTAR_{name}={getattr(flags, name)}" for name in CONSTANTS]
     options = [*defines, "-O3", "-ffp-contract=off", "-ldl"]
-    return ctypes.CDLL(str(build_library(Path(__file__).with_suffix(".cpp"), options)))
+    return ctypes.CDLL(str(build_library(Path(__file__).with_name("native_loop.cpp"), options)))
 
 
 def _call(name: str, *arguments: Any) -> int:
@@ -111,8 +111,9 @@ def _call(name: str, *arguments: Any) -> int:
 class NativeLoop:
     """A polling thread with a transport of its own. Make one with ``on_nixl`` or ``in_memory``."""
 
-    def __init__(self, handle: int) -> None:
+    def __init__(self, handle: int, device_index: int = 0) -> None:
         self._handle = handle
+        self.device_index = device_index  # by which the transport knows the registered memory
         self._registered: dict[int, Any] = {}  # memory that the thread may touch, by address
         # Also at exit: the thread must not poll while libraries are torn down.
         self.close = weakref.finalize(self, _close, handle, os.getpid(), self._registered)
@@ -127,7 +128,7 @@ class NativeLoop:
         handle = _call("on_nixl", bytes(c_library()), agent_name(me).encode(), index, error, len(error))
         if not handle:
             raise WireError(error.value.decode(errors="replace"))
-        return cls(handle)
+        return cls(handle, max(0, index))
 
     @classmethod
     def in_memory(cls, me: MemberId, budget: ctypes.c_int64 | None = None) -> NativeLoop:

@@ -223,11 +223,10 @@ class Gradients:
             )
         if bucket in self._being_read:
             add_scaled(self._floats(work, bucket), flat, self._unit)
-        elif self._needs_no_copy(work, bucket, flat):
-            work.grads[bucket] = (flat if is_one(self._unit) else flat.mul_(self._unit)).view(torch.uint8)
-            divisor = 1
         else:
             copy_scaled(self._floats(work, bucket), flat, self._unit)
+        if self._shares_buckets(work) and isinstance(sharded := self._groups[bucket].module, FsdpGroup):
+            sharded.use_as_gradient(self._floats(work, bucket))
         # Its memory belongs to the reduce-scatter stream, which could reuse it before this stream has read
         # it (!). FSDP waits for this stream before it reduces the group again, and when backward ends.
         self._being_read[bucket] = flat
@@ -237,15 +236,13 @@ class Gradients:
                 self._send(work, bucket)
         return divisor
 
-    def _needs_no_copy(self, work: Work, bucket: int, flat: Tensor) -> bool:
-        """Return whether ``flat`` can be the bucket itself.
+    def _shares_buckets(self, work: Work) -> bool:
+        """Return whether ``param.grad`` may lie in the buckets, which saves a GPU a copy of all gradients.
 
-        It is also ``param.grad``, so the round must not commit before the body was checked for changing it.
-        The buckets of totals ensure that, because they are sent last (!).
+        The round must then not commit before the body was checked for changing it. The buckets of totals
+        ensure that, because they are sent last (!).
         """
-        whole = self._last and self._expected[bucket] == 1 and flat.nbytes == len(work.grads[bucket])
-        has_totals = len(work.grads) > len(self._groups)
-        return work.replaceable and whole and has_totals and flat.dtype == torch.float32
+        return not self._place.on_cpu and len(work.grads) > len(self._groups)
 
     def _floats(self, work: Work, bucket: int) -> Tensor:
         block: Tensor = self._place.tensor(work.grads[bucket])
@@ -298,6 +295,8 @@ class Gradients:
                 flat[start : start + numel].fill_(UNUSED if param in self._marked else 0.0)
             else:
                 copy_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
+            if not self._place.on_cpu:
+                param.grad = None  # makes room for the next bucket
 
     def _sum_over_ranks(self, group: Group, flat: Tensor) -> None:
         """Sum a bucket outside FSDP over the ranks that had other data."""

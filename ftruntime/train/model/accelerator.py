@@ -9,7 +9,8 @@ from __future__ import annotations
 import functools
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import numpy as np
@@ -22,12 +23,15 @@ from ftruntime.driver.compute_memory import ComputeMemory, OnHost
 from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
 from ftruntime.memory import Bytes, Pool
 from ftruntime.observe import say
+from ftruntime.protocol.config import Ftar
+from ftruntime.rank_memory import slot_bytes
 from ftruntime.seams import AllReduce
 
 from .pinned_memory import pinned
 from .stand_in import emulated
 
-NORM_ELEMENTS: Final = 1 << 22  # torch converts them to float64 in one temporary tensor, of 32 MiB
+NORM_ELEMENTS: Final = 1 << 24  # summed in float32, as torch's own clipping does
+VECTOR_BYTES: Final = 64  # no kernel loads more at once
 
 
 def local_device() -> torch.device:
@@ -76,6 +80,19 @@ def place_of(device: torch.device) -> ComputeMemory:
     return OnHost() if device.type == "cpu" else OnDevice(device)
 
 
+@contextmanager
+def room_for_sums(place: ComputeMemory, ftar: Ftar) -> Iterator[None]:
+    """Occupy the GPU memory that the all-reduce will take, so that a warm-up fails where a step would."""
+    if place.on_cpu:
+        yield
+        return
+    slots = slot_bytes(ftar.slots, ftar.chunk_bytes) if ftar.sums == "ftar" else 0
+    taken = [place.take(size) for size in (*ftar.buckets, slots)]
+    yield
+    taken.clear()
+    torch.accelerator.empty_cache()  # the all-reduce allocates on another stream, which has another cache
+
+
 class OnDevice:
     """Manages an accelerator's memory for the driver. A side stream copies states to pinned host memory."""
 
@@ -120,7 +137,7 @@ class OnDevice:
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """Return the squared norm of ``blocks``. The host waits for the device only once."""
         norms = [
-            torch.linalg.vector_norm(piece, dtype=torch.float64)
+            torch.linalg.vector_norm(_aligned(piece), dtype=torch.float32)
             for block in blocks
             for piece in self.tensor(block).view(getattr(torch, dtype)).split(NORM_ELEMENTS)
         ]
@@ -154,6 +171,11 @@ class OnDevice:
         torch.accelerator.set_stream(torch.Stream(self._device, priority=-1))
         ignore_graph_captures()
         return make()
+
+
+def _aligned(values: Tensor) -> Tensor:
+    """Return ``values`` at an aligned address, on which the order of a kernel's additions depends (!)."""
+    return values.clone() if values.data_ptr() % VECTOR_BYTES else values
 
 
 def as_tensor(block: Any) -> Tensor:

@@ -50,6 +50,7 @@ class FsdpGroup:
             for inside in (set(module.modules()) for module in group.modules)
         ]
         self._reducing = trained  # the parameters in the flat gradient that comes next
+        self._total: Tensor | None = None  # see ``use_as_gradient``
 
     def set_gradient_divide_factor(self, factor: float) -> None:
         self._group.gradient_divide_factor = factor
@@ -66,6 +67,12 @@ class FsdpGroup:
         self._group.post_backward = self._post_backward
         # Its zeros have the wrong type beside accumulated gradients; ``_add_zeros`` does the same work.
         self._group.reduce_scatter_unused_params = False
+
+    def use_as_gradient(self, total: Tensor) -> None:
+        """Make ``param.grad`` a view of ``total``, to which the running hook has added the flat gradient, so
+        that FSDP keeps no gradients of its own. Parameters of another type than ``total`` keep theirs."""
+        if all(param.dtype == total.dtype for param in self.params):
+            self._total = total
 
     def reshard(self) -> None:
         """Free the gathered parameters. A forward pass without a backward pass leaves the root's gathered."""
@@ -111,8 +118,18 @@ class FsdpGroup:
         return -0.0 if param.sharded_param in self.marked else 0.0
 
     def _reduced(self, flat: Tensor) -> None:
-        divisor = self._hook(flat if self._reducing == list(self._start_of) else self._with_zeros(flat))
-        if divisor is not None and divisor != 1:
+        whole = self._reducing == list(self._start_of)
+        divisor = self._hook(flat if whole else self._with_zeros(flat))
+        total = self._total
+        self._total = None
+        if total is not None:
+            for param in self.params:
+                param.grad = None  # or FSDP would add to the total a second time (!)
+        if total is not None and whole:
+            # The flat gradient is freed here, and the next reduce-scatter must not get it too early (!).
+            self._group.comm_ctx.reduce_scatter_stream.wait_stream(torch.accelerator.current_stream())
+            flat.data = total
+        elif divisor is not None and divisor != 1:
             flat.div_(divisor)
 
     def _with_zeros(self, flat: Tensor) -> Tensor:

@@ -43,7 +43,8 @@ class UnusedParameters:
     def find(self, sums: Sequence[Tensor]) -> set[Tensor]:
         """Return the unused parameters, given the bytes of each bucket. This waits for the device."""
         bits = [block.view(torch.int32) for block in sums]
-        firsts = torch.cat([flat.index_select(0, at) for flat, at in zip(bits, self._starts, strict=False)])
+        starts = zip(bits, self._starts, strict=False)
+        firsts = torch.cat([flat.index_select(0, at.to(flat.device)) for flat, at in starts])
         marked = [
             pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS
         ]

@@ -12,6 +12,7 @@ from ftruntime.protocol.errors import ConfigError
 
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
+LEAN_PARTS: Final = 16
 
 
 class Optimizers:
@@ -54,7 +55,10 @@ class Optimizers:
 
     def step(self) -> None:
         for one in self.given:
-            one.step()
+            if by_parameter(one):
+                _step_leanly(one)
+            else:
+                one.step()
 
     def outside(self, model: nn.Module, has_hook: bool) -> dict[Tensor, str]:
         """Return names for the tensors outside ``model`` that the optimizers update, such as master weights.
@@ -111,6 +115,43 @@ def _within(holder: Any, seen: set[int]) -> Iterator[optim.Optimizer]:
 def is_torch_optimizer(optimizer: object) -> bool:
     """Return whether it is one of torch's own, which keep nothing but tensors, and those in ``state``."""
     return type(optimizer).__module__.startswith("torch.optim.")
+
+
+def by_parameter(optimizer: optim.Optimizer) -> bool:
+    """Return whether the optimizer is known to treat each parameter independently, so that stepping buckets
+    one by one gives the same bits.
+
+    Step hooks rule that out: they would run once for each bucket, and only at ranks that are copying (!).
+    """
+    if not is_torch_optimizer(optimizer):
+        return False
+    return not (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
+def _step_leanly(optimizer: optim.Optimizer) -> None:
+    """Take one step. On a GPU, torch's default kernels make temporary tensors for all parameters at once, so
+    they are given about one of ``LEAN_PARTS`` at a time."""
+    groups = optimizer.param_groups
+    on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
+    if not on_gpu or all(group.get("fused") or group.get("foreach") is False for group in groups):
+        optimizer.step()
+        return
+    grads = {param: param.grad for group in groups for param in group["params"] if param.grad is not None}
+    total = max(1, sum(param.numel() for param in grads))
+    parts: dict[int, list[Tensor]] = {}
+    before = 0
+    for param in grads:
+        parts.setdefault(before * LEAN_PARTS // total, []).append(param)
+        before += param.numel()
+        param.grad = None  # an optimizer passes over such parameters
+    for part in list(parts.values()) or [[]]:
+        for param in part:
+            param.grad = grads[param]
+        optimizer.step()
+        for param in part:
+            param.grad = None
+    for param, grad in grads.items():
+        param.grad = grad
 
 
 def not_in_the_model(what: str) -> ConfigError:

@@ -8,18 +8,6 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from .optimizers import is_torch_optimizer
-
-
-def by_parameter(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the optimizer is known to treat each parameter independently, so that stepping buckets
-    one by one gives the same bits.
-
-    Step hooks rule that out: they would run once for each bucket, and only at ranks that are copying (!).
-    """
-    hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return is_torch_optimizer(optimizer) and not hooks
-
 
 def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None:
     """Set the gradient of each of ``params``. An optimizer skips parameters whose gradient is None."""

@@ -14,7 +14,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.model.accelerator import place_of
+from ftruntime.train.model.accelerator import as_tensor, place_of
 from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.model.unused import UnusedParameters
@@ -24,8 +24,8 @@ from .frozen_state import FrozenState
 from .named_losses import NamedLosses, TrainedBy
 from .objects import Stateful
 from .offload import Offload
-from .optimizers import Optimizers, check_step, listed, not_in_the_model, set_options
-from .overlapped_step import OverlappedStep, by_parameter
+from .optimizers import Optimizers, by_parameter, check_step, listed, not_in_the_model, set_options
+from .overlapped_step import OverlappedStep
 from .seeds import seed_all
 from .totals import Totals, TotalsFormat
 from .training_state import State
@@ -217,7 +217,8 @@ class TorchTrainee:
         step = (self._offload or self.optimizers).step
         single = self.optimizers.single
         first = self.turns()
-        if self._offload is None and single is not None and by_parameter(single):
+        # Tensors outside the model would be stepped once for each bucket.
+        if self._offload is None and not self.outside and single is not None and by_parameter(single):
             step = OverlappedStep(single, self._buckets, self._views, free).step
             first = self._other_views
         for view in first:
@@ -331,10 +332,10 @@ class TorchTrainee:
     def _set_gradients(self, sums: Sequence[Any], divisor: float, clip: float) -> None:
         """Give each parameter its sum, divided and then clipped. That order gives the bits of torch's own
         HSDP."""
-        blocks = [self.place.tensor(block) for block in sums[: len(self.groups)]]
+        blocks = [as_tensor(block) for block in sums[: len(self.groups)]]
         unused = self._unused.find(blocks)
         for group, block in zip(self.groups, blocks, strict=True):
-            flat = block.view(torch.float32)
+            flat = self.place.tensor(block).view(torch.float32)  # held sums reach a GPU one at a time
             for param, start, numel in group.pieces:
                 if param in unused:
                     param.grad = None

@@ -1,0 +1,67 @@
+"""The memory of a round that an all-reduce outside the protocol sums."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from typing import Any
+
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.ring_bytes import whole_units
+from ftruntime.memory import Pool
+from ftruntime.protocol.geometry import Geometry
+from ftruntime.protocol.layout import layout
+
+
+class ExternalRound:
+    """Holds the ``sums`` of ``grads``. The thread that sums calls ``allocate`` and ``complete``.
+
+    That thread has let go of the round before by then, so a retry gets the memory of the round that failed,
+    and a GPU has one buffer of sums at any time.
+
+    held_in:  at a replica that catches up on a GPU, the host memory to which the sums are moved
+    reader:   background work that may still read the sums of an earlier round
+    """
+
+    learned = False
+
+    def __init__(
+        self,
+        memory: ComputeMemory,
+        geometry: Geometry,
+        grads: Sequence[Any],
+        held_in: Pool | None,
+        reader: Future[Any] | None,
+    ) -> None:
+        self._memory = memory
+        self._sizes = geometry.buckets
+        self._table = layout(geometry, 0)
+        self._held_in = held_in
+        self._reader = reader
+        self.grads = grads
+        self.sums: list[Any] = []
+
+    def allocate(self, offered: Sequence[Any] | None) -> Sequence[Any]:
+        """Return the tensors into which the round is summed: those that the all-reduce has ``offered``, or
+        new ones."""
+        memory = self._memory
+        if self._reader is not None:
+            wait([self._reader])
+        tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
+        blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
+        self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
+        return tensors
+
+    def complete(self) -> None:
+        """Move the finished sums to the host, if they are to be held there. Raises MemoryError."""
+        if self._held_in is not None:
+            summed = self._memory.mark()
+            held = [self._held_in.take(size) for size in self._sizes]
+            for block, into in zip(self.sums, held, strict=True):
+                self._memory.save(block, into, summed)
+            self.sums = held
+
+    def finished(self, index: int) -> Any:
+        """Return finished chunk ``index``, counted in the order of the ring's first member."""
+        spot = self._table.finished[index]
+        return self.sums[spot.bucket][spot.start : spot.end]

@@ -1,0 +1,58 @@
+"""The memory of one computation's gradients, of which each bucket is allocated when it is first used.
+
+A GPU then holds no more gradients during the forward pass than a plain loop does, and never those of two
+steps at once.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.ring_bytes import whole_units
+
+
+class BucketViews(Sequence[Any]):
+    """A sequence of ``count`` blocks that ``view`` returns on demand."""
+
+    def __init__(self, count: int, view: Callable[[int], Any]) -> None:
+        self._buckets = range(count)
+        self._view = view
+
+    def __len__(self) -> int:
+        return len(self._buckets)
+
+    def __getitem__(self, index: Any) -> Any:
+        found = self._buckets[index]
+        return list(map(self._view, found)) if isinstance(found, range) else self._view(found)
+
+
+class GradientBlocks:
+    """Holds a block of ``memory`` for each bucket of ``sizes`` bytes. Any thread may use it."""
+
+    def __init__(self, memory: ComputeMemory, sizes: Sequence[int]) -> None:
+        self._memory = memory
+        self._sizes = sizes
+        self._blocks: dict[int, Any] = {}
+        self._lock = threading.Lock()
+
+    def gradients(self) -> Sequence[Any]:
+        """Return the buckets at their exact sizes, for ``Work.grads``. Host memory is allocated at once."""
+        views = BucketViews(len(self._sizes), lambda bucket: self._block(bucket)[: self._sizes[bucket]])
+        return list(views) if self._memory.on_cpu else views
+
+    def tensors(self) -> Sequence[Any]:
+        """Return the buckets as tensors that are padded to whole units, for an all-reduce."""
+        views = BucketViews(len(self._sizes), lambda bucket: self._memory.tensor(self._block(bucket)))
+        return list(views) if self._memory.on_cpu else views
+
+    def _block(self, bucket: int) -> Any:
+        with self._lock:
+            if bucket not in self._blocks:
+                size = self._sizes[bucket]
+                block = self._blocks[bucket] = self._memory.take(whole_units(size))
+                if size < len(block):
+                    block[size:] = 0  # the padding is summed too
+            return self._blocks[bucket]
