@@ -28,7 +28,7 @@ def main():
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = nn.Sequential(nn.Flatten(), nn.Linear(30, 256), nn.ReLU(), nn.Linear(256, 10))
-    fully_shard(model)
+    fully_shard(model, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     for number in range(STEPS):
         samples = [Largest().tokens(dist.get_rank(), number * SAMPLES + i) for i in range(SAMPLES)]

@@ -3,6 +3,7 @@ miniature in place of a model that is too large."""
 
 from __future__ import annotations
 
+import os
 import threading
 import zlib
 from collections.abc import Iterator
@@ -15,6 +16,8 @@ from msgspec.structs import asdict, replace
 from conformance.journals.run_log import Folding, write_folding
 from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
+from ftruntime.driver.compute_memory import OnHost
+from ftruntime.ftar import backends
 from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
@@ -26,8 +29,9 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ..gpu.machine import Machine
 from .faults import DEVICE_ERRORS, NETWORK_KINDS
 from .folded_ranks import FoldedLeader
-from .miniature import Miniature
-from .report import Sizes, report
+from .miniature import CHUNK_BYTES, Miniature
+from .network import Network
+from .report import RealPart, Sizes, report
 from .settings import Rehearsal
 from .striking import StrikingDriver
 
@@ -44,13 +48,23 @@ class RehearsedExecution(Execution):
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
-        # Whole gradients travel beside the connections of the protocol, where no fault would reach them.
-        network_fails = any(kind_of(fault) in NETWORK_KINDS for fault in self.rehearsal.faults)
-        if self.rehearsal.folded or network_fails or not all(gathered(self._is_small())):
-            self._miniature = Miniature(trainee, config.ftar.buckets)
+        self._network_fails = any(kind_of(fault) in NETWORK_KINDS for fault in self.rehearsal.faults)
+        self._sums = self._rehearsed_sums(config.ftar.sums)
+        needs_host = self._sums == "ring" and not trainee.place.on_cpu
+        if self.rehearsal.folded or needs_host or not all(gathered(self._is_small())):
+            self._miniature = Miniature(trainee, config.ftar, OnHost() if needs_host else trainee.place)
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
             digest = zlib.crc32(repr(gathered(zlib.crc32(repr(shapes).encode()))).encode())
             self.state_digest = f"miniature-{digest}"
+
+    def _rehearsed_sums(self, asked: str) -> str:
+        """Return the all-reduce that runs in place of ``asked``. Network faults reach only ``ftar`` and
+        ``ring``."""
+        if asked == "ftar" and not backends.missing_modules(asked):
+            return asked
+        if self._network_fails:
+            return "ring"
+        return "nccl" if asked == "ftar" else asked
 
     def _is_small(self) -> bool:
         has_values = all(self.machine.access(tensor).has_values for tensor in self.trainee.tensors)
@@ -68,37 +82,66 @@ class RehearsedExecution(Execution):
             if self.me.journals is not None and settings.position == 0:
                 folding = Folding(seating.positions, tuple(seating.sizes), self.rehearsal.real_ranks)
                 write_folding(self.rehearsal.folder, folding)
+        if self._sums == "ftar":
+            self._prepare_ftar(settings.replica, settings.position)
         if self._miniature is None:
             self._driver = kind(settings, self.trainee, shelf, self.trainee.place)
         else:
-            self._driver = kind(replace(settings, checkpoints=self.me.checkpoints), self._miniature)
+            settings = replace(settings, checkpoints=self.me.checkpoints)
+            self._driver = kind(settings, self._miniature, None, self._miniature.place)
         self._driver.arm(self.rehearsal, self._fail_device)
         return self._driver
+
+    def _prepare_ftar(self, replica: int, position: int) -> None:
+        from .mock_ftar import MockPlatform  # needs Triton
+
+        network = Network(self.rehearsal)
+
+        def delay_s(peer: int) -> float:
+            return network.delay_s((peer, position), (replica, position))
+
+        backends.platform = MockPlatform(self.machine, delay_s if self._network_fails else None)
+        parts = ["communicator", "flags and slots"]
+        parts += (
+            []
+            if self._network_fails or os.environ.get(backends.LOOP_VARIABLE) == "python"
+            else ["native loop"]
+        )
+        parts += ["one-sided writes"] if self.config.replicas > 1 else []
+        for part in parts:
+            report(self.rehearsal.folder, RealPart(f"FTAR's {part}"))
 
     def _fail_device(self, kind: str) -> None:
         self.machine.fault = threading.Event().wait if kind == "hang" else partial(_raise_device_error, kind)
 
-    def _protocol_config(self, config: JobConfig) -> JobConfig:
-        """Adapt the job's configuration to mock GPUs, and stretch its timeouts.
-
-        FTAR's kernels poll device memory, which a mock cannot do, so another back end sums the gradients.
-        """
+    def _protocol_config(self, asked: JobConfig) -> JobConfig:
+        """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
         factor = self.rehearsal.timeout_factor if self.rehearsal.replicas else 1
-        asked = config
+        # The checker expects sums that were not rounded on their way.
+        config = replace(asked, ftar=replace(asked.ftar, sums=self._sums, wire_dtype="same"))
         if self._miniature is not None:
-            ftar = replace(config.ftar, sums="ring", wire_dtype="same", buckets=self._miniature.bucket_bytes)
+            ftar = replace(config.ftar, buckets=self._miniature.bucket_bytes, chunk_bytes=CHUNK_BYTES)
             config = replace(config, ftar=ftar, catch_up=replace(config.catch_up, ranges=CatchUp().ranges))
-        elif not self.trainee.place.on_cpu:
-            config = replace(config, ftar=replace(config.ftar, sums="nccl", wire_dtype="same"))
         self._note_substitutes(asked, config)
         timeouts = Timeouts(**{name: factor * seconds for name, seconds in asdict(config.timeouts).items()})
         return replace(config, timeouts=timeouts, stragglers="ignore")
 
     def _note_substitutes(self, asked: JobConfig, used: JobConfig) -> None:
         substitute = self.machine.substitute
-        carrier = {"nccl": "the nccl back end over gloo", "ring": "the protocol's ring"}.get(used.ftar.sums)
-        if carrier and (asked.ftar.sums != used.ftar.sums or used.ftar.sums == "nccl"):
-            substitute(f"all-reduce between replicas ({asked.ftar.sums})", f"not run; {carrier} summed")
+        on_gpu = not self.trainee.place.on_cpu
+        if used.ftar.sums != asked.ftar.sums:
+            carrier = "the protocol's ring" if used.ftar.sums == "ring" else "the nccl back end over gloo"
+            remedy = "; pip install 'fthsdp[cuda,rdma]' lets it run" if asked.ftar.sums == "ftar" else ""
+            substitute(
+                f"all-reduce between replicas ({asked.ftar.sums})", f"not run; {carrier} summed{remedy}"
+            )
+        elif used.ftar.sums == "nccl" and on_gpu:
+            substitute("NCCL between replicas", "the nccl back end ran over gloo")
+        elif used.ftar.sums == "ftar" and on_gpu:
+            substitute("FTAR's kernel", "a thread did its work, from the same queue and flags")
+            substitute("RDMA", "nixl wrote between the processes of this host")
+        if used.ftar.sums == "ftar" and self._network_fails:
+            substitute("FTAR's native loop", "its reference in Python ran, so that network faults reach it")
         if asked.ftar.wire_dtype != used.ftar.wire_dtype:
             substitute(f"ftar.wire_dtype ({asked.ftar.wire_dtype})", "gradients kept their type")
         if self._miniature is not None:

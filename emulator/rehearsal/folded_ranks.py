@@ -89,7 +89,8 @@ class FoldedRank(StrikingDriver):
     """
 
     def __init__(self, rehearsal: Rehearsal, leader: Settings, position: int) -> None:
-        config = replace(leader.config, ftar=replace(leader.config.ftar, buckets=(BUCKET_BYTES,)))
+        ftar = replace(leader.config.ftar, buckets=(BUCKET_BYTES,), sums="ring")  # the others need torch
+        config = replace(leader.config, ftar=ftar)
         journal = leader.journal and leader.journal.with_stem(f"{leader.replica}-{position}-{leader.life}")
         settings = replace(leader, config=config, position=position, journal=journal, observe=Observe())
         self._shard = SmallShard(position, 1)
@@ -103,7 +104,7 @@ class FoldedRank(StrikingDriver):
         try:
             for work in self.worker.works():
                 work.corpus_digest = self.digests.get()
-                self._shard.write_gradient(work, 0)
+                work.grads[0][:] = self._shard.gradient(work, 0)
                 work.ready(0)
             self.stop()
         except BaseException:

@@ -14,48 +14,62 @@ import torch
 from torch import Tensor
 
 from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.device.gradient_blocks import GradientBlocks
+from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.plan import Plan
+from ftruntime.rank_memory import slot_bytes
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import VALUES
 
 from .small_shard import BUCKET_BYTES, SmallShard
 
+CHUNK_BYTES = 16 << 10
+
 
 class Miniature(SmallShard):
     """A small ``Trainee`` that stands in for ``trainee`` towards the driver.
 
-    ``full_bytes`` are the sizes of the real buckets, and ``bucket_bytes`` those of the miniature's.
+    ``ftar`` has the sizes of the real buckets and slots. ``bucket_bytes`` are those of the miniature's
+    buckets, which lie in ``place``.
     """
 
-    def __init__(self, trainee: TorchTrainee, full_bytes: Sequence[int]) -> None:
+    def __init__(self, trainee: TorchTrainee, ftar: Ftar, place: ComputeMemory) -> None:
         super().__init__(trainee.address[1], len(trainee.groups))
+        self.place = place
         self._trainee = trainee
-        self._full_bytes = full_bytes
-        self.bucket_bytes = (*[BUCKET_BYTES] * self._count, *full_bytes[self._count :])
-        self._grads: list[Tensor] = []
+        self._ftar = ftar
+        self.bucket_bytes = (*[BUCKET_BYTES] * self._count, *ftar.buckets[self._count :])
+        self._full: Work | None = None
         self._sums: list[Tensor] = []
+        self._slots: Any = None
 
     def full_size(self, work: Work, first_ready: Callable[[int], object]) -> Work:
         """Return a copy of ``work`` with buckets of the full size, for the body of the step.
 
-        As in a real job, the GPU holds the gradients and their sums. ``first_ready`` is called with the
-        digest of the samples when bucket 0 is complete.
+        As in a real job, the GPU holds the gradients, their sums and the slots. ``first_ready`` is called
+        with the digest of the samples when bucket 0 is complete.
         """
+        place = self._trainee.place
 
         def ready(full: Work, bucket: int, event: Any) -> None:
             work.corpus_digest = full.corpus_digest
             if bucket == 0:
                 first_ready(work.corpus_digest)
-            if bucket < self._count:
-                self.write_gradient(work, bucket)
-            else:
-                work.grads[bucket][:] = self._trainee.place.fetch(full.grads[bucket], event)
-            work.ready(bucket)
+            small = (
+                self.gradient(work, bucket)
+                if bucket < self._count
+                else place.fetch(full.grads[bucket], event)
+            )
+            self.place.load([work.grads[bucket]], small)
+            work.ready(bucket, self.place.mark())
 
         self._release()
-        self._grads = self._buckets()
         self._sums = self._buckets()
-        full = Work(work.base, work.step, work.ranges, work.round, self._grads, ready)
+        if self._slots is None and self._ftar.sums == "ftar" and not place.on_cpu:
+            self._slots = place.take(slot_bytes(self._ftar.slots, self._ftar.chunk_bytes))
+        grads = GradientBlocks(place, self._ftar.buckets).gradients()
+        full = self._full = Work(work.base, work.step, work.ranges, work.round, grads, ready)
         full.plan = work.plan
         full.discarded = work.discarded
         full.repeated = work.repeated
@@ -63,12 +77,16 @@ class Miniature(SmallShard):
 
     def _buckets(self) -> list[Tensor]:
         device = self._trainee.device
-        floats = (torch.zeros(size // 4, dtype=torch.float32, device=device) for size in self._full_bytes)
+        floats = (torch.zeros(size // 4, dtype=torch.float32, device=device) for size in self._ftar.buckets)
         return [bucket.view(torch.uint8) for bucket in floats]
 
     def _release(self) -> None:
-        self._grads.clear()
-        self._sums.clear()
+        if self._full is not None:
+            self._full.grads = []
+        self._sums = []
+
+    def _floats(self, sums: Sequence[Any]) -> Any:
+        return super()._floats([self.place.fetch(block) for block in sums[: self._count]])
 
     def state(self) -> list[Any]:
         return [*super().state(), self._trainee.content.values.data]
@@ -78,10 +96,9 @@ class Miniature(SmallShard):
 
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
         super().apply(sums, plan, scalars)
-        self._grads.clear()
         full = (self._sums or self._buckets())[: self._count]
-        self._trainee.apply([*full, *sums[self._count :]], plan, scalars)
         self._release()
+        self._trainee.apply([*full, *sums[self._count :]], plan, scalars)
 
     def installed(self) -> None:
         self._trainee.installed()

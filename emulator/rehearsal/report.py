@@ -40,6 +40,12 @@ class Usage(msgspec.Struct, tag=True):
     communicators: int = 0  # of NCCL
 
 
+class RealPart(msgspec.Struct, tag=True):
+    """A part of the runtime that ran as it would on a cluster."""
+
+    part: str
+
+
 class Substitute(msgspec.Struct, tag=True):
     """A part of the job that did not run as it would on a GPU, and what ran instead."""
 
@@ -65,7 +71,7 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
-Report: TypeAlias = Finding | Failure | Usage | Sizes | Substitute | Unfold
+Report: TypeAlias = Finding | Failure | Usage | Sizes | RealPart | Substitute | Unfold
 
 
 def own_rank() -> str:

@@ -26,11 +26,12 @@ class SmallShard:
         self._count = buckets
         self._numbers = np.zeros((buckets, ELEMENTS), np.float32)
 
-    def write_gradient(self, work: Work, bucket: int) -> None:
+    def gradient(self, work: Work, bucket: int) -> Any:
+        """Return the bytes of the gradient of ``bucket``."""
         seed = zlib.crc32(repr((work.ranges, work.corpus_digest, self._position, bucket)).encode())
         target = np.random.default_rng(seed).standard_normal(ELEMENTS, np.float32)
         count = sum(samples.count for samples in work.ranges)
-        work.grads[bucket].view(np.float32)[:] = count * (self._numbers[bucket] - target)
+        return (count * (self._numbers[bucket] - target)).view(np.uint8)
 
     def state(self) -> list[Any]:
         return [self._numbers.reshape(-1).view(np.uint8).data]

@@ -13,7 +13,7 @@ from faultinject import kind_of
 from ..gpu.models import MIB, format_bytes
 from ..timing.prediction import Prediction
 from .faults import struck_file, victims
-from .report import Failure, Finding, Report, Sizes, Substitute, Usage
+from .report import Failure, Finding, RealPart, Report, Sizes, Substitute, Usage
 from .settings import Rehearsal
 
 MAX_FINDINGS = 10
@@ -74,10 +74,11 @@ def _most_reserved(usages: Sequence[Usage]) -> int:
     return max((size for usage in usages for size in usage.reserved_bytes.values()), default=0)
 
 
-def real_parts(rehearsal: Rehearsal) -> list[str]:
+def real_parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[str]:
     """Return the parts of the job that ran as they would on a cluster."""
     parts = ["the program", "its data loading", "torch's autograd and parallelism"]
-    return parts + (["the launcher", "the protocol", "the store"] if rehearsal.replicas else [])
+    parts += ["the launcher", "the protocol", "the store"] if rehearsal.replicas else []
+    return parts + list(dict.fromkeys(report.part for report in reports if isinstance(report, RealPart)))
 
 
 def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substitute]:
@@ -92,7 +93,7 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
 def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     """Yield the lines that list each part as real or substituted."""
     if reports:
-        yield f"real: {', '.join(real_parts(rehearsal))}"
+        yield f"real: {', '.join(real_parts(rehearsal, reports))}"
         yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
 
 
@@ -126,7 +127,7 @@ def as_json(
             "computed": sum(usage.computed for usage in usages),
             "skipped": sum(usage.skipped for usage in usages),
         },
-        "real": real_parts(rehearsal),
+        "real": real_parts(rehearsal, reports),
         "substituted": [msgspec.structs.asdict(each) for each in substitutes(rehearsal, reports)],
     }
     return msgspec.json.format(msgspec.json.encode(content)) + b"\n"

@@ -12,6 +12,7 @@ import copy
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -20,15 +21,14 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from emulator.gpu import install
 from emulator.gpu.machine import host_view
 from emulator.gpu.streams import Streams
+from emulator.rehearsal.mock_ftar import MockPlatform, MockStream
 from fthsdp import Trainer, replica_mesh
 from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
 from ftruntime.ftar.device import kernel_launcher as launcher
-from ftruntime.ftar.device.processor import CpuStream
-from ftruntime.ftar.device.stream import CudaStream
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
-from ftruntime.train.loop.gradients import Gradients
+from ftruntime.train.model import fsdp
 from ftruntime.train.model.accelerator import OnDevice
 from tests.gpu.cases import run_cases
 from tests.train import scripts
@@ -36,28 +36,8 @@ from tests.train import scripts
 GPU = torch.device("cuda:0")
 
 
-class MockCuda(CudaStream):
-    def __init__(self):
-        super().__init__(GPU)
-        self.kernels, self.gradients = CpuStream(), set()
-
-    def launch(self, kernel, blocks, arguments, constants):
-        super().launch({(blocks,): self.kernel}, blocks, arguments, constants)
-
-    def kernel(self, *arguments, num_warps, **constants):
-        stream, (own, kept) = machine.backend.current_stream(-1), arguments[5:7]
-        self.gradients.add(own.data_ptr())
-        with machine.lock:
-            machine.enqueue("reduce_bucket", stream, [machine.access(own), machine.access(kept, True)])
-        views = [host_view(a) if isinstance(a, torch.Tensor) else a for a in arguments[:-1]]
-        machine.run_blocking(stream, lambda: self.kernels.launch(None, 1, views, constants))
-
-    def _is_idle(self):
-        return self.kernels.idle and super()._is_idle()
-
-
 def member(me, net):
-    engine = Engine(MockCuda(), 4, 1024, device=GPU, blocks=1)
+    engine = Engine(MockStream(machine, GPU), 4, 1024, device=GPU, blocks=1)
     wire = MemoryWire(net, me, host_view(engine.sent), host_view(engine.received))
     return Communicator(engine, wire, me, loop=NativeLoop.in_memory(me))
 
@@ -111,35 +91,38 @@ def case_threads_copy_to_the_host_at_the_same_time():
     assert all(ThreadPoolExecutor(3).map(copied, range(30))) and not machine.races
 
 
-def case_fsdp_gradients_are_summed_where_they_are_and_train_like_the_cpu():
-    machine.streams, made = Streams(3), []
-
-    def make(me, options):
-        made.append(member(me, Net()))
-        return made[0]
-
-    backends.BACKENDS["ftar"], backends.require_supported = make, lambda index: None
+def train_like_the_cpu(offload):
+    machine.streams = Streams(3)
     mesh, plain = replica_mesh(), scripts.network()
     model = copy.deepcopy(plain).cuda()
     fully_shard(model[0], mesh=mesh), fully_shard(model, mesh=mesh)
     reference, optimizer = (torch.optim.SGD(m.parameters(), 0.1, momentum=0.9) for m in (plain, model))
-    for step in Trainer(model, optimizer, data=scripts.loader(), offload=True).steps(4):
+    job = Trainer(model, optimizer, data=scripts.loader(), accumulation=2, offload=offload)
+    for step in job.steps(4):
         for x, y in step:
             step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
-        address = model[0].weight.grad.to_local().data_ptr()
+            if not step.warm_up:
+                (scripts.loss_of(plain, x.cpu(), y.cpu()) / 2).backward()
         if not step.warm_up:
-            scripts.loss_of(plain, x.cpu(), y.cpu()).backward()
+            buckets = {bucket.data_ptr() for bucket in job.driver.device.gradients.blocks.tensors()}
+            assert model[0].weight.grad.to_local().data_ptr() in buckets
             reference.step(), reference.zero_grad()
     for trained, expected in zip(model.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(trained.to_local().cpu(), expected)
-    assert address in made[0].engine._stream.gradients and made[0]._buffers._buffers and not machine.races
+    assert not machine.races
+
+
+def case_fsdp_gradients_accumulate_in_their_buckets_and_train_like_the_cpu():
+    train_like_the_cpu(offload=False)
+
+
+def case_an_offloaded_optimizer_trains_like_the_cpu():
+    train_like_the_cpu(offload=True)
 
 
 def train_in_bfloat16(seed):
     """FSDP frees a bfloat16 buffer right after the hook, and the next layer's has the same size."""
     machine.streams = Streams(seed)
-    backends.BACKENDS["ftar"] = lambda me, options: member(me, Net())
-    backends.require_supported = lambda index: None
     mesh, model = replica_mesh(), torch.nn.Sequential(*(torch.nn.Linear(16, 16) for _ in range(4))).cuda()
     for module in (*model, model):
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
@@ -148,23 +131,20 @@ def train_in_bfloat16(seed):
             step.backward(model(torch.ones(2, 16, device=GPU)).float().square().mean())
 
 
-def case_the_hook_keeps_fsdps_buffer_until_it_is_read():
+def case_fsdp_reuses_its_buffer_only_after_the_hook_has_read_it():
     train_in_bfloat16(seed=4)
     assert not machine.races
 
 
-def case_without_the_hooks_reference_the_race_is_reported():
-    reduced = Gradients._reduced
-
-    def forgetful(self, bucket, flat):
-        reduced(self, bucket, flat)
-        self._being_read[bucket] = None
-
-    Gradients._reduced, machine.on_finding = forgetful, lambda line: None
+def case_without_the_hooks_wait_the_race_is_reported():
+    fsdp.torch = SimpleNamespace(**vars(torch))
+    fsdp.torch.accelerator = SimpleNamespace(current_stream=torch.cuda.Stream)  # one without any work
+    machine.on_finding = lambda line: None
     train_in_bfloat16(seed=4)
     assert machine.races
 
 
 if __name__ == "__main__":
     machine = install("h100:1")
+    backends.platform = MockPlatform(machine)
     run_cases(globals())

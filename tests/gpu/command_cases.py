@@ -53,8 +53,9 @@ def case_collectives_give_the_right_values_in_any_order_of_streams():
 def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race():
     rehearse(
         f"--replicas 2 --faults faults.json --order-seed 2 -- {EXAMPLE} --width 8 --length 4 --steps 5",
-        0, "travelled whole", r"substituted: all-reduce between replicas \(ftar\): not run",
-        r"verdict says nothing about .*\(ftar\)", "replica 1, life 1: done", r"gradient +[1-9]\d* +0 +held",
+        0, "travelled whole", "substituted: FTAR's kernel: a thread",
+        "real: .*FTAR's native loop", "verdict says nothing about .*RDMA",
+        "replica 1, life 1: done", r"gradient +[1-9]\d* +0 +held",
         faults=[{"kind": "crash", "rank": [1, 1], "step": 1, "point": "apply.begin"}],
     )  # fmt: skip
 

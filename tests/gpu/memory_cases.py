@@ -6,66 +6,50 @@ import torch
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from emulator.gpu import install
+from emulator.rehearsal.mock_ftar import MockPlatform
 from fthsdp import Trainer, replica_mesh
 from fthsdp.validate.job_file import parse_job
 from fthsdp.validate.sizes import gpu_bytes, sizes
 from ftruntime.ftar import backends
-from ftruntime.ftar.device.sum_buffers import SumBuffers
-from ftruntime.ftar.waiting import as_they_come
+from ftruntime.rank_memory import slot_bytes
 
 from .cases import run_cases
 
 
-class AloneInTheRing:
-    """Has FTAR's buffers of sums. Its kernel, which cannot run on a mock GPU, is replaced by a copy."""
-
-    notices = True
-    card = b"-"
-
-    def __init__(self, me, options):
-        self.sum_buffers = SumBuffers(torch.device(options.device)).take
-
-    def all_reduce(self, summing):
-        for bucket in as_they_come(summing):
-            gradient = summing.grads[bucket]
-            summing.sums[bucket][: len(gradient)].copy_(gradient)
-        torch.accelerator.current_stream().synchronize()
-
-    def meet(self, peer, card): ...
-    def close(self): ...
-
-
-def compare(microbatches):
-    backends.BACKENDS["ftar"] = AloneInTheRing
-    backends._check_system = lambda device: None
+def compare(microbatches, reduce_dtype, **adamw):
     mesh = replica_mesh()
-    model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024, bias=False) for _ in range(16))).cuda()
+    model = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(32))).cuda()
     for module in (*model, model):
-        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype))
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
-    data = torch.utils.data.DataLoader(torch.ones(64, 1024))
+    optimizer = torch.optim.AdamW(model.parameters(), **adamw)
+    data = torch.utils.data.DataLoader(torch.ones(64, 512))
     trainer = Trainer(model, optimizer, data=data, accumulation=microbatches, config={"compare_every": 0})
     for step in trainer.steps(until=3):
         for x in step:
             step.backward(model(x).float().square().mean())
+        if step.warm_up:
+            warm_up_bytes = torch.cuda.max_memory_allocated()
     job = parse_job(
         f"{{cluster: {{gpus: 1}}, layout: {{replicas: 1}}, runtime: {{microbatches: {microbatches}}},"
         f" model: {{parameters: {parameters}, activations_gib: 0}}}}"
     )
-    ratio = torch.cuda.max_memory_allocated() / (gpu_bytes(job) - sizes(job).slots)
-    assert 0.97 < ratio < 1.04, ratio  # The layers that FSDP gathers count as activations.
+    peak_bytes = torch.cuda.max_memory_allocated()
+    assert peak_bytes / parameters <= 21 and peak_bytes / warm_up_bytes < 1.005, (peak_bytes, warm_up_bytes)
+    slots = slot_bytes(trainer.config.ftar.slots, trainer.config.ftar.chunk_bytes)
+    ratio = (peak_bytes - slots) / (gpu_bytes(job) - sizes(job).slots)
+    assert 1 <= ratio < 1.04, ratio  # The layers that FSDP gathers count as activations.
     assert abs(sum(trainer.config.ftar.buckets) / sizes(job).gradients - 1) < 0.001
 
 
 def case_the_planner_knows_the_memory_of_a_step():
-    compare(microbatches=1)
+    compare(microbatches=1, reduce_dtype=torch.float32)
 
 
 def case_the_planner_knows_the_memory_of_a_step_that_accumulates():
-    compare(microbatches=2)
+    compare(microbatches=2, reduce_dtype=torch.bfloat16, fused=True)
 
 
 if __name__ == "__main__":
-    install("h100:1")
+    backends.platform = MockPlatform(install("h100:1", compute_bytes=1 << 16))
     run_cases(globals())
