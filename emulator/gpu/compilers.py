@@ -49,12 +49,14 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
     def backend(graph: Any, inputs: list[Any]) -> Any:
         return compile_graph(machine, graph, inputs)
 
-    @wraps(_flex.flex_attention)
-    def uncompiled(*args: Any, **kwargs: Any) -> Any:
+    traceable = _flex.flex_attention
+
+    @wraps(traceable)
+    def attention(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_dynamo_compiling():  # Inductor plans it with the rest of the graph
+            return traceable(*args, **kwargs)
         return _flex_attention(machine, *args, **kwargs)
 
-    disable: Any = torch.compiler.disable
-    attention = disable(uncompiled)
     if eager:
         torch.compiler.set_stance("force_eager")
     # What Dynamo cannot trace on a mock says nothing about a GPU, and so runs eagerly.

@@ -20,6 +20,7 @@ from torch.fx.experimental.symbolic_shapes import optimization_hint
 from ..timing.work import Work
 from .calls import leaves
 from .cuda_module import replace
+from .flash_kernels import skip_attention
 from .machine import INTEGER_FACTOR, Machine, PlainTorch
 from .origins import in_backward
 from .placeholders import is_inexact
@@ -27,6 +28,11 @@ from .triton_kernels import skip_kernel
 from .workloads import distinct_bytes
 
 PART = "torch.compile"
+FLEX_SIZES = re.compile(r"^ +(ZQ|HQ|Q_LEN|KV_LEN|QK_HEAD_DIM)(?: ?: tl.constexpr)? = (\w+)$", re.MULTILINE)
+FLEX_WRITES = {
+    "flex": re.compile(r"out_ptr|arg_(LSE|MAX)"),
+    "flex_backward": re.compile(r"out_ptr|arg_D[QV]"),
+}
 # These would time kernels on the GPU, or compile them.
 SETTINGS = {
     "compile_threads": 1,
@@ -102,17 +108,30 @@ class _SkippedKernel:
         self._machine = machine
         self._name = name
         signature = re.search(r"^def \w+\((.*)\):", source, re.MULTILINE)
-        self._parameters = signature[1].split(",") if signature else []
+        self._parameters = [word.strip() for word in signature[1].split(",")] if signature else []
+        self._flex_sizes = dict(FLEX_SIZES.findall(source)) if "arg_KV_NUM_BLKS" in self._parameters else {}
 
     def run(self, *args: Any, **options: Any) -> None:
         machine = self._machine
+        named = dict(zip(self._parameters, args, strict=False))
+        tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
+        if shape := self._flex_shape(named):
+            kind = "flex_backward" if "arg_DO" in named else "flex"
+            written = [tensors.pop(name) for name in list(tensors) if FLEX_WRITES[kind].match(name)]
+            masked = tensors["arg_KV_IDX"].numel() > 1
+            skip_attention(machine, kind, (list(tensors.values()), written), shape, causal=masked)
+            return
         with machine.lock, PlainTorch():
-            given = [
-                pair for pair in zip(args, self._parameters, strict=False) if isinstance(pair[0], Tensor)
-            ]
-            accesses = [machine.access(tensor, "out_ptr" in name) for tensor, name in given]
-            moved = sum(distinct_bytes(tensor) * (2 if "in_out" in name else 1) for tensor, name in given)
-            skip_kernel(machine, self._name, accesses, Work(self._name, "memory", bytes=moved))
+            accesses = [machine.access(tensor, "out_ptr" in name) for name, tensor in tensors.items()]
+            moved = sum(distinct_bytes(t) * (2 if "in_out" in name else 1) for name, t in tensors.items())
+            kind = "triton" if self._flex_sizes else "memory"
+            skip_kernel(machine, self._name, accesses, Work(self._name, kind, bytes=moved))
+
+    def _flex_shape(self, named: dict[str, Any]) -> tuple[list[int], int] | None:
+        """Return the shape of the query and the number of keys, if this is FlexAttention."""
+        words = [self._flex_sizes.get(size, "") for size in ("ZQ", "HQ", "Q_LEN", "QK_HEAD_DIM", "KV_LEN")]
+        sizes = [int(word) if word.isdecimal() else named.get(word, 0) for word in words]
+        return (sizes[:4], sizes[4]) if all(sizes) else None
 
 
 @cache

@@ -16,6 +16,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from emulator.gpu import install
+from emulator.gpu.compilers import note_uncompiled
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.streams import Streams
@@ -271,6 +272,25 @@ def case_a_sharded_and_compiled_layer_trains_without_a_refusal():
         F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten()).backward()
         optimizer.step()
     assert said == ["Inductor planned the buffers, and its kernels were skipped"] and not machine.races, said
+
+
+def case_a_checkpointed_block_with_flex_attention_is_compiled_whole():
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+    from torch.nn.attention.flex_attention import create_block_mask, flex_attention
+
+    class Block(nn.Module):
+        def forward(self, x):
+            return flex_attention(x, x, x, block_mask=mask).sin()
+
+    said = []
+    machine.on_substitute = lambda part, instead: said.append(instead)
+    mask = create_block_mask(lambda batch, head, query, key: query >= key, None, None, 512, 512)
+    x = torch.empty(4, 8, 512, 64, dtype=torch.bfloat16, device="cuda", requires_grad=True)
+    torch.compile(checkpoint_wrapper(Block(), preserve_rng_state=False))(x).sum().backward()
+    note_uncompiled(machine)
+    assert said == ["Inductor planned the buffers, and its kernels were skipped"], said
+    works = machine.recorder.take("", 0).works
+    assert all(attention(kind, kind, x.shape, 512, True) in works for kind in ("flex", "flex_backward"))
 
 
 def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
