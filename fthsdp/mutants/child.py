@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
 from .bend import bend
 from .table import bent_sources, mutants
-from .witnesses import witnesses
+from .witnesses import Witness, witnesses
 
 MOST_SECONDS = 10.0  # for one case; a mutant that makes a job loop counts as caught
 
@@ -22,8 +21,8 @@ class Hunted(msgspec.Struct, frozen=True):
     schedules, states, exhibits:  effort of each stage, up to the catch; 0: that stage did not run
     failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
     differed:         schedules of the budget that the mutant affects; only those ran. None: not determined
-    witnessed:        its stored witness caught it, after the drawn schedules had not
-    case:             the drawn case that caught it, as plain data
+    witnessed:        its stored witness caught it
+    witness:          the drawn case, the small job or the exhibit that caught it
     """
 
     name: str
@@ -35,7 +34,7 @@ class Hunted(msgspec.Struct, frozen=True):
     counted: int = 0
     differed: int | None = None
     witnessed: bool = False
-    case: dict[str, Any] | None = None
+    witness: Witness | None = None
 
 
 def hunt(
@@ -47,14 +46,13 @@ def hunt(
     worth: Sequence[int] | None = None,
 ) -> Hunted:
     """Apply mutant ``name``, and run the campaign's first cases until one fails. If none does, run its
-    witness; then explore small jobs of at most ``states`` states each (0: none); then replay the museum.
+    stored case; then explore small jobs of at most ``states`` states each (0: none); then replay the museum.
 
     counting: seconds to spend counting the failing schedules of the whole budget
     worth:    numbers of the schedules that the mutant affects; None: unknown
     Raises StaleMutant. Call it once per process: imported modules stay mutated.
     """
-    (mutant,) = (each for each in mutants() if each.name == name)
-    bend(bent_sources(mutant))
+    _apply(name)
     numbers = range(schedules) if worth is None else worth
     found = _hunt(name, seed, schedules, numbers)
     if not found.labels:
@@ -67,6 +65,22 @@ def hunt(
     return _counted(found, seed, schedules, numbers, counting) if counting else found
 
 
+def confront(witness: Witness, states: int) -> Hunted:
+    """Apply the witness's mutant, and run only the witness. Call it once per process, as ``hunt``."""
+    _apply(witness.mutant)
+    found = Hunted(witness.mutant, 0)
+    if witness.job is not None:
+        found = _explored(found, states, witness.job) if states else found
+    else:
+        found = _shown(found, witness.exhibit) if witness.exhibit else _witnessed(found)
+    return msgspec.structs.replace(found, witnessed=bool(found.labels))
+
+
+def _apply(name: str) -> None:
+    (mutant,) = (each for each in mutants() if each.name == name)
+    bend(bent_sources(mutant))
+
+
 def _hunt(name: str, seed: int, schedules: int, numbers: Sequence[int]) -> Hunted:
     from faultinject.fuzz import draw_case
 
@@ -77,7 +91,7 @@ def _hunt(name: str, seed: int, schedules: int, numbers: Sequence[int]) -> Hunte
         for found in judged(seed, numbers, ran, MOST_SECONDS):
             if found.labels:
                 case = msgspec.to_builtins(draw_case(seed, found.number))
-                return Hunted(name, found.number + 1, found.labels, case=case)
+                return Hunted(name, found.number + 1, found.labels, witness=Witness(name, case=case))
     return Hunted(name, schedules)
 
 
@@ -86,7 +100,7 @@ def _witnessed(outlived: Hunted) -> Hunted:
 
     from ..fuzz.run import judge
 
-    case = witnesses().get(outlived.name)
+    case = witnesses().get(outlived.name, Witness(outlived.name)).case
     labels = () if case is None else judge(msgspec.convert(case, Case), MOST_SECONDS).labels
     return msgspec.structs.replace(outlived, labels=labels, witnessed=bool(labels))
 
@@ -111,16 +125,20 @@ def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], s
     return msgspec.structs.replace(found, failed=failed, counted=counted)
 
 
-def _shown(outlived: Hunted) -> Hunted:
+def _shown(outlived: Hunted, only: str = "") -> Hunted:
     from .exhibited import caught_by_exhibits
 
-    exhibits, wrong = caught_by_exhibits()
-    return msgspec.structs.replace(outlived, labels=(wrong,) if wrong else (), exhibits=exhibits)
+    exhibits, wrong, name = caught_by_exhibits(only)
+    witness = Witness(outlived.name, exhibit=name) if wrong else None
+    return msgspec.structs.replace(
+        outlived, labels=(wrong,) * bool(wrong), exhibits=exhibits, witness=witness
+    )
 
 
-def _explored(outlived: Hunted, most: int) -> Hunted:
+def _explored(outlived: Hunted, most: int, only: int | None = None) -> Hunted:
     from .explored import caught_by_exploring
 
-    states, wrong = caught_by_exploring(most)
-    labels = (f"explored: {wrong}",) if wrong else ()
-    return msgspec.structs.replace(outlived, labels=labels, states=states)
+    states, wrong, job = caught_by_exploring(most, only)
+    witness = Witness(outlived.name, job=job) if wrong else None
+    labels = (f"explored: {wrong}",) * bool(wrong)
+    return msgspec.structs.replace(outlived, labels=labels, states=states, witness=witness)

@@ -7,9 +7,10 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -17,7 +18,7 @@ from emulator.results.child_processes import obey_the_parent
 from ftruntime.compiled import VARIABLE
 
 from ..cli import INTERRUPTED, OK, WRONG, UserError, to_write
-from .child import Hunted, hunt
+from .child import Hunted, confront, hunt
 from .noticing import could_notice
 from .page import beside, page, survivors
 from .table import Mutant, StaleMutant, bent_sources, mutants
@@ -28,8 +29,20 @@ WORTH = 4  # from this many mutants on, it pays to find first which schedules ea
 STATES = 3_000  # of each job: most violations that an exploration finds come within a few thousand
 
 
+class Search(NamedTuple):
+    """The options that say how long a mutant is searched for, and in how many processes."""
+
+    seed: int
+    schedules: int
+    states: int
+    counting: float
+    jobs: int
+
+
 @click.command("mutants")
-@click.option("--schedules", type=int, default=SCHEDULES, show_default=True, help="Drawn cases; 0: none.")
+@click.option(
+    "--schedules", type=int, help=f"Begin with so many drawn cases.  [default: the witness, then {SCHEDULES}]"
+)
 @click.option(
     "--states", type=int, default=STATES, show_default=True, help="Of each job that is explored; 0: none is."
 )
@@ -52,11 +65,11 @@ STATES = 3_000  # of each job: most violations that an exploration finds come wi
     callback=to_write,
     help="Write the table as this page, too.",
 )
-@click.option("--keep", is_flag=True, help="Store each drawn case that catches a mutant as its witness.")
+@click.option("--keep", is_flag=True, help="Store what catches a mutant as its witness.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def hunt_all(
-    schedules: int,
+    schedules: int | None,
     states: int,
     counting: float,
     seed: int,
@@ -69,10 +82,10 @@ def hunt_all(
 ) -> int:
     """Take safeguards out of the protocol, one at a time, and see whether a campaign notices.
 
-    Each mutant is run against the first cases of a campaign until one fails. If it passes them all, its
-    witness is run: a stored case that has caught it before. Then small jobs are explored with it, in every
-    order of events, and the museum's schedules are replayed. One that passes all this survives: a hole in the
-    search, unless its rule is guarded more than once and a mutant without any of the guards is caught.
+    Each mutant first meets its witness: the stored case that has caught it before. If it passes that, or if
+    --schedules is given, it is run against the first cases of a campaign. Then small jobs are explored with
+    it, in every order of events, and the museum's schedules are replayed. One that passes all this survives,
+    unless its rule is guarded more than once and a mutant without any of the guards is caught.
 
     Exit status: 0 all were caught, alone or in that way; 1 one survived; 2 bad input; 130 interrupted with
     Ctrl-C.
@@ -83,14 +96,17 @@ def hunt_all(
       fthsdp mutants --only yes-without-acknowledgement --schedules 5000 --keep
       fthsdp mutants --jobs 2 --schedules 1000 --count 600 --markdown benchmarks/suites/mutants.md
     """
+    options = "" if schedules is None else f" --seed {seed} --schedules {schedules} --states {states}"
+    searches = schedules is not None or bool(counting)
+    schedules = SCHEDULES if schedules is None else schedules
     _check(schedules, states, jobs, seed)
     chosen = _chosen(only)
     found: list[Hunted] = []
     interrupted = False
-    if len(chosen) >= WORTH and schedules and not quiet:
+    if searches and len(chosen) >= WORTH and schedules and not quiet:
         click.echo(f"finding out which of {schedules:,} schedules can notice which mutant", err=True)
     try:
-        for hunted in _hunt_each(chosen, seed, schedules, states, counting, jobs):
+        for hunted in _hunt_each(chosen, Search(seed, schedules, states, counting, jobs), not searches):
             found.append(hunted)
             if not quiet:
                 click.echo(f"{len(found)} of {len(chosen)}: {_one_line(hunted)}", err=True)
@@ -98,12 +114,12 @@ def hunt_all(
         interrupted = True
     except BrokenProcessPool:
         raise UserError("a process died (out of memory?); lower --jobs") from None
+    found.sort(key=lambda hunted: [mutant.name for mutant in chosen].index(hunted.name))
     _tell(chosen, found, as_json)
     if keep:
         _keep(found)
     if markdown is not None:
-        again = f"fthsdp mutants --seed {seed} --schedules {schedules} --states {states}"
-        again += f" --count {counting:g}" * bool(counting) + f" --markdown {markdown}"
+        again = f"fthsdp mutants{options}{f' --count {counting:g}' * bool(counting)} --markdown {markdown}"
         text = page({mutant.name: mutant for mutant in chosen}, found, again)
         markdown.write_text(text, encoding="utf-8")
     survived = bool(survivors(chosen, found))
@@ -112,7 +128,7 @@ def hunt_all(
 
 def _keep(found: list[Hunted]) -> None:
     try:
-        write_witnesses(witnesses() | {hunted.name: hunted.case for hunted in found if hunted.case})
+        write_witnesses(witnesses() | {hunted.name: hunted.witness for hunted in found if hunted.witness})
     except OSError as error:
         raise UserError(f"{FILE} cannot be written ({error.strerror}); use --keep in a checkout") from None
 
@@ -143,27 +159,41 @@ def _chosen(only: tuple[str, ...]) -> list[Mutant]:
     return chosen
 
 
-def _hunt_each(
-    chosen: list[Mutant], seed: int, schedules: int, states: int, counting: float, jobs: int
-) -> Iterator[Hunted]:
-    """Each in a fresh process, which imports its own protocol; results in the order of the table."""
+def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> Iterator[Hunted]:
+    """Test each mutant in a fresh process, which imports its own protocol."""
     os.environ.pop(VARIABLE, None)  # a compiled core cannot be mutated
     context = multiprocessing.get_context("spawn")
-    pool = ProcessPoolExecutor(jobs, context, obey_the_parent, max_tasks_per_child=1)
+    pool = ProcessPoolExecutor(search.jobs, context, obey_the_parent, max_tasks_per_child=1)
     try:
-        worth = _worth(pool, chosen, seed, schedules, jobs) if len(chosen) >= WORTH and schedules else {}
-        asked: list[Future[Hunted]] = [
-            pool.submit(hunt, m.name, seed, schedules, states, counting, worth.get(m.name)) for m in chosen
-        ]
         unbent = False
-        for future in asked:
-            found = future.result()
+        for found in (_confront_each if witnesses_first else _search_each)(pool, chosen, search):
             if found.labels and found.states and not found.exhibits and not unbent:
-                _explore_unbent(context, states)
+                _explore_unbent(context, search.states)
                 unbent = True
             yield found
     finally:
         pool.shutdown(wait=True, cancel_futures=True)
+
+
+def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
+    """Run the witnesses, and search only for the mutants whose verdict is still open."""
+    stored = witnesses()
+    asked = [pool.submit(confront, stored[m.name], search.states) for m in chosen if m.name in stored]
+    caught = set()
+    for found in (future.result() for future in asked):
+        if found.labels:
+            caught.add(found.name)
+            yield found
+    left = [mutant for mutant in chosen if mutant.name not in caught]
+    yield from (Hunted(mutant.name, 0) for mutant in left if mutant.together in caught)
+    yield from _search_each(pool, [mutant for mutant in left if mutant.together not in caught], search)
+
+
+def _search_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
+    seed, schedules, states, counting, jobs = search
+    worth = _worth(pool, chosen, seed, schedules, jobs) if len(chosen) >= WORTH and schedules else {}
+    asked = [pool.submit(hunt, m.name, seed, schedules, states, counting, worth.get(m.name)) for m in chosen]
+    yield from (future.result() for future in asked)
 
 
 def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int) -> None:
@@ -172,7 +202,7 @@ def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int) 
     from .explored import caught_by_exploring
 
     with ProcessPoolExecutor(1, context, obey_the_parent) as pool:
-        _, wrong = pool.submit(caught_by_exploring, states).result()
+        wrong = pool.submit(caught_by_exploring, states).result()[1]
     if wrong:
         raise UserError(f"explorations fail without any mutant ({wrong}): fix that first")
 
@@ -197,7 +227,7 @@ def _worth(
 
 def _one_line(hunted: Hunted) -> str:
     if not hunted.labels:
-        return f"{hunted.name} SURVIVED {_budget(hunted)}"
+        return f"{hunted.name} is not caught alone, after {_budget(hunted)}"
     return f"{hunted.name} caught by {', '.join(hunted.labels)} after {_budget(hunted)}"
 
 
@@ -205,7 +235,11 @@ def _budget(hunted: Hunted) -> str:
     states = f", {hunted.states:,} states" if hunted.states else ""
     exhibits = f", {hunted.exhibits} exhibits" if hunted.exhibits else ""
     witness = ", its witness" if hunted.witnessed else ""
-    return f"{hunted.schedules:,} schedules{witness}{states}{exhibits}"
+    return (
+        "its witness"
+        if witness and not hunted.schedules
+        else f"{hunted.schedules:,} schedules{witness}{states}{exhibits}"
+    )
 
 
 def _tell(chosen: list[Mutant], found: list[Hunted], as_json: bool) -> None:

@@ -6,27 +6,31 @@ import contextlib
 import io
 import json
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from emulator.museum import exhibits
 from faultinject.museum import Player, files, read, violations_without
 
 
-def caught_by_exhibits() -> tuple[int, str]:
-    """The number of exhibits replayed, and the failure of the last one, or ""."""
-    shown = 0
-    for path in files():
-        shown += 1
-        schedule = read(path)
-        found = violations_without(schedule, Player(schedule.config))
-        if found:
-            return shown, f"exhibit {path.stem}: {found[0].kind}"
-    for exhibit in exhibits():
-        shown += 1
-        wrong = _emulated(exhibit.file, exhibit.options)
-        if wrong:
-            return shown, f"exhibit {exhibit.file.stem}: {wrong}"
-    return shown, ""
+def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:
+    """Replay all exhibits, or the one named ``only``, until one fails.
+
+    Returns how many were replayed, and the failure and the name of the last one, or "" for both.
+    """
+    replays = {path.stem: partial(_played, path) for path in files()}
+    replays |= {each.file.stem: partial(_emulated, each.file, each.options) for each in exhibits()}
+    names = [name for name in replays if only in ("", name)]
+    for shown, name in enumerate(names, 1):
+        if wrong := replays[name]():
+            return shown, f"exhibit {name}: {wrong}", name
+    return len(names), "", ""
+
+
+def _played(path: Path) -> str:
+    schedule = read(path)
+    found = violations_without(schedule, Player(schedule.config))
+    return found[0].kind if found else ""
 
 
 def _emulated(file: Path, options: tuple[str, ...]) -> str:

@@ -38,20 +38,23 @@ def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
     yield job(4, partitions=1, crashes=1, restarts=1, start="returning", replicas=3), True
 
 
-def caught_by_exploring(most: int) -> tuple[int, str]:
-    """The number of states visited, at most ``most`` for each job, and the violation found, or "".
+def caught_by_exploring(most: int, only: int | None = None) -> tuple[int, str, int]:
+    """Explore all small jobs, or that of number ``only``, with at most ``most`` states each.
 
-    A job that raises, or fails to reach its start state, also catches the mutant.
+    Returns the number of states visited, the violation found or "", and the number of the last job. A job
+    that raises, or fails to reach its start state, also catches the mutant.
     """
     states = 0
-    for bounds, walks in small_jobs(most):
+    for number, (bounds, walks) in enumerate(small_jobs(most)):
+        if only not in (None, number):
+            continue
         try:
             report = walk(bounds, most, SEED) if walks else explore(bounds)
         except NoWay:
-            return states + 1, "the job does not come to where the exploration starts"
+            return states + 1, "the job does not come to where the exploration starts", number
         except Exception as error:
-            return states + 1, f"{type(error).__name__}: {error}"
+            return states + 1, f"{type(error).__name__}: {error}", number
         states += report.states
         if report.violation is not None:
-            return states, report.violation.invariant
-    return states, ""
+            return states, report.violation.invariant, number
+    return states, "", 0

@@ -46,6 +46,8 @@ def _row(mutant: Mutant, hunted: Hunted, found: Sequence[Hunted]) -> str:
 def _after(hunted: Hunted) -> str:
     if hunted.witnessed:
         return "its witness"
+    if not (hunted.schedules or hunted.states or hunted.exhibits):
+        return "no search"
     if hunted.exhibits:
         return f"{hunted.exhibits} exhibits"
     return f"{hunted.states:,} states" if hunted.states else f"{hunted.schedules:,} schedules"
@@ -54,8 +56,8 @@ def _after(hunted: Hunted) -> str:
 INTRODUCTION = """\
 # Mutants: which safeguards are noticed when they are gone
 
-Each mutant takes one safeguard out of the protocol ([how](../../docs/test.md#mutants)). It is run with the
-drawn schedules of a campaign until one fails, then with its witness, in explorations of small jobs, and in
+Each mutant takes one safeguard out of the protocol ([how](../../docs/test.md#mutants)). Its witness is the
+case that has caught it before: a drawn schedule, the exploration of a small job, or one of
 the exhibits of the [museum](../../faultinject/museum/README.md) and of
 [the emulator's museum](../../emulator/museum/README.md).
 This page was written by
@@ -65,7 +67,7 @@ This page was written by
 ```
 
 *Differs in*: schedules of the budget that come to a difference between the mutant and the protocol; no other
-can notice it. *Noticed by*: how many fail, of how many, where that was counted.
+can notice it. *Noticed by*: how many fail, of how many. They are known only with `--schedules` and `--count`.
 
 """
 HEADER = (

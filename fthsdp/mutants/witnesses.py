@@ -1,7 +1,7 @@
-"""Stores, for each mutant that a drawn case has caught, that case: its witness.
+"""Stores, for each mutant, what has caught it before: its witness.
 
 Which cases a campaign draws changes with the seed and with the fuzzer. A witness catches its mutant whatever
-is drawn, so the verdict of ``fthsdp mutants`` does not depend on luck.
+is drawn, so the verdict of ``fthsdp mutants`` does not depend on luck, and needs no long search.
 """
 
 from __future__ import annotations
@@ -15,20 +15,26 @@ import msgspec
 FILE: Final = Path(__file__).with_name("witnesses.jsonl")
 
 
-class Witness(msgspec.Struct, frozen=True):
-    """``case`` is a ``faultinject.fuzz.Case`` as plain data. That class cannot be imported here, because it
-    loads the protocol, which a process must mutate first."""
+class Witness(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Names one search that catches ``mutant``.
+
+    case:     a ``faultinject.fuzz.Case`` as plain data. That class cannot be imported here, because it loads
+              the protocol, which a process must mutate first
+    job:      the number of one of ``explored.small_jobs``
+    exhibit:  the name of a schedule in one of the museums
+    """
 
     mutant: str
-    case: dict[str, Any]
+    case: dict[str, Any] | None = None
+    job: int | None = None
+    exhibit: str = ""
 
 
-def witnesses() -> dict[str, dict[str, Any]]:
-    """Return the stored case of each mutant that has one."""
-    found = msgspec.json.Decoder(Witness).decode_lines(FILE.read_bytes())
-    return {witness.mutant: witness.case for witness in found}
+def witnesses() -> dict[str, Witness]:
+    """Return the witness of each mutant that has one."""
+    return {each.mutant: each for each in msgspec.json.Decoder(Witness).decode_lines(FILE.read_bytes())}
 
 
-def write_witnesses(cases: Mapping[str, dict[str, Any]]) -> None:
-    """Replace the file by ``cases``. Raises OSError."""
-    FILE.write_bytes(msgspec.json.Encoder().encode_lines([Witness(*pair) for pair in sorted(cases.items())]))
+def write_witnesses(found: Mapping[str, Witness]) -> None:
+    """Replace the file by ``found``. Raises OSError."""
+    FILE.write_bytes(msgspec.json.Encoder().encode_lines([found[name] for name in sorted(found)]))

@@ -200,7 +200,25 @@ def test_a_witness_catches_its_mutant_without_any_drawn_case():
 
 
 @pytest.mark.slow
+def test_without_schedules_witnesses_decide_and_a_doubly_guarded_mutant_needs_no_search():
+    names = ("promises-while-it-installs", "successor-is-not-noticed", "fenced-and-goes-on")
+    result = run(*(word for name in names for word in ("--only", name)), "--json")
+    rows = json.loads(result.stdout)["mutants"]
+    assert result.exit_code == 0 and [row["witnessed"] for row in rows] == [True, False, True]
+    assert [(row["schedules"], row["states"], row["exhibits"]) for row in rows] == [
+        (0, 0, 1),
+        (0, 0, 0),
+        (0, 0, 0),
+    ]
+
+
+def test_every_mutant_has_a_witness_or_is_guarded_twice():
+    stored = witnesses()
+    assert [m.name for m in mutants() if m.name not in stored and m.together not in stored] == []
+
+
+@pytest.mark.slow
 def test_every_witness_belongs_to_a_mutant_and_passes_without_it():
     assert set(witnesses()) <= {mutant.name for mutant in mutants()}
-    cases = {json.dumps(case): name for name, case in witnesses().items()}
+    cases = {json.dumps(each.case): name for name, each in witnesses().items() if each.case}
     assert [name for case, name in cases.items() if judge(msgspec.json.decode(case, type=Case)).labels] == []
