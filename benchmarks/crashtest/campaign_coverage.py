@@ -2,94 +2,120 @@
 
     python benchmarks/crashtest/campaign_coverage.py --recipes 60 --cases 4
 
-The arguments go to the campaign. Most of its processes are killed, so a coverage tool that writes at exit
-would miss them. Here each process appends a line to one file as soon as it first executes it. With
-``--lines FILE`` the file is kept, and several campaigns add up. ``--missed`` lists unused functions.
+The arguments go to the campaign. Most of its processes are forked and killed, so a coverage tool that writes
+at exit would miss them. Here each statement of a function sets its own byte in memory that all processes
+share, which hardly slows them. With ``--lines FILE`` the executed lines are kept, and campaigns on one
+version of the source add up. ``--missed`` lists the functions with statements that were not executed.
 """
 
 from __future__ import annotations
 
 import argparse
-import inspect
+import ast
+import marshal
 import os
+import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections import defaultdict
 from pathlib import Path
-from types import CodeType
+from typing import NamedTuple
 
 import ftruntime
 
 RUNTIME = Path(ftruntime.__file__).parent
-FOLDERS = ("driver", "train", "launch", "stores")
-# It becomes the sitecustomize module of every process.
-TRACER = """
-import os, sys, threading
+FOLDERS = ("driver", "train", "launch", "stores", "ftar")
+# It becomes the sitecustomize module of every process, and makes it import the marked code.
+SITE = """
+import builtins, importlib.machinery, marshal, mmap, os
 
-log = os.open({file!r}, os.O_WRONLY | os.O_APPEND)
-seen = set()
+with open({marks!r}, "r+b") as file:
+    builtins._EXECUTED = mmap.mmap(file.fileno(), 0)
+loader = importlib.machinery.SourceFileLoader
+unmarked = loader.get_code
 
-def line(frame, event, argument):
-    place = frame.f_code.co_filename, frame.f_lineno
-    if place not in seen:
-        seen.add(place)
-        os.write(log, ("%s:%s\\n" % place).encode())
-    return line
+def get_code(self, name):
+    marked = os.path.join({site!r}, self.path.replace(os.sep, "%"))
+    if not os.path.exists(marked):
+        return unmarked(self, name)
+    with open(marked, "rb") as file:
+        return marshal.load(file)
 
-def call(frame, event, argument):
-    return line if frame.f_code.co_filename.startswith({folders!r}) else None
-
-sys.settrace(call)
-threading.settrace(call)
+loader.get_code = get_code
 """
 
 
-def functions(code: CodeType) -> Iterator[CodeType]:
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            if inner.co_flags & inspect.CO_OPTIMIZED and not inner.co_name.startswith("<"):
-                yield inner
-            yield from functions(inner)
+class Statement(NamedTuple):
+    file: str  # below ftruntime
+    line: int
+    function: str
 
 
-def bodies(folder: str) -> Iterator[tuple[str, set[str]]]:
-    """Yield each function that has statements, with its lines as ``file:number``."""
-    for file in sorted((RUNTIME / folder).rglob("*.py")):
-        for code in functions(compile(file.read_text(), str(file), "exec")):
-            numbers = {number for _, _, number in code.co_lines() if number} - {code.co_firstlineno}
-            if code.co_consts[:1] != (None,) and len(list(code.co_positions())) <= 3:
-                continue  # only a docstring, as in a Protocol
-            if numbers:
-                yield f"{file.relative_to(RUNTIME)}:{code.co_qualname}", {f"{file}:{n}" for n in numbers}
+class Marker(ast.NodeTransformer):
+    """Puts ``_EXECUTED[n] = 1`` before each statement of a function, and lists it as ``statements[n]``."""
+
+    def __init__(self, file: str, statements: list[Statement]) -> None:
+        self._file = file
+        self._statements = statements
+        self._function = ""
+
+    def visit(self, node: ast.AST) -> ast.AST | list[ast.AST]:
+        outer = self._function
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            self._function = outer or f"{node.name}:{node.lineno}"
+        self.generic_visit(node)
+        self._function = outer
+        is_constant = isinstance(node, ast.Expr) and isinstance(
+            node.value, ast.Constant
+        )  # a docstring, or ...
+        if not (outer and isinstance(node, ast.stmt)) or is_constant:
+            return node
+        mark = ast.parse(f"_EXECUTED[{len(self._statements)}] = 1").body[0]
+        self._statements.append(Statement(self._file, node.lineno, outer))
+        for part in ast.walk(mark):
+            ast.copy_location(part, node)
+        return [mark, node]
 
 
-def run_campaign(arguments: list[str], file: Path) -> int:
-    """Run the campaign with the tracer in all its processes, and return its exit status."""
-    folders = tuple(f"{RUNTIME / folder}/" for folder in FOLDERS)
-    with tempfile.TemporaryDirectory() as site, tempfile.NamedTemporaryFile(dir="/dev/shm") as log:
-        # A tested job may write to /dev, and to little else.
-        Path(site, "sitecustomize.py").write_text(TRACER.format(file=log.name, folders=folders))
-        path = os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")]))
+def mark_runtime(site: Path) -> list[Statement]:
+    """Write the marked code of each module into ``site``, and return the statements."""
+    statements: list[Statement] = []
+    for file in (file for folder in FOLDERS for file in sorted((RUNTIME / folder).rglob("*.py"))):
+        tree = ast.parse(file.read_text())
+        Marker(str(file.relative_to(RUNTIME)), statements).visit(tree)
+        code = compile(tree, str(file), "exec", dont_inherit=True)
+        (site / str(file).replace(os.sep, "%")).write_bytes(marshal.dumps(code))
+    return statements
+
+
+def run_campaign(arguments: list[str], site: Path, statements: list[Statement]) -> tuple[int, set[str]]:
+    """Run the campaign on the marked code. Returns its exit status, and the lines that it has executed."""
+    with tempfile.NamedTemporaryFile(dir="/dev/shm") as marks:  # a tested job may write to little else
+        marks.truncate(len(statements))
+        (site / "sitecustomize.py").write_text(SITE.format(marks=marks.name, site=str(site)))
+        path = os.pathsep.join(filter(None, [str(site), os.environ.get("PYTHONPATH")]))
         command = [sys.executable, "-m", "fthsdp.crashtest.campaign", *arguments]
-        status = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=False).returncode
-        with file.open("a") as lines:
-            lines.writelines(set(Path(log.name).read_text().splitlines(keepends=True)))
-    return status
+        with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": path}) as campaign:
+            for number in (signal.SIGINT, signal.SIGTERM):  # the campaign ends, and the table follows
+                signal.signal(number, lambda *_: None)
+        executed = zip(statements, marks.read(), strict=True)
+        return campaign.returncode, {f"{each.file}:{each.line}" for each, mark in executed if mark}
 
 
-def print_table(executed: set[str], missed: bool) -> None:
-    print("| folder | lines in function bodies | executed | functions | entered |\n|---|---|---|---|---|")
-    found = {folder: list(bodies(folder)) for folder in FOLDERS}
-    found["all four"] = [body for each in found.values() for body in each]
-    for folder, each in found.items():
-        lines = set().union(*(body for _, body in each))
-        entered = sum(bool(body & executed) for _, body in each)
-        share = len(lines & executed) / len(lines)
-        print(f"| {folder} | {len(lines):,} | {share:.1%} | {len(each):,} | {entered / len(each):.1%} |")
-    for name, body in found["all four"] if missed else ():
-        if not body & executed:
-            print(name, len(body))
+def print_table(statements: list[Statement], executed: set[str], missed: bool) -> None:
+    functions: dict[tuple[str, str], list[bool]] = defaultdict(list)
+    for each in statements:
+        functions[each.file, each.function].append(f"{each.file}:{each.line}" in executed)
+    print("| folder | statements in functions | executed | functions | entered |\n|---|---|---|---|---|")
+    for folder in FOLDERS:
+        own = [marks for (file, _), marks in functions.items() if file.startswith(f"{folder}/")]
+        count = sum(map(len, own))
+        share = sum(map(sum, own)) / count
+        print(f"| {folder} | {count:,} | {share:.1%} | {len(own):,} | {sum(map(any, own)) / len(own):.1%} |")
+    for (file, function), marks in functions.items() if missed else ():
+        if not all(marks):
+            print(f"{file}:{function}: {marks.count(False)} of {len(marks)}")
 
 
 def main() -> int:
@@ -97,10 +123,16 @@ def main() -> int:
     parser.add_argument("--lines", type=Path)
     parser.add_argument("--missed", action="store_true")
     options, arguments = parser.parse_known_args()
-    with tempfile.TemporaryDirectory() as folder:
-        file = options.lines or Path(folder, "lines")
-        status = run_campaign(arguments, file) if arguments or not options.lines else 0
-        print_table(set(file.read_text().splitlines()), options.missed)
+    status = 0
+    executed = set[str]()
+    with tempfile.TemporaryDirectory() as site:
+        statements = mark_runtime(Path(site))
+        if arguments or not options.lines:
+            status, executed = run_campaign(arguments, Path(site), statements)
+    if options.lines:
+        executed |= set(options.lines.read_text().split()) if options.lines.exists() else set()
+        options.lines.write_text("\n".join(sorted(executed)))
+    print_table(statements, executed, options.missed)
     return status
 
 

@@ -20,12 +20,16 @@ from .devices import (
 )
 from .job import (
     AllReplicasCrash,
+    BadNode,
     CheckpointUnreadable,
     DiskSlow,
     Evaluation,
     JobKilled,
     LauncherKilled,
+    LivePage,
+    NodeLost,
     Notice,
+    Order,
     SecondSubmission,
 )
 from .kinds import JOB_KINDS, KINDS, AnyFault, JobFault, kind_of
@@ -76,6 +80,7 @@ __all__ = [
     "KINDS",
     "AllReplicasCrash",
     "AnyFault",
+    "BadNode",
     "BandwidthLoss",
     "CheckpointDamaged",
     "CheckpointUnreadable",
@@ -111,6 +116,7 @@ __all__ = [
     "LauncherTwice",
     "Link",
     "LinkFlap",
+    "LivePage",
     "LoaderKilled",
     "LoaderSlow",
     "LoaderStuck",
@@ -120,7 +126,9 @@ __all__ = [
     "MessageLoss",
     "MessageReorder",
     "NanGradient",
+    "NodeLost",
     "Notice",
+    "Order",
     "OutOfMemory",
     "Partition",
     "Party",

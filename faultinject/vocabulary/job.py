@@ -1,4 +1,4 @@
-"""Events in the life of a whole job: submissions, notices, storage outages and evaluations.
+"""Events in the life of a whole job: submissions, notices, storage outages, nodes and an operator's actions.
 
 They involve a scheduler, real files or the training script, which the emulator does not have. Only
 ``fthsdp crashtest`` injects them.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from ..shape import Rank
 from .base import Fault
 
 
@@ -24,10 +25,11 @@ class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
 
     folder: what the next submission gets: the ``same`` folder, the folder ``moved`` elsewhere, a new one with
         ``checkpoints_only``, or a new one that is to ``begin_with`` the old one's checkpoints. The old
-        one is then deleted at the next fault
+        one is then deleted at the next fault. With ``unmounted`` the volume of the checkpoints appears only
+        after the job has started. With ``url`` a URL is first given as the folder, which must be refused
     """
 
-    folder: Literal["same", "moved", "checkpoints_only", "begin_with"] = "same"
+    folder: Literal["same", "moved", "checkpoints_only", "begin_with", "unmounted", "url"] = "same"
 
 
 class Notice(Fault, frozen=True, kw_only=True, tag="notice"):
@@ -59,3 +61,31 @@ class Evaluation(Fault, frozen=True, kw_only=True, tag="evaluation"):
 
     replica: int
     duration: float
+
+
+class BadNode(Fault, frozen=True, kw_only=True, tag="bad_node"):
+    """The rank dies, and fails at each later start on its node with a hardware error. The operator adds a
+    node, or on one machine repairs it and revives the replica."""
+
+    rank: Rank
+
+
+class NodeLost(Fault, frozen=True, kw_only=True, tag="node_lost"):
+    """The ``fthsdp node`` that runs the rank is killed, and a new one joins."""
+
+    rank: Rank
+
+
+class Order(Fault, frozen=True, kw_only=True, tag="order"):
+    """An operator steers the job with ``fthsdp tell``, when ``replica`` reaches the onset.
+
+    order: ``save`` a milestone; let the replica ``leave``; ``go_back`` to the newest checkpoint; ``stop`` the
+        job and launch it again; or stop it, ``skip`` the samples of its last step, and go back before them
+    """
+
+    replica: int
+    order: Literal["save", "leave", "go_back", "stop", "skip"]
+
+
+class LivePage(Fault, frozen=True, kw_only=True, tag="live_page"):
+    """An operator opens the live page of the status. It must not show a dead job as running."""

@@ -85,6 +85,10 @@ JobFault: TypeAlias = (
     | j.CheckpointUnreadable
     | j.DiskSlow
     | j.Evaluation
+    | j.BadNode
+    | j.NodeLost
+    | j.Order
+    | j.LivePage
 )
 # The kinds that need a real job. The emulator has all of KINDS, and none of these.
 JOB_KINDS: dict[str, type[JobFault]] = {str(cls.__struct_config__.tag): cls for cls in get_args(JobFault)}

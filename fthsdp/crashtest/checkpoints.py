@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -79,6 +80,20 @@ class Damage:
         content = self._file.read_bytes() if self._file.exists() else None
         if self._file.parent.is_dir() and content == self._damaged:
             self._file.write_bytes(self._backup)
+
+
+class Unmounted:
+    """Shows an empty folder in place of ``folder``, as a mount point does before its volume is there."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._volume = folder.rename(folder.parent.with_name("volume"))
+        folder.mkdir()
+
+    def repair(self) -> None:
+        """Mount the volume, which hides what the job has written to the mount point."""
+        self._folder.rename(tempfile.mkdtemp(dir=self._volume.parent))
+        self._volume.rename(self._folder)
 
 
 def next_folder(old: Path, new: Path, change: str) -> list[str]:

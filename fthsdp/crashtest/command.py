@@ -15,7 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 from ..cli import OK, WRONG, UserError
 from .faults import check_kinds, read_case
 from .job import PATIENCE_S, STEPS, Job, words
-from .scheduler import Servers
+from .servers import Servers
 from .session import CASES, CrashTest
 
 

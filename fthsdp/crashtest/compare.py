@@ -30,6 +30,7 @@ class Aspect(enum.StrEnum):
     RATES = "rates"
     GRADIENTS = "gradients"
     REPLICAS = "replicas are equal"
+    OPERATOR = "status and orders"
 
 
 PARTS: Final = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import chain, islice, zip_longest
+from itertools import cycle, islice, zip_longest
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_args, get_type_hints
 
 import msgspec
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -21,14 +21,15 @@ from faultinject.check import check_fault
 from faultinject.decode import decode_of_kinds, refuse_unknown
 
 from .history import History
-from .records import Reached, TestFault
-from .scheduler import Run
+from .records import START, Reached, TestFault
+from .run import Run
 
 Case: TypeAlias = tuple[TestFault, ...]
 Draw: TypeAlias = Callable[[st.SearchStrategy[Any]], Any]
 
+ALSO_EMULATED: Final = ("drain", "disk_full", "checkpoint_damaged", "store_empty", "gpu_repaired")
 SUPPORTED: Final[dict[str, Any]] = {
-    **{kind: KINDS[kind] for kind in (*REHEARSED_KINDS, "drain", "disk_full", "checkpoint_damaged")},
+    **{kind: KINDS[kind] for kind in (*REHEARSED_KINDS, *ALSO_EMULATED)},
     **v.JOB_KINDS,
 }
 # Each tuple lists kinds in the order in which they are drawn, so a short test has the most telling ones.
@@ -37,10 +38,16 @@ FOR_ANY_JOB: Final = (
     *"out_of_memory disk_slow".split(),
 )
 FOR_TRAINER: Final = (
-    *"all_replicas_crash evaluation store_restart pause drain second_submission store_away".split(),
-    *"store_lost_answer gpu_lost".split(),
+    *"all_replicas_crash order evaluation store_restart pause drain live_page second_submission".split(),
+    *"store_away store_empty store_lost_answer gpu_lost".split(),
 )
-FOR_REPLICAS: Final = ("message_delay", "partition", "link_flap")
+FOR_REPLICAS: Final = ("bad_node", "message_delay", "partition", "link_flap")
+ON_REQUEST: Final = ("hang", "node_lost", "gpu_repaired")  # they need short timeouts, nodes or shrinking
+MORE_TURNS: Final = ("job_killed", "order") * 3  # with a Trainer, these kinds have many variants
+ONLY_FIRST: Final = ("store_empty", "bad_node", "gpu_repaired", "order")  # they need a job that is whole
+FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
+ORDERS: Final = get_args(get_type_hints(v.Order)["order"])
+AFTERMATH: Final = 4  # steps in which an operator's action takes effect
 NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
 RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
 FIRST_POINT: Final = "compute.launch"
@@ -91,7 +98,11 @@ def describe(case: Case) -> str:
 def _describe(fault: TestFault) -> str:
     name, value = fault.target()
     target = {"rank": " of rank {0[0]}/{0[1]}", "replica": " of replica {0}"}.get(name, "").format(value)
-    detail = getattr(fault, "damage", "") or getattr(fault, "folder", "").replace("same", "")
+    detail = (
+        getattr(fault, "damage", "")
+        or getattr(fault, "order", "")
+        or getattr(fault, "folder", "").replace("same", "")
+    )
     step = "" if fault.step is None else f" of step {fault.step}"
     return f"{kind_of(fault)}{f' ({detail})' if detail else ''}{target} at {fault.point or fault.phase}{step}"
 
@@ -127,7 +138,7 @@ class Menu:
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
         )
-        possible = self._possible_kinds() + (["hang"] if "hang" in only and self._trainer else [])
+        possible = self._possible_kinds() + [kind for kind in ON_REQUEST if kind in only and self._trainer]
         self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
 
     def _possible_kinds(self) -> list[str]:
@@ -142,11 +153,13 @@ class Menu:
 
     def cases(self, count: int, number: int, first_kind: int = 0) -> list[Case]:
         """Draw up to ``count`` different cases with the seed ``number``. The kinds take turns."""
-        kinds = [self.kinds[(first_kind + i) % len(self.kinds)] for i in range(min(count, len(self.kinds)))]
-        drawn = [
-            _examples(self._cases_of(kind), -(-count // len(kinds)), f"{number}/{kind}") for kind in kinds
-        ]
-        return list(islice(filter(None, chain.from_iterable(zip_longest(*drawn))), count))
+        turns = self.kinds + [kind for kind in MORE_TURNS if kind in self.kinds and self._trainer]
+        kinds = list(islice(cycle(turns), first_kind, first_kind + count))
+        drawn = {
+            kind: _examples(self._cases_of(kind), times, f"{number}/{kind}")
+            for kind, times in Counter(kinds).items()
+        }
+        return [drawn[kind].pop() for kind in kinds if drawn[kind]]
 
     def _cases_of(self, kind: str) -> st.SearchStrategy[Case]:
         """A case begins with ``kind``. One in three has a second event, at a later step."""
@@ -154,10 +167,10 @@ class Menu:
         @st.composite
         def cases(draw: Draw) -> Case:
             case = self._event(draw, kind, 0)
-            later = 1 + max(fault.step or 0 for fault in case)
+            later = max(fault.step or 0 for fault in case) + (AFTERMATH if kind in ONLY_FIRST else 1)
             if draw(st.integers(0, 2)) == 2 and later <= self._onsets[-1][0]:
-                simple = [kind for kind in self.kinds if kind not in NEED_CHECKPOINTS] or ["job_killed"]
-                case += self._event(draw, draw(st.sampled_from(simple)), later)
+                simple = [kind for kind in self.kinds if kind not in (*NEED_CHECKPOINTS, *ONLY_FIRST)]
+                case += self._event(draw, draw(st.sampled_from(simple or ["crash"])), later)
             return case
 
         return cases()
@@ -174,16 +187,29 @@ class Menu:
             onsets = [onset for onset in onsets if onset[1] == FIRST_POINT] or onsets
         elif saving and draw(st.integers(0, 3)) == 3:
             onsets = saving
+        if kind in (*ONLY_FIRST, "live_page"):
+            onsets = [onset for onset in onsets if onset[0] + AFTERMATH < self._steps] or onsets
         step, point, rank = draw(st.sampled_from(onsets))
+        if kind == "bad_node" and draw(st.booleans()):
+            return (v.BadNode(rank=rank, point=START),)
         onset = {"step": step, "point": point}
         fields = {name: draw(values) for name, values in self._fields(kind, rank).items()}
         if kind == "checkpoint_unreadable":
             return v.JobKilled(**onset), v.CheckpointUnreadable(point="restore.begin", **fields)
-        fault = SUPPORTED[kind](**onset, **fields)
-        if fields.get("folder") == "begin_with" and step + 1 < self._steps:
+        if kind == "gpu_repaired":
+            return v.GpuLost(rank=rank, **onset), v.GpuRepaired(replica=rank[0], **self._at(step + 1))
+        return self._with_sequel(draw, SUPPORTED[kind](**onset, **fields), rank)
+
+    def _with_sequel(self, draw: Draw, fault: TestFault, rank: tuple[int, int]) -> Case:
+        """Add the fault that makes this one matter, or that strikes while the job recovers from it."""
+        kind = kind_of(fault)
+        step = fault.step or 0
+        if getattr(fault, "folder", "") == "begin_with" and step + 1 < self._steps:
             return fault, v.Crash(rank=rank, **self._at(self._steps))
         if kind == "checkpoint_damaged":
-            return fault, v.JobKilled(**onset)
+            return fault, v.JobKilled(step=step, point=fault.point)
+        if kind == "live_page":
+            return fault, v.JobKilled(**self._at(step + 2))
         if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw(st.booleans()):
             return fault, draw(st.sampled_from([v.JobKilled, v.Notice]))(step=step + 2, point=FIRST_POINT)
         if kind == "crash" and self._trainer and self.shape.replicas > 1 and draw(st.booleans()):
@@ -204,11 +230,8 @@ class Menu:
         trainer = self._trainer is not None
         others = tuple(replica for replica in range(self.shape.replicas) if replica != rank[0])
         table: dict[str, dict[str, st.SearchStrategy[Any]]] = {
-            "job_killed": {
-                "folder": st.sampled_from(
-                    ["same", "moved", "checkpoints_only", "begin_with"][: 1 + 3 * trainer]
-                )
-            },
+            "job_killed": {"folder": st.sampled_from(FOLDERS if trainer else FOLDERS[:1])},
+            "order": {"replica": own, "order": st.sampled_from(ORDERS)},
             "pause": {"rank": st.just(rank), "duration": brief},
             "drain": {"replica": own, "duration": brief},
             "evaluation": {"replica": own, "duration": brief},

@@ -12,7 +12,7 @@ import pytest
 from .faults import read_case
 from .job import PATIENCE_S, STEPS, Job, words
 from .report import Report
-from .scheduler import Servers
+from .servers import Servers
 from .session import CASES, CrashTest
 
 

@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from .records import SKETCH, AnyRecord, Attempt, Batch, Configured, Range, Update
@@ -93,6 +94,7 @@ class Step:
     views:    by ``Record.start``
     batches:  the microbatches that it trained, of all ranks; empty if they were not observed
     shares:   the same, by the ranges of the ledger that a replica was given
+    rows_by_start: without a ledger, the samples that each start of a replica has contributed
     """
 
     number: int
@@ -101,6 +103,7 @@ class Step:
     views: dict[str, View] = field(default_factory=lambda: defaultdict(View))
     batches: list[Rows] = field(default_factory=list)
     shares: dict[tuple[Range, ...], list[Rows]] = field(default_factory=dict)
+    rows_by_start: dict[str, Rows] = field(default_factory=lambda: defaultdict(list))
 
     @cached_property
     def view(self) -> View:
@@ -127,6 +130,11 @@ class History:
     all_steps: list[Step]
     trainer: Configured | None
 
+    @property
+    def is_elastic(self) -> bool:
+        """Whether the job has no Trainer, and yet other replicas may train its steps in each run."""
+        return any(step.view.first.elastic for step in self.steps)
+
 
 def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None) -> History:
     """Build the history of a run. Without ``undisturbed``, a restarted plain job counts as beginning anew."""
@@ -148,10 +156,10 @@ def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None)
         latest[step.number] = step
         if update.lineage:
             by_lineage[update.lineage] = step
-    chain = steps[-1:]
-    while chain and chain[-1].parent is not None:
-        chain.append(chain[-1].parent)
-    return History(chain[::-1], steps, trainer)
+    final = steps[-1:]
+    while final and final[-1].parent is not None:
+        final.append(final[-1].parent)
+    return History(final[::-1], steps, trainer)
 
 
 def _collect(records: Sequence[AnyRecord]) -> list[Step]:
@@ -172,7 +180,9 @@ def _collect(records: Sequence[AnyRecord]) -> list[Step]:
                 _add_shares(steps[key], {r: attempts[record.base, r] for r in record.shares}, record)
             steps[key].views[record.start].add(record)
             if not record.shares:
-                steps[key].batches += _microbatches(pending.pop(record.pid, []))
+                batches = _microbatches(pending.pop(record.pid, []))
+                steps[key].batches += batches
+                steps[key].rows_by_start[record.start] += chain.from_iterable(batches)
     return [step for step in steps.values() if step.view.is_complete or step.number >= 0]
 
 
@@ -181,11 +191,11 @@ def _add_shares(step: Step, attempts: dict[int, list[tuple[Attempt, list[Batch]]
     replica's share."""
     for replica, ranges in update.shares.items():
         own = [each for each in attempts[replica] if each[0].start == attempts[replica][-1][0].start]
-        missing = {attempt.pid: _places(ranges) for attempt, _ in own}
+        missing = {attempt.pid: places(ranges) for attempt, _ in own}
         step.shares[ranges] = []
         for attempt, batches in reversed(own):
-            if _places(attempt.ranges) <= missing[attempt.pid]:
-                missing[attempt.pid] -= _places(attempt.ranges)
+            if places(attempt.ranges) <= missing[attempt.pid]:
+                missing[attempt.pid] -= places(attempt.ranges)
                 step.shares[ranges] += _microbatches(batches)
         if ranges and (not own or any(missing.values())):
             step.shares.clear()
@@ -193,7 +203,8 @@ def _add_shares(step: Step, attempts: dict[int, list[tuple[Attempt, list[Batch]]
     step.batches = [rows for share in step.shares.values() for rows in share]
 
 
-def _places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
+def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
+    """Return the stream and the index of each sample in ranges of the ledger."""
     return {(stream, index) for stream, start, count in ranges for index in range(start, start + count)}
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Final
 
 from faultinject import vocabulary as v
@@ -17,7 +20,8 @@ from .checkpoints import saves
 from .compare import Aspect, Comparison, Finding, replicas_differ, whereabouts
 from .history import History, Step, history_of
 from .records import Refused, Saved, Struck
-from .scheduler import Run
+from .run import Run
+from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart
 
 UNDISTURBED: Final = "the undisturbed job"
 # A launched job must survive every other fault without a new submission.
@@ -83,7 +87,7 @@ class Judge:
         recovered = self._recovered_steps(run, history)
         verdict.findings += self._losses(run, history, verdict)
         verdict.findings += self._unequal_replicas(history, recovered, verdict)
-        comparable = self._comparable(history)
+        comparable = self._comparable(run, history)
         comparison = Comparison(self.expected.steps, UNDISTURBED, self.tolerance(self._may_reorder()))
         differences = comparison.first_difference(comparable, recovered)
         verdict.exercised += comparison.compared
@@ -94,12 +98,15 @@ class Judge:
             )
         verdict.findings += differences
         verdict.findings += self._bad_end(run, history)
+        checks = list(_output_and_orders(run, history)) if history.trainer else []
+        verdict.findings += [Finding(Aspect.OPERATOR, None, problem) for problem in checks if problem][:1]
+        verdict.exercised[Aspect.OPERATOR] += checks.count("")
         verdict.exercised[Aspect.END] += any(each.struck for each in run.submissions)
         return verdict
 
     def _recovered_steps(self, run: Run, history: History) -> list[Step]:
         """Return the steps that show a recovery: after a fault, or in a plain job after a real resume."""
-        if history.trainer is not None:
+        if history.trainer is not None or history.is_elastic:
             places = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
             first = next(places, len(run.records))
             return [step for step in history.steps if step.place > first]
@@ -110,11 +117,12 @@ class Judge:
         trainer = self.expected.trainer
         return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
 
-    def _comparable(self, history: History) -> list[Step]:
+    def _comparable(self, run: Run, history: History) -> list[Step]:
         """Return the steps before the first for which an elastic job was rightly given other samples."""
         trainer = history.trainer
         if trainer is None:
-            return history.steps
+            return [] if history.is_elastic else history.steps
+        constant = trainer.constant_batch and not _has_skipped(run)
 
         def same_plan(step: Step) -> bool:
             if step.number >= len(self.expected.steps):
@@ -122,7 +130,7 @@ class Judge:
             expected = self.expected.steps[step.number].view.first
             if trainer.seeds_by_lineage and step.view.first.random and expected.base != step.view.first.base:
                 return False
-            return trainer.constant_batch or expected.shares == step.view.first.shares
+            return constant or expected.shares == step.view.first.shares
 
         return list(takewhile(same_plan, history.steps))
 
@@ -130,8 +138,10 @@ class Judge:
 
     def _broken_promises(self, run: Run, history: History) -> Iterator[Finding]:
         expected = sum((step.samples for step in self.expected.steps), Counter[int]())
-        assert history.trainer is not None, "any other job must train the same steps"
-        yield from _ledger_faults(history)
+        if history.trainer is None:
+            yield from repeated_after_restart(history, self.expected)
+            return
+        yield from ledger_faults(run, history)
         shares = {ranges: rows for step in self.expected.steps for ranges, rows in step.shares.items()}
         for step in history.steps:
             for ranges, rows in step.shares.items():
@@ -142,7 +152,7 @@ class Judge:
                     yield Finding(Aspect.SAMPLES, step.number, f"{text}, but {found}")
         trained = sum((step.samples for step in history.steps), Counter[int]())
         observed = all(step.batches for step in (*history.steps, *self.expected.steps))
-        if observed and trained != expected and self._ends_with_data(run, history):
+        if observed and trained != expected and not _has_skipped(run) and self._ends_with_data(run, history):
             counts = f"{(trained - expected).total()} more and {(expected - trained).total()} fewer"
             yield Finding(Aspect.SAMPLES, None, f"its epochs have {counts} samples than {UNDISTURBED}'s")
 
@@ -151,7 +161,7 @@ class Judge:
         finished = not any(
             each.submissions[-1].cut or why_unfinished(each) for each in (run, self.undisturbed)
         )
-        return finished and all(map(_has_trained_all_epochs, (history, self.expected)))
+        return finished and all(map(has_trained_all_epochs, (history, self.expected)))
 
     def _unequal_replicas(self, history: History, recovered: list[Step], verdict: Verdict) -> list[Finding]:
         for step in history.all_steps:
@@ -166,10 +176,7 @@ class Judge:
     def _losses(self, run: Run, history: History, verdict: Verdict) -> list[Finding]:
         """Check each restart and rollback against the checkpoints that were complete by then."""
         finished = [save.finished_at for save in saves(run.records) if save.finished_at]
-        for before, step in zip(history.all_steps, history.all_steps[1:], strict=False):
-            same_process = step.view.first.start == before.view.first.start
-            if step.number > before.number and (same_process or step.submission == before.submission):
-                continue
+        for before, step in _restarts(history):
             if history.trainer is not None:
                 needed, reason = _needed_step(run, before, step)
             else:
@@ -188,13 +195,13 @@ class Judge:
             yield Finding(Aspect.END, None, why)
             return
         for number, each in enumerate(run.submissions[:-1] if history.trainer else ()):
-            if not (each.has(MAY_END_A_JOB) or each.damaged):
+            if not (each.has(MAY_END_A_JOB) or each.damaged or (each.stopped and each.status == 0)):
                 yield Finding(Aspect.END, None, f"submission {number + 1} fails with status {each.status}")
         done = history.steps[-1].number + 1 if history.steps else 0
         wanted = len(self.expected.steps)
         if run.submissions[-1].cut:
             return
-        if done != wanted and not _has_trained_all_epochs(history):
+        if done != wanted and not has_trained_all_epochs(history):
             yield Finding(
                 Aspect.END, None, f"the job ends after {done} steps, and {UNDISTURBED} after {wanted}"
             )
@@ -203,12 +210,22 @@ class Judge:
             yield Finding(Aspect.LOSS, None, text)
 
 
+def _has_skipped(run: Run) -> bool:
+    return any(each.skipped is not None for each in run.submissions)
+
+
 def _needed_step(run: Run, before: Step, step: Step) -> tuple[int, str]:
     """Return the earliest step at which a Trainer may go on after ``before``, and the reason."""
     between = run.submissions[before.submission : step.submission + 1]
     faults = [fault for each in between for fault in each.struck]
-    if between[1:] and all(isinstance(fault, v.Notice) for fault in faults) and between[0].status in (0, 1):
-        return before.number + 1, "although it was given notice and did not report unsaved steps"
+    targets = [
+        each.sent_back for each in run.submissions[: step.submission + 1] if each.sent_back is not None
+    ]
+    if targets:
+        return min(targets), f"although it was sent back only to step {min(targets)}"
+    asked = all(isinstance(fault, v.Notice | v.Order) for fault in faults)
+    if between[1:] and asked and between[0].status in (0, 1):
+        return before.number + 1, "although it was asked to stop and did not report unsaved steps"
     saved = [record.step for record in run.records[: step.place] if isinstance(record, Saved)]
     doubtful = min((each.doubtful for each in between if each.doubtful), default=0)
     usable = [number for number in saved if not doubtful or number < doubtful]
@@ -217,27 +234,31 @@ def _needed_step(run: Run, before: Step, step: Step) -> tuple[int, str]:
     return max(usable, default=0), f"although it had a checkpoint of step {max(usable, default=0)}"
 
 
-def _cursors(history: History) -> dict[int, int]:
-    ranges = (each for step in history.steps for share in step.view.first.shares.values() for each in share)
-    return {stream: start + count for stream, start, count in sorted(ranges)}
+def _output_and_orders(run: Run, history: History) -> Iterator[str]:
+    """Yield what is wrong, or "", for each thing that a Trainer's job must tell or was told to do."""
+    output = run.output.read_text(errors="replace")
+    for number, each in enumerate(run.submissions):
+        yield from each.checks
+        later = (step for _, step in _restarts(history) if step.submission >= number)
+        if each.sent_back is not None and len(run.faults) == 1 and not any(each.checks):
+            obeyed = any(step.number == each.sent_back for step in later)
+            yield "" if obeyed else f"the job does not go back to step {each.sent_back}, as it was told to"
+        if each.has(v.DiskFull) and each.status == 0:
+            yield "" if os.strerror(errno.ENOSPC) in output else "no line says that the disk is full"
+    for before, step in _restarts(history):
+        between = run.submissions[before.submission + 1 : step.submission + 1]
+        if step.number <= before.number and not any(each.new_store for each in between):
+            # The step after the last recorded one may have been committed too.
+            line = rf"step ({before.number + 1}|{before.number + 2})\b.* step {step.number}\b"
+            silent = (
+                f"no line says that the job goes back from step {before.number + 1} to step {step.number}"
+            )
+            yield "" if re.search(line, output) else silent
 
 
-def _has_trained_all_epochs(history: History) -> bool:
-    ends = history.trainer.stream_ends if history.trainer else ()
-    cursors = _cursors(history)
-    return bool(ends) and all(cursors.get(stream, 0) >= end for stream, end in enumerate(ends))
-
-
-def _ledger_faults(history: History) -> Iterator[Finding]:
-    """Each stream must be trained from its beginning, without a gap or an overlap."""
-    cursors: dict[int, int] = {}
-    for step in history.steps:
-        for stream, start, count in sorted(
-            each for share in step.view.first.shares.values() for each in share
-        ):
-            if start != (cursor := cursors.get(stream, 0)):
-                what = "repeats" if start < cursor else "skips"
-                low, high = sorted((start, cursor))
-                text = f"the job {what} samples {low} to {high - 1} of stream {stream}"
-                yield Finding(Aspect.SAMPLES, step.number, text)
-            cursors[stream] = start + count
+def _restarts(history: History) -> Iterator[tuple[Step, Step]]:
+    """Yield the steps before and after each restart or rollback."""
+    for before, step in pairwise(history.all_steps):
+        same_process = step.view.first.start == before.view.first.start
+        if step.number <= before.number or not (same_process or step.submission == before.submission):
+            yield before, step

@@ -13,13 +13,17 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from faultinject import AnyFault
+from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
+from faultinject import AnyFault, kind_of
 from faultinject.vocabulary import JobFault
 
 SETTINGS_VARIABLE: Final = "FTHSDP_CRASHTEST"  # holds the path of the submission's ProbeSettings
 LOG: Final = "records.jsonl"
 ENOUGH: Final = "enough"  # this file appears when the job has trained the steps that are tested
 READ_FAILED: Final = "read-failed"  # this one when a Trainer could not restore a checkpoint
+HOLD: Final = "hold"  # while this file exists an operator is at work, and the job's steps wait for that
+REPAIRED: Final = "repaired"  # this one appears when the operator has dealt with a bad node
+START: Final = "launcher.start"  # the point at which a rank's process begins
 SKETCH: Final = 8  # numbers in the sketch of a tensor
 
 TestFault: TypeAlias = AnyFault | JobFault
@@ -120,6 +124,7 @@ class Update(Record, kw_only=True):
     shares:    the samples of each contributing replica, if a ledger assigns them
     rates:     the numbers in the optimizer's group of each parameter
     other:     buffers, averaged weights, and the objects in a Trainer's state
+    elastic:   a library other than fthsdp numbers the steps, and lets other replicas train in each run
     random:    a digest of torch's random generator at the first forward pass; for a Trainer, 1 if a
                body has drawn from it
     coarse:    the job computes in 16 bits or fewer
@@ -135,6 +140,7 @@ class Update(Record, kw_only=True):
     other: dict[str, Summary] = {}
     gradients: dict[str, Summary] = {}
     rates: dict[str, dict[str, float]] = {}
+    elastic: bool = False
     random: int = 0
     coarse: bool = False
 
@@ -168,6 +174,17 @@ class Refused(Record, kw_only=True):
 
 
 AnyRecord: TypeAlias = Configured | Reached | Attempt | Batch | Update | Wrote | Saved | Struck | Refused
+
+
+def is_for_driver(fault: TestFault) -> bool:
+    """Return whether a Trainer's driver injects the fault, as it does in a rehearsal."""
+    return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)
+
+
+def probe_settings() -> ProbeSettings | None:
+    """Return the settings of the submission to which this process belongs, or None outside a crash test."""
+    file = os.environ.get(SETTINGS_VARIABLE)
+    return msgspec.json.decode(Path(file).read_bytes(), type=ProbeSettings) if file else None
 
 
 def append(descriptor: int, record: Record) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 from .compare import Aspect, Finding
 
-UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart"}  # the other aspects are counted in steps
+UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "check"}  # the others: steps
 
 
 @dataclass

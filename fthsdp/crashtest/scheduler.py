@@ -9,44 +9,42 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-import select
 import shutil
 import signal
-import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from conformance.fork_server import Fork, ForkServer
-from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS, struck_file
-from faultinject import kind_of
+from conformance.fork_server import Fork
+from emulator.rehearsal.faults import struck_file
 from faultinject import vocabulary as v
-from ftruntime.launch.pidfd import pidfd
 
-from . import submission
-from .checkpoints import Damage, next_folder, recorded_checkpoints, saves, step_of
+from . import services, submission
+from .checkpoints import Damage, Unmounted, next_folder, recorded_checkpoints, saves, step_of
 from .job import Job, program_of, with_launch_options, words
+from .operator import Operator
 from .records import (
     ENOUGH,
     LOG,
     READ_FAILED,
     SETTINGS_VARIABLE,
-    AnyRecord,
     ProbeSettings,
     TestFault,
+    is_for_driver,
     read_records,
 )
+from .run import Run, Submission
 from .scratch import mirror, writable_folders
+from .servers import Servers, Started
 
 POLL_S: Final = 0.02
 REPAIR_S: Final = 1.5  # from a Trainer's first failed read of a damaged checkpoint to its repair
-OUTPUT: Final = "output.txt"
+UNNOTICED_S: Final = 15.0  # from the start of a job that does not try to read it
 SITE: Final = Path(__file__).parent / "probe" / "site"
 KEPT_VARIABLES: Final = ("FTHSDP_SUMS", "FTHSDP_HANG_SECONDS", "FTHSDP_NOTICE_SECONDS")
 DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "GLOO_SOCKET_IFNAME": "lo"}
@@ -54,67 +52,6 @@ DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "G
 
 class Stopped(Exception):
     """The test was interrupted while this run was under way."""
-
-
-class Servers:
-    """Fork servers that have imported torch. Two have different hash seeds, as two real starts would."""
-
-    def __init__(self) -> None:
-        self._servers: dict[str, ForkServer] = {}
-        self._lock = threading.Lock()
-        self.path = [entry for entry in sys.path if entry]
-
-    def get(self, number: int) -> tuple[ForkServer, str]:
-        """Return a server and its hash seed. Consecutive numbers give different seeds."""
-        seed = os.environ.get("PYTHONHASHSEED") or str(1 + number % 2)
-        with self._lock:
-            if seed not in self._servers or not self._servers[seed].lives:
-                self._servers[seed] = ForkServer(seed, self.path)
-            return self._servers[seed], seed
-
-    def close(self) -> None:
-        while self._servers:
-            self._servers.popitem()[1].close()
-
-
-@dataclass
-class Submission:
-    """How one submission of the job ended.
-
-    struck:   the faults that began in it
-    cut:      it was ended because it had trained the steps that are tested
-    stalled:  it was ended because nothing had happened for too long
-    damaged:  a checkpoint was damaged before it
-    doubtful: a Trainer's checkpoints from this step on were damaged or moved, and may be of no use; or 0
-    """
-
-    status: int = 0
-    struck: list[TestFault] = field(default_factory=list)
-    cut: bool = False
-    stalled: bool = False
-    damaged: bool = False
-    doubtful: int = 0
-
-    def has(self, kinds: object) -> bool:
-        return any(isinstance(fault, kinds) for fault in self.struck)  # type: ignore[arg-type]
-
-
-@dataclass
-class Run:
-    """One run of a job from its first submission to its end, with all that its probes recorded."""
-
-    folder: Path
-    faults: tuple[TestFault, ...]
-    submissions: list[Submission] = field(default_factory=list)
-    records: list[AnyRecord] = field(default_factory=list)
-    last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
-
-    @property
-    def output(self) -> Path:
-        return self.folder / OUTPUT
-
-    def discard(self) -> None:
-        shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class Scheduler:
@@ -140,7 +77,7 @@ class Scheduler:
         self._servers = servers
         self._stopping = stopping
         self._seed = seed
-        ordered = sorted(faults, key=lambda fault: kind_of(fault) not in (*NETWORK_KINDS, *STORE_KINDS))
+        ordered = sorted(faults, key=lambda fault: not is_for_driver(fault))
         self._run = Run(folder, tuple(ordered))
         self._work = folder / "files" / (job.folder.name or "root")
         self._settings = ProbeSettings(
@@ -158,8 +95,9 @@ class Scheduler:
         self._job_folder = folder / "job"
         self._more_options: list[str] = []
         self._waiting = dict(enumerate(self._run.faults))
-        self._damage: Damage | None = None
+        self._damage: Damage | Unmounted | None = None
         self._parent_job: Path | None = None
+        self._operator = Operator(folder, self._work, partial(self._start, variables={}))
 
     def run(self) -> Run:
         """Submit the job until it ends well, stalls, or fails twice in a row without a fault."""
@@ -168,23 +106,33 @@ class Scheduler:
         (run.folder / "tmp").mkdir()
         (run.folder / LOG).touch()
         struck_file(run.folder, 0).parent.mkdir()
+        with contextlib.closing(self._operator):
+            self._submit_until_done()
+        run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
+        return run
+
+    def _submit_until_done(self) -> None:
+        run = self._run
         present = Submission()
         while True:
             self._submit(present)
             run.submissions.append(present)
             run.records = read_records(run.folder)
-            finished = present.status == 0 and not present.has(v.Notice)
+            finished = present.status == 0 and not (present.has(v.Notice) or present.stopped)
             unexplained = [not (each.struck or each.damaged) for each in run.submissions[-2:]]
             if finished or present.cut or present.stalled or all(unexplained):
-                run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
-                return run
+                return
             present = self._prepare_next(present)
 
     # -- one submission ------------------------------------------------------------------------
 
     def _submit(self, present: Submission) -> None:
+        services.forget_all(self._run.folder)
+        present.new_store = not (self._job_folder / "store").exists()
+        self._operator.attend(present, self._job_folder)
         with contextlib.ExitStack() as stack:
-            started = stack.enter_context(self._started(len(self._run.submissions)))
+            started = self._start_job(stack)
+            began_s = time.monotonic()
             deadline = _Deadline(self._run.folder / LOG, self._job.patience_s)
             kill_at = float("inf")
             while True:
@@ -195,7 +143,7 @@ class Scheduler:
                     kill_at = min(kill_at, time.monotonic() + self._carry_out(fault, started, stack))
                 if ended:
                     break
-                self._repair_if_noticed()
+                self._repair_if_noticed(time.monotonic() - began_s)
                 present.cut = (self._run.folder / ENOUGH).exists()
                 present.stalled = deadline.has_passed()
                 if self._stopping.is_set():
@@ -203,40 +151,52 @@ class Scheduler:
                 if present.cut or present.stalled or time.monotonic() >= kill_at:
                     break
         present.status = started.status
+        if self._launched and self._run.faults:
+            self._operator.look_after_end()
 
     def _newly_struck(self) -> list[TestFault]:
         indices = [index for index in self._waiting if struck_file(self._run.folder, index).exists()]
         return [self._waiting.pop(index) for index in indices]
 
-    def _carry_out(self, fault: TestFault, started: _Started, stack: contextlib.ExitStack) -> float:
+    def _carry_out(self, fault: TestFault, started: Started, stack: contextlib.ExitStack) -> float:
         """Do the scheduler's part of a fault. Returns the seconds after which the job is to be killed."""
         if isinstance(fault, v.JobKilled):
             return 0.0
         if isinstance(fault, v.Notice):
             started.signal_command(signal.SIGTERM)
             return fault.seconds
-        if isinstance(fault, v.LauncherKilled):
+        if isinstance(fault, v.LauncherKilled) and not services.pid_of(self._run.folder, services.LAUNCHER):
             started.signal_command(signal.SIGKILL)
         elif isinstance(fault, v.AllReplicasCrash):
             started.kill_only({record.pid for record in read_records(self._run.folder)})
         elif isinstance(fault, v.SecondSubmission):
-            stack.enter_context(self._started(len(self._run.submissions)))
+            self._start_job(stack)
+        elif self._launched:
+            self._operator.react(fault)
         return float("inf")
 
-    @contextlib.contextmanager
-    def _started(self, number: int) -> Iterator[_Started]:
-        folder = self._run.folder
-        settings = folder / f"submission-{number}.json"
+    def _start_job(self, stack: contextlib.ExitStack) -> Started:
+        """Start the job's command with probes. ``stack`` kills it."""
+        number = len(self._run.submissions)
+        settings = self._run.folder / f"submission-{number}.json"
         if not settings.exists():
             settings.write_bytes(
                 msgspec.json.encode(msgspec.structs.replace(self._settings, submission=number))
             )
-        server, hash_seed = self._servers.get(self._seed + number)
         command = self._command()
+        with self._run.output.open("a") as output:
+            output.write(f"--- submission {number + 1}: {' '.join(command)}\n")
+        started = self._start(command, self._run.output, {SETTINGS_VARIABLE: str(settings)})
+        return stack.enter_context(contextlib.closing(started))
+
+    def _start(self, command: list[str], output: Path, variables: dict[str, str]) -> Started:
+        """Start a command in the scratch folder, with more ``variables``. It appends to ``output``."""
+        server, hash_seed = self._servers.get(self._seed + len(self._run.submissions))
         program = program_of(self._job.command)
+        launcher = self._job.launcher if variables else None
         request = Fork(
-            main=partial(submission.supervise, command, self._job.launcher, self._settings.writable),
-            environment=self._environment() | {SETTINGS_VARIABLE: str(settings), "PYTHONHASHSEED": hash_seed},
+            main=partial(submission.supervise, command, launcher, self._settings.writable),
+            environment=self._environment() | variables | {"PYTHONHASHSEED": hash_seed},
             folder=str(self._work),
             path=self._servers.path,
             preload=submission.PRELOADED if program else (),
@@ -244,13 +204,8 @@ class Scheduler:
             if program
             else None,
         )
-        with self._run.output.open("ab", buffering=0) as output:
-            output.write(f"--- submission {number + 1}: {' '.join(command)}\n".encode())
-            started = _Started(server, request, output.fileno())
-        try:
-            yield started
-        finally:
-            started.end()
+        with output.open("ab") as file:
+            return Started(server, request, file.fileno())
 
     def _command(self) -> list[str]:
         command = self._job.relocated(self._job.command, self._work) + self._resume_arguments()
@@ -296,10 +251,16 @@ class Scheduler:
         self._repair()
         recorded = recorded_checkpoints(self._job_folder)
         for fault in last.struck:
-            if isinstance(fault, v.JobKilled) and fault.folder != "same" and recorded:
+            change = getattr(fault, "folder", "same")
+            if change == "url" and self._launched:
+                self._operator.give_url_as_folder(self._command())
+            elif change == "unmounted" and recorded:
+                self._damage = Unmounted(self._job_folder / "checkpoints")
+                following.damaged = True
+            elif change != "same" and recorded:
                 old = self._job_folder
                 self._job_folder = old.with_name(f"job-{len(self._run.submissions)}")
-                self._more_options = next_folder(old, self._job_folder, fault.folder)
+                self._more_options = next_folder(old, self._job_folder, change)
                 self._parent_job = old
                 following.doubtful = step_of(recorded[-1]) + 1  # a newer one may still lack its marker
             elif isinstance(fault, v.CheckpointDamaged) and (file := self._newest_file(fault.position)):
@@ -320,10 +281,10 @@ class Scheduler:
             return next((file for folder in newest for file in folder.glob(f"__{position}_*")), None)
         return next((file for save in reversed(saves(self._run.records)) for file in save.files()), None)
 
-    def _repair_if_noticed(self) -> None:
+    def _repair_if_noticed(self, running_s: float) -> None:
         """A Trainer waits for a checkpoint that it cannot read, so the file is restored after a while."""
         marker = self._run.folder / READ_FAILED
-        if self._damage is not None and marker.exists():
+        if self._damage is not None and self._launched and (marker.exists() or running_s > UNNOTICED_S):
             self._stopping.wait(REPAIR_S)
             self._repair()
 
@@ -348,39 +309,3 @@ class _Deadline:
             self._size = size
             self._since = time.monotonic()
         return time.monotonic() - self._since > self._seconds
-
-
-class _Started:
-    """The processes of one submission, below their supervisor. ``status`` is set by ``end``."""
-
-    def __init__(self, server: ForkServer, request: Fork, output: int) -> None:
-        self._server = server
-        reading, writing = os.pipe()
-        try:
-            self._supervisor = server.fork(request, writing, output)
-        finally:
-            os.close(writing)
-        self._exit = pidfd(self._supervisor)
-        self._command = int(os.read(reading, 32))
-        os.close(reading)
-        self.status = 0
-
-    def wait(self, seconds: float) -> bool:
-        """Return whether all processes have ended within ``seconds``."""
-        return bool(select.select([self._exit], [], [], seconds)[0])
-
-    def signal_command(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(self._command, number)
-
-    def kill_only(self, pids: set[int]) -> None:
-        submission.kill(
-            [process for process in submission.descendants(self._supervisor) if process.pid in pids]
-        )
-
-    def end(self) -> None:
-        while not self.wait(0):
-            submission.kill_descendants(self._supervisor)
-            self.wait(1.0)
-        self.status = self._server.signal(self._supervisor, signal.SIGKILL) or 0
-        os.close(self._exit)

@@ -24,7 +24,9 @@ from .job import PATIENCE_S, STEPS, Job, program_of
 from .judge import Judge, Verdict, why_unfinished
 from .records import Configured, Update, weights_digest
 from .report import Failure, Report
-from .scheduler import Run, Scheduler, Servers
+from .run import Run
+from .scheduler import Scheduler
+from .servers import Servers
 from .submission import launch_arguments
 
 CASES: Final = 20
@@ -105,7 +107,8 @@ class CrashTest:
         """Run the job undisturbed. Returns False if it differs from itself or from its reference."""
         self._say("running the job undisturbed")
         first = self._execute_undisturbed(self.job)
-        if any(isinstance(record, Configured) and not record.launched for record in first.records):
+        alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
+        if alone and self.job.launcher is None:
             self.job = dataclasses.replace(self.job, command=_launched(self.job.command))
             self._say(f"the script has a Trainer, so the job is: {shlex.join(self.job.command)}")
             first = self._execute_undisturbed(self.job)

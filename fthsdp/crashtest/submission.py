@@ -35,7 +35,11 @@ PRELOADED: Final = (
     "torch._dynamo",
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
+    "torch.utils.serialization",
+    "ftruntime.train.trainer",
     "ftruntime.launch.command",
+    "ftruntime.launch.tell",
+    "fthsdp.commands.status",
     "fthsdp.crashtest.probe.install",
     "fthsdp.crashtest.probe.trainer",
 )
@@ -120,8 +124,10 @@ def _run(command: Sequence[str], launcher: Launcher | None) -> int:
     try:
         if (arguments := launch_arguments(command)) is not None:
             return launcher(arguments) if launcher else run_with_forked_ranks("launch", arguments)
+        if command[0] == "fthsdp":
+            return run_program(["-m", *command], lambda error: None)
         if (program := python_program(command)) is not None:
-            return _run_observed(program)
+            return run_observed(program)
         os.execvp(command[0], list(command))
     except BaseException:
         traceback.print_exc()
@@ -130,7 +136,8 @@ def _run(command: Sequence[str], launcher: Launcher | None) -> int:
         sys.stderr.flush()
 
 
-def _run_observed(program: Sequence[str]) -> int:
+def run_observed(program: Sequence[str]) -> int:
+    """Run a Python script or module in this fork, with probes, and return its exit status."""
     import torch
 
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
@@ -144,7 +151,7 @@ def _run_observed(program: Sequence[str]) -> int:
 def run_with_forked_ranks(name: str, arguments: list[str]) -> int:
     """Run the shipped command ``fthsdp launch`` or ``fthsdp node`` here, with ranks that are forks."""
     command: Any = importlib.import_module("ftruntime.launch.command")
-    with contextlib.closing(ForkServer(_run_observed)) as server:
+    with contextlib.closing(ForkServer(run_observed)) as server:
 
         def start(program: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
             return server.start(program, environment, stderr.fileno())

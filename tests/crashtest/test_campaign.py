@@ -8,10 +8,11 @@ import pytest
 from fthsdp.crashtest.campaign.recipe import CHOICES, Recipe, draw_recipes
 from fthsdp.crashtest.campaign.trial import Trial
 from fthsdp.crashtest.compare import Aspect
+from fthsdp.crashtest.faults import read_case
 
 
 def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
-    recipes = draw_recipes(400, 0)
+    recipes = draw_recipes(50, 0)
     for name, values in CHOICES.items():
         assert {getattr(recipe, name) for recipe in recipes} == set(values)
     assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
@@ -51,3 +52,18 @@ def test_plain_loop_notices_a_job_that_clips_otherwise(trial_of):
     (failure,) = trial.report.failures
     shutil.rmtree(failure.output.parent)
     assert [(finding.aspect, finding.step) for finding in failure.findings] == [(Aspect.GRADIENTS, 0)]
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_operator_watches_steers_and_submits_a_url(trial_of):
+    at = {"point": "compute.launch"}
+    faults = [
+        {"kind": "live_page", "step": 1, **at},
+        {"kind": "order", "order": "skip", "replica": 0, "step": 5, **at},
+        {"kind": "job_killed", "folder": "url", "step": 11, **at},
+    ]
+    trial = trial_of(Recipe(replicas=1))
+    trial.run_trial(read_case(faults), 0)
+    assert not (trial.report.failures or trial.report.unstruck_cases), str(trial.report)
+    assert trial.report.exercised[Aspect.OPERATOR] >= 10

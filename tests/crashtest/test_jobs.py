@@ -39,7 +39,7 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
     report = tested("python plain.py", cases=9)
     assert report.ok and report.cases == 9 and not report.unstruck_cases
     unseen = {aspect for aspect in Aspect if report.status(aspect) == "not exercised"}
-    assert unseen == {Aspect.OTHER, Aspect.REPLICAS}
+    assert unseen == {Aspect.OTHER, Aspect.REPLICAS, Aspect.OPERATOR}
     assert sorted(SCRIPTS.iterdir()) == before
 
 

@@ -6,12 +6,12 @@ import torch
 
 from faultinject import vocabulary as v
 from fthsdp.crashtest.compare import Aspect
-from fthsdp.crashtest.faults import Menu, as_json, read_case
+from fthsdp.crashtest.faults import FOLDERS, ORDERS, Menu, as_json, read_case
 from fthsdp.crashtest.history import View, history_of
 from fthsdp.crashtest.judge import Judge
 from fthsdp.crashtest.probe.tensors import row_digests, summarise
 from fthsdp.crashtest.records import Attempt, Batch, Configured, Reached, Saved, Struck, Update
-from fthsdp.crashtest.scheduler import Run, Submission
+from fthsdp.crashtest.run import Run, Submission
 
 STEPS = 8
 TRAINER = Configured(
@@ -19,6 +19,7 @@ TRAINER = Configured(
 )
 STRUCK = Struck(fault=0, point="compute.launch", step=0)
 KILLED = v.JobKilled(step=0, point="compute.launch")
+REPEATS = "step 5: a restarted replica trains samples again: 1 from step 0. In all, 3 samples are repeated"
 
 
 def step(number, replicas=(0, 1), *, submission=0, branch="", base=None, start=None, rates=(0.1, 0.1)):
@@ -58,10 +59,11 @@ def again_from(first, submission=1):
 
 @pytest.fixture
 def judged(tmp_path):
-    def judge(records, *submissions, saved=()):
+    def judge(records, *submissions, saved=(), output="step 6 to step 4, or step 2, or step 0"):
+        (tmp_path / "output.txt").write_text(output)
         undisturbed = Run(tmp_path, (), [Submission()], [TRAINER, *steps(range(STEPS)), *saved])
         ended = list(submissions) or [Submission()]
-        return Judge(undisturbed).judge(Run(tmp_path, (), ended, [TRAINER, *records]))
+        return Judge(undisturbed).judge(Run(tmp_path, (KILLED,), ended, [TRAINER, *records]))
 
     return judge
 
@@ -93,6 +95,94 @@ def test_notice_loses_no_step_unless_the_launcher_says_so(judged, status, holds)
     records = [*steps(range(6)), Saved(step=4), STRUCK, *again_from(4)]
     verdict = judged(records, Submission(status, [v.Notice(step=5, point="apply.done")]), Submission())
     assert (verdict.findings == []) == holds
+
+
+@pytest.mark.parametrize(
+    ("output", "new_store", "holds"),
+    [
+        ("the job rolls back from step 6 to step 4", False, True),
+        ("the job continues at step 4", False, False),
+        ("the job continues at step 4", True, True),
+    ],
+)
+def test_rollback_must_be_announced_unless_the_store_is_new(judged, output, new_store, holds):
+    records = [*steps(range(6)), Saved(step=4), STRUCK, *again_from(4)]
+    verdict = judged(records, Submission(137, [KILLED]), Submission(new_store=new_store), output=output)
+    assert [finding.aspect for finding in verdict.findings] == [Aspect.OPERATOR] * (not holds)
+
+
+def test_what_the_operator_saw_is_a_finding_or_a_check(judged):
+    verdict = judged(steps(range(STEPS)), Submission(checks=["", "", "the page stays green"]))
+    assert [str(finding) for finding in verdict.findings] == ["the page stays green"]
+    assert verdict.exercised[Aspect.OPERATOR] == 2
+
+
+def test_stop_loses_no_step(judged):
+    stopped = Submission(0, [v.Order(replica=0, order="stop", step=5, point="apply.done")], stopped=True)
+    before = [*steps(range(6)), Saved(step=4), STRUCK]
+    assert judged([*before, *steps(range(6, STEPS), submission=1)], stopped, Submission()).findings == []
+    assert judged([*before, *again_from(4)], stopped, Submission()).findings[0].aspect is Aspect.LOSS
+
+
+def test_order_to_go_back_must_be_obeyed(judged):
+    before = [*steps(range(6)), Saved(step=2), Saved(step=4), STRUCK]
+    assert judged([*before, *again_from(2, 0)], Submission(sent_back=2)).findings == []
+    (finding,) = judged([*before, *steps(range(6, STEPS))], Submission(sent_back=2)).findings
+    assert "does not go back to step 2" in finding.text
+
+
+@pytest.mark.parametrize(("gap", "text"), [(1, None), (0, "was told to skip"), (2, "skips samples 5 to 6")])
+def test_exactly_the_ordered_samples_are_skipped(judged, gap, text):
+    how = {"submission": 1, "branch": "b"}
+    records = [*steps(range(6)), Saved(step=4), STRUCK, *step(4, base="", **how)]
+    records += [record for n in range(5, STEPS) for record in step(n, start=n + gap, **how)]
+    if not gap:  # an elastic job's other plan, so that its ledger is looked at
+        records = records[:-6] + step(7, replicas=(0,), **how)
+    verdict = judged(records, Submission(stopped=True, sent_back=4, skipped=5), Submission())
+    assert [text in finding.text for finding in verdict.findings] == [True] * bool(text)
+
+
+def torchft_job(restarted_at, first_sample):
+    """The records of two replicas. The second is restarted, and then reads on from ``first_sample``."""
+    records = []
+    for number in range(STEPS):
+        records += [STRUCK] * (number == restarted_at)
+        for replica in (0, 1):
+            life = int(replica == 1 and number >= restarted_at)
+            who = {"pid": replica + 2 * life, "replica": replica, "start": f"0/{replica}/{life}"}
+            sample = first_sample + number - restarted_at if life else number
+            records.append(Batch(backward=0, call=0, module=0, rows=[100 * replica + sample], **who))
+            names = {"step": number, "base": str(number), "lineage": str(number + 1)}
+            records.append(Update(index=number, elastic=True, weights={"w": summarise(1.0)}, **names, **who))
+    return records
+
+
+@pytest.mark.parametrize(
+    ("first_sample", "texts"),
+    [
+        (5, []),
+        (
+            0,
+            [
+                "step 5: a restarted replica trains samples again: 1 from step 0. In all, 3 samples are repeated"
+            ],
+        ),
+    ],
+)
+def test_torchft_job_must_not_read_its_data_again_after_a_restart(tmp_path, first_sample, texts):
+    judge = Judge(Run(tmp_path, (), [Submission()], torchft_job(STEPS, 0)))
+    verdict = judge.judge(Run(tmp_path, (), [Submission()], torchft_job(5, first_sample)))
+    assert list(map(str, verdict.findings)) == texts and verdict.exercised[Aspect.REPLICAS] == 3
+
+
+def test_trainer_is_given_every_variant_of_the_events_of_resuming(tmp_path):
+    points = ("compute.launch", "checkpoint.save")
+    reached = [Reached(point=p, step=n, replica=r) for p in points for n in range(STEPS) for r in (0, 1)]
+    menu = Menu([Run(tmp_path, (), [], reached)], history_of([TRAINER, *steps(range(STEPS))]))
+    faults = [fault for case in menu.cases(150, 0) for fault in case]
+    assert {type(fault) for fault in faults} >= set(v.JOB_KINDS.values()) - {v.NodeLost}
+    assert {fault.folder for fault in faults if isinstance(fault, v.JobKilled)} == set(FOLDERS)
+    assert {fault.order for fault in faults if isinstance(fault, v.Order)} == set(ORDERS)
 
 
 def test_replicas_that_apply_different_rates_are_named(judged):
@@ -155,6 +245,11 @@ def test_sketches_estimate_the_distance_of_a_single_changed_element(shape):
     changed.view(-1)[-1] += 0.5
     assert whole(tensor).distance(whole(changed)) == pytest.approx(0.5, rel=1e-4)
     assert whole(tensor).distance(whole(tensor, tensor)) == 0
+
+
+def test_small_tensor_has_the_sketch_that_any_other_would_have():
+    tensor = torch.randn(3, 4, 5)
+    assert whole(tensor).sketch == pytest.approx(whole(tensor.double()).sketch)
 
 
 def test_memory_format_changes_no_summary():

@@ -20,7 +20,7 @@ from faultinject import ScheduleError
 
 from ..faults import Case, read_case
 from ..report import Report
-from ..scheduler import Servers
+from ..servers import Servers
 from .cluster import available_clusters
 from .recipe import Recipe, draw_recipes
 from .trial import Trial
@@ -39,7 +39,7 @@ class Campaign:
         self.total = Report()
         self.jobs: Counter[bool] = Counter()  # by whether they passed
 
-    def run(self, drawn: list[Recipe], at_a_time: int) -> None:
+    def run(self, drawn: list[Recipe], at_a_time: int, first: int) -> None:
         """Print each trial's result as it comes, so that an interruption loses none."""
         with (
             tempfile.TemporaryDirectory() as parent,
@@ -48,7 +48,12 @@ class Campaign:
         ):
             (folder := Path(parent, "empty")).mkdir()
             try:
-                list(threads.map(lambda each: self._try(each[0], each[1], folder, servers), enumerate(drawn)))
+                list(
+                    threads.map(
+                        lambda each: self._try(each[0], each[1], folder, servers),
+                        list(enumerate(drawn))[first:],
+                    )
+                )
             finally:
                 self._end_s = 0.0
                 for trial in list(self._running):
@@ -73,14 +78,16 @@ class Campaign:
 
 @click.command(context_settings={"show_default": True, "help_option_names": ["-h", "--help"]})
 @click.option("--recipes", type=click.IntRange(1, 100_000), default=20, help="Training jobs to draw.")
+@click.option("--first", type=click.IntRange(0), default=0, help="Leave out the jobs before this one.")
 @click.option("--cases", type=click.IntRange(0, 1000), default=5, help="Cases of faults for each job.")
 @click.option(
     "--minutes", type=click.FloatRange(0), default=float("inf"), help="Begin no job after this time."
 )
 @click.option("--seed", default=0, help="Seed of the jobs and the faults.")
-@click.option("--jobs", type=click.IntRange(1, 256), default=3, help="Training jobs at a time.")
+@click.option("--jobs", type=click.IntRange(1, 256), default=6, help="Training jobs at a time.")
 @click.option("--shrink/--no-shrink", default=True, help="Make each failing case simpler.")
 @click.option("--recipe", multiple=True, metavar="JSON", help="Test this job instead of drawn ones.")
+@click.option("--having", metavar="FIELD=A,B", help="Test only the drawn jobs that have one of these values.")
 @click.option("--faults", metavar="JSON|FILE", help="Run this one case instead of drawn ones.")
 def main(**options: Any) -> None:
     """Draw training jobs, run them under faults with fthsdp's runtime, and compare with a plain loop.
@@ -94,10 +101,17 @@ def main(**options: Any) -> None:
     except (msgspec.MsgspecError, ScheduleError) as error:
         raise click.UsageError(str(error)) from None
     drawn = given or draw_recipes(options["recipes"], options["seed"], available_clusters())
+    if options["having"]:
+        name, _, values = options["having"].partition("=")
+        drawn = [recipe for recipe in drawn if str(getattr(recipe, name, None)) in values.split(",")]
+        if not drawn:
+            raise click.UsageError(
+                f"no drawn job has {options['having']}: write a field of a recipe, as layout=tp"
+            )
     began_s = time.monotonic()
     campaign = Campaign(cases, options["seed"], 60 * options["minutes"], options["shrink"])
     try:
-        campaign.run(drawn, options["jobs"])
+        campaign.run(drawn, options["jobs"], options["first"])
     finally:
         total = campaign.total
         seconds = time.monotonic() - began_s

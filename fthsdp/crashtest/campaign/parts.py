@@ -45,6 +45,11 @@ def rate_factor(recipe: Recipe, step: int) -> float:
     return 1.0 if recipe.schedule == "constant" else min(1.0, (step + 1) / 4) * 0.95**step
 
 
+def phase(recipe: Recipe, step: int) -> str | None:
+    """Return the name of the loss that a step trains, if the job has named ones."""
+    return ("head" if step < 4 else "all") if recipe.habit == "phases" else None
+
+
 def base_rate(recipe: Recipe, submission: int) -> float:
     return RATE / 10 if recipe.habit == "new_rate" and submission else RATE
 
@@ -82,12 +87,27 @@ class _Clamped(nn.Module):
         return hidden
 
 
+class _Counting(nn.Module):
+    """Counts the positive activations in a buffer, as routers count the tokens of their experts."""
+
+    counts: Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("counts", torch.zeros(2 * WIDTH))
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        self.counts += (hidden > 0).sum((0, 1))
+        return hidden
+
+
 def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     """Return a small language model. All its functions are smooth, so that rounding errors stay small."""
     torch.manual_seed(seed)
     special: dict[str, Any] = {
         "balanced": _Balanced,
         "clamped": _Clamped,
+        "counting": _Counting,
         "batch_norm": lambda: nn.BatchNorm1d(LENGTH),
     }
     layers = OrderedDict[str, Any](

@@ -34,7 +34,8 @@ def train(recipe: Recipe, steps: list[ObservedStep]) -> None:
             for total, gradient in zip(sums, gradients, strict=True):
                 total += gradient * (recipe.accumulation * weight / sum(weights))
         for param, total in zip(optimization.params, sums, strict=True):
-            param.grad = total
+            rests = parts.phase(recipe, number) == "head" and param is not model[-1].weight
+            param.grad = None if rests else total
         if recipe.max_norm:
             torch.nn.utils.clip_grad_norm_(optimization.params, recipe.max_norm)
         present = step.replicas / recipe.replicas if recipe.batch == "elastic" else 1.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -13,14 +13,31 @@ BATCH: Final = 2  # samples in a microbatch
 EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
 
-MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "tied", "frozen")
+MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "counting", "tied", "frozen")
 # Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.
 NOT_LINEAR: Final = ("balanced", "clamped")
 OPTIMIZERS: Final = ("adamw", "sgd", "from_one", "from_gradient", "counting", "masters", "two")
-DATA: Final = ("loader", "shuffled", "epochs", "workers", "tokens", "mixture", "drawn", "sharded", "source")
-LAYOUTS: Final = ("single", "single", "single", "fsdp", "copies", "tp", "pp", "shrink")
-CLUSTERS: Final = ("local", "local", "local", "nodes", "tcp", "etcd")
-HABITS: Final = ("none", "average", "swap", "unseeded", "new_settings", "new_rate", "edited_rate")
+# Map-style data of which no sample comes twice in a job; then other map-style data; then the rest.
+PLAIN_DATA: Final = ("loader", "shuffled", "workers", "mixture", "subset", "distributed")
+MAP_DATA: Final = (
+    *PLAIN_DATA,
+    "epochs",
+    "tokens",
+    "list",
+    "sampler",
+    "batches",
+    "weighted",
+    "damaged",
+    "ramp",
+)
+DATA: Final = (*MAP_DATA, "drawn", "sharded", "iterable", "bookmarked", "source")
+REPEATING_DATA: Final = ("epochs", "drawn", "weighted")
+LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
+CLUSTERS: Final = (*["local"] * 4, "gpu", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
+CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
+SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
+HABITS: Final = ("none", "average", "swap", "metrics", "early_stop", *SIMPLE, *CHANGES, "edited_rate")
+SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar_in_python")
 SCHEDULES: Final = ("constant", "function", "scheduler")
 CHOICES: Final = {
     "model": MODELS,
@@ -30,13 +47,15 @@ CHOICES: Final = {
     "cluster": CLUSTERS,
     "habit": HABITS,
     "schedule": SCHEDULES,
+    "sums": SUMS,
 }
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"catch_up": {"mode": "zeros"}},
     {"gradient_retention": "none"},
     {"gradient_retention": "host"},
-    {"ftar": {"sums": "nccl"}},
+    {"checksum_every": 2},
+    {"milestone_every": 6},
     {"compare_every": 2},
     {"recompute_every": 3},
     {"duplicate_every": 3},
@@ -50,10 +69,15 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     """One training job. ``parts.py`` builds its model, optimizer and data.
 
     layout:  of a replica; all but ``single`` have two ranks
-    cluster: ``local`` is a plain launch; the others add nodes, a TCPStore or an etcd
+    cluster: ``local`` is a plain launch, and ``gpu`` one on mock GPUs. ``nodes`` has a node for each rank,
+             and ``spare`` one more. ``tcp`` and ``etcd`` are other stores, ``torchrun`` is another launcher,
+             and with ``none`` the script runs alone
     habit:   ``average`` keeps averaged weights, and ``swap`` also evaluates with them in ``job.pause()``;
              ``unseeded`` initialises differently after a restart; ``new_settings`` and ``new_rate`` are
-             changed for the second submission; ``edited_rate`` for one replica's restart
+             changed for the second submission; ``edited_rate`` for one replica's restart; ``metrics``
+             logs and shares values, ``phases`` first trains only the head, and ``early_stop`` ends the job;
+             ``own_gradients`` hands its gradients to a ``Job``
+    hasty:   its timeouts are short enough for a test to wait for them
     """
 
     model: str = "mlp"
@@ -68,6 +92,8 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     schedule: str = "constant"
     max_norm: float = 0.0
     save_every: int = 4
+    sums: str = "ring"
+    hasty: bool = False
     offload: bool = False
     audit: bool = False
     config: dict[str, Any] = {}
@@ -81,6 +107,14 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     def ranks(self) -> int:
         return 1 if self.layout == "single" else 2
 
+    @property
+    def shrinks(self) -> bool:
+        return self.layout.startswith("shrink")
+
+    @property
+    def has_nodes(self) -> bool:
+        return self.cluster in ("nodes", "spare")
+
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()
 
@@ -93,38 +127,69 @@ class ObservedStep(msgspec.Struct):
     submission: int
 
 
+class _Decks:
+    """Draws from one shuffled deck for each choice, so that even a short campaign has nearly every value."""
+
+    def __init__(self, seed: int) -> None:
+        self._random = random.Random(seed)
+        self._decks: dict[str, list[Any]] = {}
+
+    def draw(
+        self, name: str, values: Sequence[Any], only: Collection[Any] = (), but: Collection[Any] = ()
+    ) -> Any:
+        """Return the next of ``values`` that is in ``only``, if that is given, and not in ``but``."""
+        deck = self._decks.setdefault(name, [])
+        while True:
+            for index, value in enumerate(deck):
+                if value not in but and (not only or value in only):
+                    return deck.pop(index)
+            deck += self._random.sample(list(values), len(values))
+
+
 def draw_recipes(count: int, seed: int, clusters: Sequence[str] = CLUSTERS) -> list[Recipe]:
     """Draw jobs that the Trainer's manual allows. A longer campaign begins with those of a shorter one."""
-    return [_draw(random.Random(f"{seed}/{number}").choice, clusters) for number in range(count)]
+    decks = _Decks(seed)
+    return [_draw(decks, clusters) for _ in range(count)]
 
 
-def _draw(choose: Callable[[Sequence[Any]], Any], clusters: Sequence[str]) -> Recipe:
-    def choose_but(options: Sequence[str], *excluded: str) -> str:
-        return str(choose([option for option in options if option not in excluded]))
-
-    layout = choose(LAYOUTS)
-    split = layout in ("tp", "pp", "shrink")
-    needs_map = ("tokens", "drawn", "sharded", "source", "epochs")
-    data = choose_but(DATA, *{"shrink": needs_map, "pp": ("epochs", "source")}.get(layout, ()))
-    plain_model = split or data == "source"
-    optimizer = choose(OPTIMIZERS[:2] if split else OPTIMIZERS)
-    replicas = choose((1, 2, 2, 3) if layout == "single" else (2,) if layout == "shrink" else (1, 2, 2))
-    habits = HABITS[:1] if plain_model else HABITS if replicas > 1 else HABITS[:-1]
-    config = dict(choose(CONFIGS[:1] if layout == "shrink" else CONFIGS))
+def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
+    draw = decks.draw
+    cluster = draw("cluster", clusters)
+    layouts = {"none": ["single"], "gpu": ["single", "fsdp"], "torchrun": ["single", "fsdp", "copies"]}
+    layout = draw("layout", LAYOUTS, layouts.get(cluster, ()))
+    shrinks = layout.startswith("shrink")
+    split = shrinks or layout in ("tp", "pp")
+    data = draw(
+        "data", DATA, PLAIN_DATA * shrinks, ("epochs", "source", "damaged", "ramp") * (layout == "pp")
+    )
+    plain = split or data == "source"
+    counts = (1,) if cluster == "none" else (2,) if shrinks or cluster not in ("local", "gpu") else ()
+    replicas = draw("replicas", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
+    never = [*(CHANGES + HABITS[-1:]) * (cluster in ("none", "torchrun")), *HABITS[-1:] * (replicas == 1)]
+    never += ["own_gradients"] * (layout != "single" or data in ("epochs", "list", "damaged"))
+    habit = "none" if plain else draw("habit", HABITS, but=never)
+    is_even = layout == "single" and data not in ("ramp", "list")
+    model = "mlp" if plain or habit in SIMPLE else draw("model", MODELS, but=NOT_LINEAR * (not is_even))
+    optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE))
+    usual = shrinks or cluster == "gpu"
+    sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
+    config = {} if usual or sums != "ring" else draw("config", CONFIGS)
     return Recipe(
-        model="mlp" if plain_model else choose_but(MODELS, *NOT_LINEAR * (layout != "single")),
+        model=model,
         optimizer=optimizer,
         data=data,
         layout=layout,
-        cluster=choose(clusters),
-        habit=choose(habits),
+        cluster=cluster,
+        habit=habit,
         replicas=replicas,
-        batch=choose(("elastic", "constant")),
-        accumulation=1 if data == "source" else choose((1, 2)),
-        schedule=choose(SCHEDULES),
-        max_norm=choose((0.0, 0.5)),
-        save_every=choose((3, 4, 7)),
-        offload=optimizer == "adamw" and layout != "shrink" and choose((False, True)),
-        audit=choose((False, False, True)),
-        config=config | ({"lr_scaling": "none"} if layout == "shrink" else {}),
+        batch="constant" if data == "ramp" else draw("batch", ("elastic", "constant")),
+        accumulation=1 if data in ("source", "list") else draw("accumulation", (1, 2)),
+        schedule=draw("schedule", SCHEDULES),
+        max_norm=draw("max_norm", (0.0, 0.5)),
+        save_every=draw("save_every", (3, 4, 7)),
+        sums=sums,
+        hasty=replicas > 1 and cluster == "local" and not shrinks and draw("hasty", (False, True)),
+        offload=optimizer == "adamw" and not shrinks and draw("offload", (False, True)),
+        audit=draw("audit", (False, False, True)),
+        config=config | ({"lr_scaling": "none"} if shrinks else {}),
     )

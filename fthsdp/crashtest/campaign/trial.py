@@ -15,18 +15,38 @@ from faultinject import vocabulary as v
 from ftruntime.protocol.errors import ConfigError
 
 from ..compare import PARTS, Aspect, Comparison, Finding
-from ..faults import FIRST_POINT, Case, Menu, as_json
+from ..faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, SUPPORTED, Case, Menu, as_json
 from ..history import History, history_of
 from ..job import Job
 from ..judge import Verdict, newest_save, why_unfinished
-from ..scheduler import Run, Servers
+from ..records import TestFault
+from ..run import Run
+from ..servers import Servers
 from ..session import CrashTest
 from . import cluster
-from .recipe import EPOCH_SAMPLES, EPOCHS, ObservedStep, Recipe
+from .recipe import CHANGES, EPOCH_SAMPLES, EPOCHS, REPEATING_DATA, ObservedStep, Recipe
 
 PACKAGE: Final = "fthsdp.crashtest.campaign"
 PATIENCE_S: Final = 45.0
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
+
+ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
+# The kinds that each cluster cannot have, and those that only it can show.
+IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
+    "tcp": ("store_empty", "second_submission"),
+    "etcd": ("store_empty", "second_submission"),
+    "nodes": ("second_submission",),
+    "spare": ("second_submission",),
+    "torchrun": (*ENDING[1:], "store_empty", "second_submission", "bad_node", "drain"),
+    "none": tuple(SUPPORTED),
+}
+TELLING: Final[dict[str, tuple[str, ...]]] = {
+    "tcp": ("store_restart", "live_page", "order"),
+    "etcd": ("store_restart", "live_page", "order"),
+    "nodes": ("bad_node", "launcher_killed", "node_lost"),
+    "spare": ("node_lost", "drain", "launcher_killed"),
+    "torchrun": ("crash",),
+}
 
 
 class Trial(CrashTest):
@@ -36,12 +56,13 @@ class Trial(CrashTest):
         self.recipe = recipe
         self._is_right_undisturbed = True  # otherwise each case would only repeat that failure
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
-        shape += ["--on-gpu-loss", "shrink"] if recipe.layout == "shrink" else []
+        shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
         job = Job(
             command=("fthsdp", "launch", *shape, "--", "-m", f"{PACKAGE}.train", recipe.as_json()),
             patience_s=PATIENCE_S,
             folder=folder,
-            launcher=None if recipe.cluster == "local" else partial(cluster.launch, recipe),
+            mock_gpu="h100:8" if recipe.cluster == "gpu" else "",
+            launcher=None if recipe.cluster in ("local", "gpu") else partial(cluster.launch, recipe),
         )
         super().__init__(job, servers, say)
 
@@ -57,25 +78,46 @@ class Trial(CrashTest):
         elif self.recipe.habit == "edited_rate":
             self.try_cases([EDITED] * bool(cases))
         elif cases and menu.kinds:
-            drawn = [self._fitted(case) for case in menu.cases(cases, seed, first_kind=seed * cases)]
-            self.try_cases(drawn, menu=menu if shrinks else None)
+            telling = self.menu(self._telling_kinds() or menu.kinds, set(SUPPORTED) - set(menu.kinds))
+            count = min(len(self._telling_kinds()), -(-cases // 2)) if telling.kinds else 0
+            drawn = telling.cases(count, seed, seed) + menu.cases(cases - count, -1 - seed, seed * cases)
+            self.try_cases([self._fitted(case) for case in drawn], menu=menu if shrinks else None)
 
     def _menu(self) -> Menu:
-        """A job that changes for its second submission needs one, and an external store is not restarted."""
-        changes = self.recipe.habit in ("unseeded", "new_settings", "new_rate")
-        external = self.recipe.cluster in ("tcp", "etcd")
-        only = (
-            ["job_killed", "notice"] if changes else ["crash", "gpu_lost"] * (self.recipe.layout == "shrink")
+        """Return the faults that this job can have and is promised to survive."""
+        recipe = self.recipe
+        wanted = {"hang": recipe.hasty, "node_lost": recipe.has_nodes, "gpu_repaired": recipe.shrinks}
+        without = [*IMPOSSIBLE.get(recipe.cluster, ()), *(kind for kind in ON_REQUEST if not wanted[kind])]
+        without += ENDING * (recipe.habit == "early_stop")  # a new launch would continue the job
+        without += ("order", "bad_node", "live_page") * recipe.hasty  # nobody waits for the operator
+        return self.menu(SUPPORTED, without)
+
+    def _telling_kinds(self) -> tuple[str, ...]:
+        """Return the kinds that show what is special about this job. Up to half of its cases have them."""
+        recipe = self.recipe
+        if recipe.habit in CHANGES:
+            return ("job_killed", "notice")
+        if recipe.shrinks:
+            return ("gpu_repaired", "crash")
+        return (
+            ("hang",) if recipe.hasty else TELLING.get(recipe.cluster, ("crash",) * (recipe.sums != "ring"))
         )
-        return self.menu(only, ["store_restart", "second_submission"] if external else [])
 
     def _fitted(self, case: Case) -> Case:
-        """A job cannot leave its folder while an etcd still knows it."""
+        """Leave out the variants that need the launcher, or a store in the job's folder."""
 
-        def fitted(fault: v.JobKilled) -> v.JobKilled:
-            return msgspec.structs.replace(fault, folder="same") if self.recipe.cluster == "etcd" else fault
+        def fitted(fault: TestFault) -> TestFault:
+            if isinstance(fault, v.JobKilled) and self.recipe.cluster in ("etcd", "torchrun"):
+                return msgspec.structs.replace(fault, folder="same")
+            if (
+                isinstance(fault, v.Order)
+                and fault.order == "skip"
+                and self.recipe.cluster in ("etcd", "tcp")
+            ):
+                return msgspec.structs.replace(fault, order="go_back")
+            return fault
 
-        return tuple(fitted(fault) if isinstance(fault, v.JobKilled) else fault for fault in case)
+        return tuple(map(fitted, case))
 
     def judge_run(self, run: Run) -> Verdict:
         """Add what is known about this job: the plain loop's numbers, its samples, and its last save."""
@@ -99,19 +141,20 @@ class Trial(CrashTest):
     def _miscounted(self, run: Run, history: History) -> list[Finding]:
         """The corpus is large enough for no sample to come twice, unless there are epochs or draws."""
         counts = Counter(row for step in self._observed(history) for batch in step.batches for row in batch)
-        if self.recipe.data == "epochs" and not why_unfinished(run):
+        whole = self.recipe.habit != "early_stop" and all(each.skipped is None for each in run.submissions)
+        if self.recipe.data == "epochs" and whole and not why_unfinished(run):
             wrong = sum(count != EPOCHS for count in counts.values()) + EPOCH_SAMPLES - len(counts)
         else:
-            wrong = sum(count > 1 for count in counts.values() if self.recipe.data not in ("drawn", "epochs"))
+            wrong = sum(count > 1 for count in counts.values() if self.recipe.data not in REPEATING_DATA)
         return [Finding(Aspect.SAMPLES, None, f"{wrong} samples are not trained once an epoch")] * bool(wrong)
 
     def _observed(self, history: History) -> list[ObservedStep]:
         steps = []
         for step in history.steps:
             batches = step.batches
-            if self.recipe.layout == "tp":  # both ranks record each microbatch
+            if self.recipe.layout.endswith("tp"):  # both ranks record each microbatch
                 copies = Counter(map(tuple, batches))
-                batches = [list(batch) for batch, count in copies.items() for _ in range(count // 2)]
+                batches = [list(batch) for batch, count in copies.items() for _ in range(-(-count // 2))]
             steps.append(ObservedStep(batches, len(step.view.first.shares), step.submission))
         return steps
 

@@ -8,19 +8,24 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import torch
 
-from emulator.rehearsal.faults import DEVICE_ERRORS, NETWORK_KINDS, STORE_KINDS, point_of, struck_file
+from emulator.rehearsal.faults import DEVICE_ERRORS, point_of, struck_file
 from faultinject import kind_of
 from faultinject import vocabulary as v
 
-from ..records import ENOUGH, Reached, Struck, TestFault
+from .. import services
+from ..records import ENOUGH, HOLD, REPAIRED, START, Reached, Struck, TestFault, is_for_driver
 from .recorder import Recorder
 
 KILLS: Final = v.JobKilled | v.LauncherKilled | v.AllReplicasCrash  # the scheduler carries these out
 FREEZE_S: Final = 600.0  # a frozen process is killed long before
+HOLD_S: Final = 4.0  # for which one step waits for an operator
+GROWING_S: Final = 1.5  # for the launcher to notice a repaired GPU
+POLL_S: Final = 0.05
 SIGNAL_S: Final = 0.3  # for the scheduler to see a notice, so that a fast job does not outrun it
 
 
@@ -33,6 +38,17 @@ class Injector:
         self._reached: set[tuple[str, int]] = set()
         self._device_fault = ""
 
+    def start(self) -> None:
+        """Inject the faults that are due when a rank is started. Raises the error of a bad node."""
+        if "FTHSDP_REPLICA" not in os.environ:
+            return
+        for index, fault in self.due(START, 0):
+            if self._claim(index, START, 0):
+                self._strike(fault)
+        is_repaired = (self._recorder.folder / REPAIRED).exists() and self._node() is None
+        if self._bad_node_file().exists() and not is_repaired:
+            raise torch.AcceleratorError(f"{DEVICE_ERRORS['uncorrectable_ecc']} (injected)")
+
     def reached(self, point: str, step: int) -> None:
         """Inject the faults that are due here. All are marked before one of them can end the process."""
         if not self._faults and (point, step) not in self._reached:
@@ -44,7 +60,7 @@ class Injector:
     def due(self, point: str, step: int) -> Iterator[tuple[int, TestFault]]:
         """Yield the faults that would strike this process at the point, with their indices."""
         for index, fault in self._faults.items():
-            by_driver = kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS) or isinstance(fault, v.Evaluation)
+            by_driver = is_for_driver(fault) or isinstance(fault, v.Evaluation)
             if point_of(fault) == point and step >= (fault.step or 0) and not by_driver:
                 if self._hits(fault) and not struck_file(self._recorder.folder, index).exists():
                     yield index, fault
@@ -83,6 +99,21 @@ class Injector:
             (self._recorder.folder / ENOUGH).touch()
             time.sleep(FREEZE_S)
 
+    def wait_for_operator(self) -> None:
+        """Wait for a while if an operator is at work, because a test's job would otherwise end too soon."""
+        end = time.monotonic() + HOLD_S
+        while (self._recorder.folder / HOLD).exists() and time.monotonic() < end:
+            time.sleep(POLL_S)
+
+    def _node(self) -> int | None:
+        """Return the process id of the ``fthsdp node`` that has started this rank, if one has."""
+        return services.pid_of(self._recorder.folder, services.node_name(os.getppid()))
+
+    def _bad_node_file(self) -> Path:
+        """Without nodes, the GPUs of one replica under one launcher stand for a node."""
+        node = self._node() or f"{os.getppid()}-{self._recorder.address()[0]}"
+        return self._recorder.folder / f"bad-node-{node}"
+
     def _hits(self, fault: TestFault) -> bool:
         name, value = fault.target()
         address = self._recorder.address()
@@ -100,15 +131,29 @@ class Injector:
         return True
 
     def _strike(self, fault: TestFault) -> None:
-        if isinstance(fault, v.Crash):
+        folder = self._recorder.folder
+        if isinstance(fault, v.BadNode):
+            self._bad_node_file().touch()
+            self._device_fault = "uncorrectable_ecc"
+        elif isinstance(fault, v.Crash):
             os.kill(os.getpid(), signal.SIGKILL)
-        elif isinstance(fault, v.Drain):
-            os.kill(os.getpid(), signal.SIGTERM)
+        elif isinstance(fault, v.NodeLost | v.Drain):
+            os.kill(
+                self._node() or os.getpid(), signal.SIGTERM if isinstance(fault, v.Drain) else signal.SIGKILL
+            )
+        elif isinstance(fault, v.LauncherKilled) and (launcher := services.pid_of(folder, services.LAUNCHER)):
+            os.kill(launcher, signal.SIGKILL)
+        elif isinstance(fault, v.StoreEmpty):
+            services.kill_store(folder, loses_data=True)
+        elif isinstance(fault, v.GpuRepaired):
+            for file in folder.glob("job*/lost-gpus/*"):
+                file.unlink(missing_ok=True)
+            time.sleep(GROWING_S)
         elif isinstance(fault, v.Pause):
             _freeze(fault.duration)
         elif isinstance(fault, KILLS):
             _freeze(FREEZE_S)
-        elif isinstance(fault, v.Notice | v.SecondSubmission):
+        elif isinstance(fault, v.Notice | v.SecondSubmission | v.Order | v.LivePage):
             time.sleep(SIGNAL_S)
         elif kind_of(fault) in ("hang", *DEVICE_ERRORS):
             self._device_fault = kind_of(fault)

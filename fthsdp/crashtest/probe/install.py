@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import functools
-import os
 import sys
-from pathlib import Path
 
-import msgspec
-
-from ..records import SETTINGS_VARIABLE, ProbeSettings
+from ..records import probe_settings
 from .alignment import align_loaders, align_trainer
 from .files import FileProbe
 from .imports import when_imported
 from .injector import Injector
 from .recorder import Recorder
-from .training import TrainingProbe, wrap
+from .torchft import TorchftProbe
+from .training import TrainingProbe
 
 ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
 
@@ -23,9 +20,8 @@ ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
 @functools.cache
 def install() -> None:
     """Observe this process and those that it forks, if it belongs to a crash test."""
-    if not (file := os.environ.get(SETTINGS_VARIABLE)):
+    if (settings := probe_settings()) is None:
         return
-    settings = msgspec.json.decode(Path(file).read_bytes(), type=ProbeSettings)
     if settings.mock_gpu:
         from emulator import gpu
 
@@ -48,10 +44,6 @@ def install() -> None:
             align_trainer()
 
     when_imported("ftruntime.train.job", observe_trainer)
-    when_imported(
-        "torchft.manager", lambda: wrap(sys.modules["torchft.manager"].Manager, "__init__", _refuse)
-    )
-
-
-def _refuse(*unused: object, **more: object) -> None:
-    raise RuntimeError("the crash test cannot tell which samples a job with torchft has trained")
+    torchft = TorchftProbe(recorder, training)
+    when_imported("torchft.manager", lambda: torchft.install(sys.modules["torchft.manager"].Manager))
+    injector.start()

@@ -17,20 +17,22 @@ class Recorder:
 
     ``struck_before`` says whether a fault had struck when the process started, so that it may be resuming.
     ``whole_ranks`` is the size of a Trainer's replica. The tensors of a shrunk one are not compared.
+    ``replica`` is the number that a library other than fthsdp has given to this replica.
     """
 
     def __init__(self, settings: ProbeSettings) -> None:
         self.settings = settings
         self.folder = Path(settings.folder)
         self._log = os.open(self.folder / LOG, os.O_WRONLY | os.O_APPEND)
-        self._position = 0
+        self._position = int(os.environ.get("RANK", "0")) if "FTHSDP_REPLICA" in os.environ else 0
         self._world = 1
+        self.replica = 0
         self.whole_ranks = 0
         self.struck_before = any(struck_file(self.folder, 0).parent.iterdir())
 
     def address(self) -> tuple[int, int]:
         """Return replica and position. They are looked up each time, since a process may fork its ranks."""
-        replica = os.environ.get("FTHSDP_REPLICA") or 0
+        replica = os.environ.get("FTHSDP_REPLICA") or self.replica
         if dist.is_initialized():
             self._position = dist.get_rank()
             self._world = dist.get_world_size()

@@ -16,6 +16,7 @@ from torch import Tensor
 from ..records import SKETCH, Summary
 
 CHUNK: Final = 1 << 22  # elements that are converted to float64 at a time
+SMALL: Final = 1 << 12  # elements up to which all signs of a tensor are kept
 DEPTH: Final = 6  # of containers that are searched for tensors
 
 
@@ -54,6 +55,10 @@ def random_state_digest() -> int:
 def summarise(value: Tensor | float) -> Summary:
     """Summarise a number, a tensor, or this rank's shard of a DTensor."""
     tensor = value if isinstance(value, Tensor) else torch.tensor(value, dtype=torch.float64, device="cpu")
+    if _is_small_and_plain(tensor):
+        array = tensor.detach().numpy().ravel()
+        with np.errstate(all="ignore"):
+            return Summary(digest(array), (array @ _signs_of_elements(tuple(tensor.shape))).tobytes())
     shard = _on_host(tensor)
     sketch = np.zeros(SKETCH)
     if shard.numel():
@@ -61,6 +66,12 @@ def summarise(value: Tensor | float) -> Summary:
         signs, shards = _signs_of_shard(tensor)
         sketch = shards * _project(real.reshape([len(each) for each in signs]), signs)
     return Summary(digest(_bytes(shard)), sketch.tobytes())
+
+
+def _is_small_and_plain(tensor: Tensor) -> bool:
+    """Return whether one product gives the sketch. A test's tensors mostly cost only the calls."""
+    plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and not tensor.is_sparse
+    return plain and tensor.dtype is torch.float32 and 0 < tensor.numel() <= SMALL
 
 
 def _on_host(tensor: Tensor) -> Tensor:
@@ -82,6 +93,14 @@ def _bytes(tensor: Tensor) -> Any:
 @lru_cache(maxsize=256)
 def _signs(dimension: int, size: int) -> Any:
     return np.random.default_rng([dimension, size]).integers(0, 2, (size, SKETCH), np.int8) * 2 - 1
+
+
+@lru_cache(maxsize=256)
+def _signs_of_elements(shape: tuple[int, ...]) -> Any:
+    product = np.ones((1, SKETCH))
+    for dimension, size in enumerate(shape or (1,)):
+        product = (product[:, None] * _signs(dimension, size)).reshape(-1, SKETCH)
+    return product
 
 
 def _signs_of_shard(tensor: Any) -> tuple[list[Any], int]:

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any, ClassVar, Final
 
-from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
 from emulator.rehearsal.settings import Rehearsal
 from emulator.rehearsal.striking import StrikingDriver
-from faultinject import kind_of
+from faultinject import AnyFault
+from faultinject.vocabulary import StoreRestart
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
@@ -22,7 +22,8 @@ from ftruntime.train.job import Job
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.shrink import shrunk
 
-from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update
+from .. import services
+from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update, is_for_driver
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
@@ -30,8 +31,8 @@ from .tensors import random_state_digest, summarise
 from .training import TrainingProbe, wrap
 
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
-# catching up, each step takes this much longer.
-ABSENT_S: Final = 0.25
+# catching up, each step takes this much longer. The last value is for one that may never return.
+ABSENT_S: Final = (0.1, 0.25, 0.5, 1.0, 2.0, 2.0, 2.0, 0.25)
 CATCHING_UP_S: Final = 0.03
 # For the same reason, the second step after a save waits this long at most for the save to end.
 SAVING_S: Final = 2.0
@@ -130,7 +131,7 @@ class ObservedDriver(StrikingDriver):
         self.saved.set()
         recorder = self.probe.recorder
         # The scheduler sorts these kinds first, so each has the same index here as in the whole schedule.
-        own: list[Any] = [f for f in recorder.settings.faults if kind_of(f) in (*NETWORK_KINDS, *STORE_KINDS)]
+        own: list[Any] = [f for f in recorder.settings.faults if is_for_driver(f)]
         rehearsal = Rehearsal(
             command=(),
             gpus="",
@@ -142,7 +143,7 @@ class ObservedDriver(StrikingDriver):
             real_ranks=tuple(range(self.config.ranks_per_replica)),
             faults=tuple(own),
             folder=recorder.folder,
-            launcher_pid=os.getppid(),
+            launcher_pid=os.getpid(),  # the store may be elsewhere, so ``_begin_shared`` kills it
         )
         self.arm(rehearsal)
 
@@ -159,6 +160,11 @@ class ObservedDriver(StrikingDriver):
         if name == "restore.failed":
             (self.probe.recorder.folder / READ_FAILED).touch()
         self.probe.injector.reached(name, self.device.state.step)
+
+    def _begin_shared(self, fault: AnyFault) -> None:
+        super()._begin_shared(fault)
+        if isinstance(fault, StoreRestart):
+            services.kill_store(self.probe.recorder.folder)
 
     def stop(self, seconds: float = 5.0) -> None:
         super().stop(seconds)
@@ -177,6 +183,7 @@ class ObservedExecution(Execution):
     """Gives the Trainer an ``ObservedDriver``, and records each attempt."""
 
     _driver: ObservedDriver | None = None
+    _absent_steps = 0
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
@@ -194,8 +201,13 @@ class ObservedExecution(Execution):
             yield work
 
     def _pace(self, plan: Plan) -> None:
-        if len(plan.contributors) < self.config.replicas:
-            absent = len(plan.contributors) + len(plan.catchers) < self.config.replicas
-            time.sleep(ABSENT_S if absent else CATCHING_UP_S)
+        ObservedDriver.probe.injector.wait_for_operator()
+        if len(plan.contributors) + len(plan.catchers) < self.config.replicas:
+            time.sleep(ABSENT_S[min(self._absent_steps, len(ABSENT_S) - 1)])
+            self._absent_steps += 1
+        elif plan.catchers:
+            time.sleep(CATCHING_UP_S)
+        else:
+            self._absent_steps = 0
         if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
             self._driver.saved.wait(SAVING_S)

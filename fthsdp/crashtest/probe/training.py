@@ -41,6 +41,7 @@ class TrainingProbe:
     counts:    whether the present batch will be trained
     step:      updates that the state contains; -1 after a restart, until the weights tell
     index:     of this process's latest update
+    numbered:  a library numbers the steps and sets ``step``, and its replicas come and go
     """
 
     def __init__(self, recorder: Recorder, injector: Injector) -> None:
@@ -52,6 +53,7 @@ class TrainingProbe:
         self.counts: Callable[[], bool] = lambda: True
         self.step = -1 if recorder.struck_before else 0
         self.index = -1
+        self.numbered = False
         self.coarse = False
         self._inside = threading.local()
         self._calls = 0
@@ -129,6 +131,12 @@ class TrainingProbe:
             self.step -= 1  # this optimizer belongs to the update that the one before it began
         self._stepped.add(id(optimizer))
         update = Update(index=self.index)
+        if self.numbered:
+            update.elastic = True
+            update.step = self.step
+            update.base, update.lineage = (
+                f"{self._recorder.settings.submission}/{self.step + n}" for n in (0, 1)
+            )
         self.finder.record_state(update, [optimizer])
         if begins:
             self.finder.record_buffers_and_copies(update)

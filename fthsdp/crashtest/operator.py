@@ -1,0 +1,229 @@
+"""Plays the operator of a launched job: reads its status and live page, gives orders, and repairs nodes.
+
+It uses only the shipped commands. What it sees and orders goes into the ``Submission``, for the judge.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import itertools
+import json
+import re
+import shlex
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from faultinject import vocabulary as v
+
+from .checkpoints import step_of
+from .job import with_launch_options
+from .records import HOLD, REPAIRED, Configured, Struck, TestFault, read_records
+from .run import OUTPUT, Submission
+from .servers import Started
+
+POLL_S: Final = 0.05
+LOOK_S: Final = 1.0  # between two looks at the status
+PATIENCE_S: Final = 40.0  # for a command, a replica, or the news that a job is dead
+URL: Final = "memory://crashtest/run"  # it names no host, so a launcher that accepts it reaches nothing
+BAD_INPUT: Final = 2
+ALIVE: Final = ("running", "stalled", "recovering")
+
+
+class Operator:
+    """Works on the run in ``folder``, whose job runs in ``work``. ``start(command, output)`` starts commands.
+
+    It does one thing at a time, in the background, and the job's steps wait for it (``HOLD``).
+    """
+
+    def __init__(self, folder: Path, work: Path, start: Callable[[list[str], Path], Started]) -> None:
+        self._folder = folder
+        self._work = work
+        self._start = start
+        self._numbers = itertools.count()
+        self._present = Submission()
+        self._job = folder
+        self._tasks: list[threading.Thread] = []
+        self._busy = threading.Lock()
+        self._ended = threading.Event()  # the present submission has
+        self._page: Started | None = None
+        self._page_port = 0
+
+    def attend(self, present: Submission, job_folder: Path) -> None:
+        """Turn to a new submission."""
+        self._present = present
+        self._job = job_folder
+        self._ended.clear()
+
+    def react(self, fault: TestFault) -> None:
+        """Begin the operator's part of a fault that has struck, if it has one."""
+        if isinstance(fault, v.Order | v.LivePage | v.BadNode | v.NodeLost):
+            (self._folder / HOLD).touch()
+            self._tasks.append(threading.Thread(target=self._work_on, args=(fault,)))
+            self._tasks[-1].start()
+
+    def look_after_end(self) -> None:
+        """Check what the status and the page say about a submission that has ended, and give the orders
+        that were to wait for that."""
+        self._finish_tasks()
+        present = self._present
+        if self._page_port:
+            self._check(self._page_comes_to(lambda state: state != "running"), "the page stays green")
+        if not (self._job / "store").exists():  # a store of the cluster's has ended with the job
+            return
+        status = self._status()
+        state = status.get("status")
+        wanted = ("ended", "stopped") if present.status == 0 else ("ended", "stopped", "dead")
+        self._check(state in wanted, f"after the job's exit with {present.status}, its status is {state}")
+        if present.stopped and any(getattr(fault, "order", "") == "skip" for fault in present.struck):
+            self._skip(status)
+
+    def give_url_as_folder(self, command: list[str]) -> None:
+        """Launch the job with a URL as its folder. It must be refused before anything is written."""
+        before = set(self._work.iterdir())
+        status, _ = self._run(with_launch_options(command, [], ["--folder", URL]), while_ended=True)
+        written = ", ".join(path.name for path in set(self._work.iterdir()) - before) or "nothing"
+        problem = f"with --folder {URL} the launcher exits with status {status} and creates {written}"
+        self._check((status, written) == (BAD_INPUT, "nothing"), problem)
+
+    def close(self) -> None:
+        self._finish_tasks()
+        if self._page is not None:
+            self._page.close()
+
+    def _finish_tasks(self) -> None:
+        self._ended.set()
+        while self._tasks:
+            self._tasks.pop().join()
+
+    def _work_on(self, fault: TestFault) -> None:
+        with self._busy:
+            (self._folder / HOLD).touch()
+            try:
+                if isinstance(fault, v.Order):
+                    self._order(fault)
+                elif isinstance(fault, v.BadNode | v.NodeLost):
+                    self._see_to_node(fault.rank[0])
+                elif self._page is None:
+                    self._open_page()
+            finally:
+                (self._folder / HOLD).unlink()
+
+    def _check(self, holds: bool, problem: str) -> None:
+        self._present.checks.append("" if holds else problem)
+
+    def _is_only_fault(self) -> bool:
+        """Another fault, or the end of the job, is a good reason for an order to fail."""
+        return len(self._present.struck) == 1 and not self._ended.is_set()
+
+    # -- commands ------------------------------------------------------------------------------
+
+    def _run(self, command: list[str], while_ended: bool = False) -> tuple[int, str]:
+        """Return the exit status and the output of a command. Unless it is meant for a job that has ended, it
+        is killed soon after the job ends."""
+        output = self._folder / f"operator-{next(self._numbers)}.txt"
+        end = time.monotonic() + PATIENCE_S
+        with contextlib.closing(self._start(command, output)) as started:
+            while not started.wait(POLL_S) and time.monotonic() < end:
+                if self._ended.is_set() and not while_ended:
+                    end = min(end, time.monotonic() + LOOK_S)
+        return started.status, output.read_text(errors="replace")
+
+    def _status(self) -> dict[str, Any]:
+        _, text = self._run(["fthsdp", "status", str(self._job), "--json"], while_ended=True)
+        lines = [line for line in text.splitlines() if line.startswith("{")]
+        return dict(json.loads(lines[-1])) if lines else {}
+
+    def _tell(self, *words: object, while_ended: bool = False) -> bool:
+        """Give an order, copy the answer to the job's output, and return whether the order was taken."""
+        order = [str(word) for word in words]
+        status, text = self._run(["fthsdp", "tell", str(self._job), *order], while_ended)
+        with (self._folder / OUTPUT).open("a") as output:
+            output.write(f"--- fthsdp tell {shlex.join(order)}\n{text}")
+        if status == 0 or while_ended or self._is_only_fault():
+            answer = text.strip().rpartition("\n")[2]
+            self._check(status == 0, f"fthsdp tell {shlex.join(order)} exits with status {status}: {answer}")
+        return status == 0
+
+    # -- orders --------------------------------------------------------------------------------
+
+    def _order(self, fault: v.Order) -> None:
+        if fault.order == "save":
+            self._tell("save", "--keep")
+        elif fault.order == "leave":
+            self._tell("leave", "--replica", fault.replica)
+        elif fault.order == "go_back":
+            self._go_back(self._status(), before=None)
+        else:
+            self._present.stopped = True  # also if the answer is lost: the order may have arrived
+            self._tell("stop")
+
+    def _go_back(self, status: dict[str, Any], before: int | None) -> None:
+        """Send the job to its newest checkpoint, or to the newest before a step."""
+        steps = [step_of(Path(name)) for name in status.get("checkpoints", ())]
+        step = max((step for step in steps if step < (before or status.get("step", 0))), default=0)
+        self._present.sent_back = step
+        self._tell("go-back", step, while_ended=before is not None)
+
+    def _skip(self, status: dict[str, Any]) -> None:
+        """Recover from a loss spike in the last step, as the manual says. Its steps count from 1."""
+        last = status.get("step", 0)
+        if last and self._tell("skip", last, while_ended=True):
+            self._present.skipped = last - 1
+            self._go_back(status, before=last)
+
+    # -- nodes ---------------------------------------------------------------------------------
+
+    def _see_to_node(self, replica: int) -> None:
+        """Wait until the replica is back, and step in if the launcher has given it up or lacks a node."""
+        (self._folder / REPAIRED).unlink(missing_ok=True)
+        end = time.monotonic() + PATIENCE_S
+        while not (self._has_returned(replica) or self._ended.wait(LOOK_S)) and time.monotonic() < end:
+            status = self._status()
+            rows = status.get("replicas", [])
+            given_up = replica < len(rows) and rows[replica].get("given_up")
+            waits = any(line.startswith(f"replica {replica} ") for line in status.get("waits", ()))
+            if status.get("spares") is not None and (given_up or waits):
+                self._check(not given_up, f"replica {replica} is given up because of one bad node")
+                (self._folder / REPAIRED).touch()
+            elif given_up:
+                (self._folder / REPAIRED).touch()
+                self._tell("revive", "--replica", replica)
+            if given_up:
+                return
+
+    def _has_returned(self, replica: int) -> bool:
+        """Return whether a process of the replica has made its Trainer since the latest fault."""
+        since = itertools.takewhile(
+            lambda record: not isinstance(record, Struck), reversed(read_records(self._folder))
+        )
+        return any(isinstance(record, Configured) and record.replica == replica for record in since)
+
+    # -- the live page -------------------------------------------------------------------------
+
+    def _open_page(self) -> None:
+        output = self._folder / "page.txt"
+        self._page = self._start(
+            ["fthsdp", "status", str(self._job), "--serve", "0", "--every", "0.5"], output
+        )
+        while not (found := re.search(r"http://127\.0\.0\.1:(\d+)/", output.read_text())):
+            if self._page.wait(POLL_S):
+                self._check(False, f"fthsdp status --serve ends: {output.read_text().strip()}")
+                return
+        self._page_port = int(found[1])
+        shows_life = self._page_comes_to(lambda state: state in ALIVE or self._ended.is_set())
+        self._check(shows_life, "the page does not show the job that is training")
+
+    def _page_comes_to(self, is_right: Callable[[object], bool]) -> bool:
+        """Follow the page's events as a browser does, until the state of the job is right."""
+        end = time.monotonic() + PATIENCE_S
+        connection = http.client.HTTPConnection("127.0.0.1", self._page_port, timeout=PATIENCE_S)
+        with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
+            connection.request("GET", "/events")
+            for line in itertools.takewhile(lambda _: time.monotonic() < end, connection.getresponse()):
+                if line.startswith(b"data:") and is_right(json.loads(line[5:]).get("status", "running")):
+                    return True
+        return False

@@ -1,0 +1,62 @@
+"""What is known about one run of a tested job, and about each of its submissions."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from .records import AnyRecord, TestFault
+
+OUTPUT: Final = "output.txt"
+
+
+@dataclass
+class Submission:
+    """How one submission of the job ended.
+
+    struck:    the faults that began in it
+    cut:       it was ended because it had trained the steps that are tested
+    stalled:   it was ended because nothing had happened for too long
+    damaged:   a checkpoint was damaged before it
+    doubtful:  a Trainer's checkpoints from this step on were damaged or moved, and may be of no use; or 0
+    new_store: it began without the store of an earlier submission, which knew the steps that were lost
+    stopped:   an operator has stopped it
+    sent_back: the step to which an operator has sent the job back, in it or after it
+    skipped:   the step whose samples an operator has ordered to be skipped
+    checks:    what was wrong with each thing that the operator saw or ordered, or "" if nothing was
+    """
+
+    status: int = 0
+    struck: list[TestFault] = field(default_factory=list)
+    cut: bool = False
+    stalled: bool = False
+    damaged: bool = False
+    doubtful: int = 0
+    new_store: bool = False
+    stopped: bool = False
+    sent_back: int | None = None
+    skipped: int | None = None
+    checks: list[str] = field(default_factory=list)
+
+    def has(self, kinds: object) -> bool:
+        return any(isinstance(fault, kinds) for fault in self.struck)  # type: ignore[arg-type]
+
+
+@dataclass
+class Run:
+    """One run of a job from its first submission to its end, with all that its probes recorded."""
+
+    folder: Path
+    faults: tuple[TestFault, ...]
+    submissions: list[Submission] = field(default_factory=list)
+    records: list[AnyRecord] = field(default_factory=list)
+    last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
+
+    @property
+    def output(self) -> Path:
+        return self.folder / OUTPUT
+
+    def discard(self) -> None:
+        shutil.rmtree(self.folder, ignore_errors=True)

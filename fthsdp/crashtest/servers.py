@@ -1,0 +1,73 @@
+"""Starts the commands of a crash test as forks of servers that have imported torch, and ends them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import sys
+import threading
+
+from conformance.fork_server import Fork, ForkServer
+from ftruntime.launch.pidfd import pidfd
+
+from . import submission
+
+
+class Servers:
+    """Fork servers that have imported torch. Two have different hash seeds, as two real starts would."""
+
+    def __init__(self) -> None:
+        self._servers: dict[str, ForkServer] = {}
+        self._lock = threading.Lock()
+        self.path = [entry for entry in sys.path if entry]
+
+    def get(self, number: int) -> tuple[ForkServer, str]:
+        """Return a server and its hash seed. Consecutive numbers give different seeds."""
+        seed = os.environ.get("PYTHONHASHSEED") or str(1 + number % 2)
+        with self._lock:
+            if seed not in self._servers or not self._servers[seed].lives:
+                self._servers[seed] = ForkServer(seed, self.path)
+            return self._servers[seed], seed
+
+    def close(self) -> None:
+        while self._servers:
+            self._servers.popitem()[1].close()
+
+
+class Started:
+    """The processes of one command, below their supervisor. ``status`` is set by ``close``."""
+
+    def __init__(self, server: ForkServer, request: Fork, output: int) -> None:
+        self._server = server
+        reading, writing = os.pipe()
+        try:
+            self._supervisor = server.fork(request, writing, output)
+        finally:
+            os.close(writing)
+        self._exit = pidfd(self._supervisor)
+        self._command = int(os.read(reading, 32))
+        os.close(reading)
+        self.status = 0
+
+    def wait(self, seconds: float) -> bool:
+        """Return whether all processes have ended within ``seconds``."""
+        return bool(select.select([self._exit], [], [], seconds)[0])
+
+    def signal_command(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self._command, number)
+
+    def kill_only(self, pids: set[int]) -> None:
+        submission.kill(
+            [process for process in submission.descendants(self._supervisor) if process.pid in pids]
+        )
+
+    def close(self) -> None:
+        """Kill the processes that are left."""
+        while not self.wait(0):
+            submission.kill_descendants(self._supervisor)
+            self.wait(1.0)
+        self.status = self._server.signal(self._supervisor, signal.SIGKILL) or 0
+        os.close(self._exit)
