@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -17,20 +18,36 @@ from .records import AnyRecord, Struck, Wrote
 class Save(NamedTuple):
     """The files that a job without a Trainer wrote after one update.
 
+    update:      the ``start`` and ``index`` of that update's record
     finished_at: the index of the first record that shows all writers to have gone on; None if none does
     """
 
     paths: list[Path]
+    update: tuple[str, int]
     finished_at: int | None
 
-    def files(self) -> list[Path]:
-        """Return the files that still exist, the largest first. A folder stands for the files in it."""
-        found = {file for path in self.paths for file in (path, *path.rglob("*")) if file.is_file()}
+    def files(self, run: Path) -> list[Path]:
+        """Return the files that are still in the folder ``run``, the largest first. A link may lead to a
+        file of the user's, so it does not count. A folder stands for the files in it."""
+        named = {file for path in self.paths for file in (path, *path.rglob("*")) if file.is_file()}
+        found = [file for file in named if file.resolve().is_relative_to(run)]
         return sorted(found, key=lambda file: (-file.stat().st_size, file))
 
 
-def saves(records: Sequence[AnyRecord]) -> list[Save]:
-    """Return the saves that followed an update, oldest first."""
+def kind_of_file(path: Path | str) -> str:
+    """Return what the files of successive checkpoints have in common: their path without its numbers."""
+    return re.sub(r"\d+", "#", str(path))
+
+
+def saves_optimizer(records: Sequence[AnyRecord]) -> bool:
+    """Return whether a job was seen to save an optimizer. Its other saves are then no checkpoints."""
+    return any(isinstance(record, Wrote) and record.has_optimizer for record in records)
+
+
+def saves(records: Sequence[AnyRecord], with_optimizer: bool) -> list[Save]:
+    """Return the saves that followed an update, oldest first. With ``with_optimizer``, leave out those that
+    hold none, such as the best weights so far."""
+    whole = {(each.start, each.index) for each in records if isinstance(each, Wrote) and each.has_optimizer}
     paths: dict[tuple[str, int], list[Path]] = {}
     writing: dict[tuple[str, int], set[int]] = {}  # the processes that have not gone on since
     finished: dict[tuple[str, int], int] = {}
@@ -47,7 +64,11 @@ def saves(records: Sequence[AnyRecord]) -> list[Save]:
                 if not writing[key]:
                     finished[key] = place
                     del writing[key]
-    return [Save(files, finished.get(key)) for key, files in paths.items()]
+    return [
+        Save(files, key, finished.get(key))
+        for key, files in paths.items()
+        if key in whole or not with_optimizer
+    ]
 
 
 def recorded_checkpoints(job_folder: Path) -> list[Path]:

@@ -2,7 +2,7 @@
 
 A Trainer names the state before and after each update, so its steps form a tree, in which a rollback begins
 a new branch. Any other job is placed in that tree by content: a restarted process continues at the step of
-the undisturbed job that began with the same weights.
+the undisturbed job, or of its own run, that began with the same weights.
 """
 
 from __future__ import annotations
@@ -148,11 +148,12 @@ def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None)
         if update.step < 0:
             if update.start not in first_numbers:
                 limit = max(latest, default=-1) + 2  # an update may have been applied and not recorded
-                first_numbers[update.start] = (
-                    _closest(step, undisturbed.steps[: limit + 1]) if undisturbed else 0
-                )
+                candidates = [*undisturbed.steps[: limit + 1], *latest.values()] if undisturbed else []
+                first_numbers[update.start] = _closest(step, candidates)
             step.number = first_numbers[update.start] + update.index
-        step.parent = by_lineage.get(update.base) or latest.get(step.number - 1)
+        step.parent = (
+            by_lineage.get(update.base) or latest.get(step.number - 1) or latest.get(step.number - 2)
+        )
         latest[step.number] = step
         if update.lineage:
             by_lineage[update.lineage] = step

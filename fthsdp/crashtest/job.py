@@ -43,6 +43,10 @@ class Job:
         for command in filter(None, (self.command, self.reference)):
             self._check(command)
         words(self.resume)
+        if self.folder.resolve().is_relative_to("/dev"):
+            raise ConfigError(
+                f"a job may write to /dev, so {self.folder} cannot be protected: test a copy elsewhere"
+            )
 
     def _check(self, command: Sequence[str]) -> None:
         options = launch_options(command)

@@ -16,14 +16,15 @@ from ftruntime.launch.error_output import ERROR_LINE
 from ftruntime.observe import short
 
 from . import compare
-from .checkpoints import saves
+from .checkpoints import kind_of_file, saves, saves_optimizer
 from .compare import Aspect, Comparison, Finding, replicas_differ, whereabouts
 from .history import History, Step, history_of
-from .records import Refused, Saved, Struck
+from .records import Read, Refused, Saved, Struck
 from .run import Run
 from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart
 
 UNDISTURBED: Final = "the undisturbed job"
+DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
 # A launched job must survive every other fault without a new submission.
 MAY_END_A_JOB: Final = v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
 
@@ -69,6 +70,7 @@ class Judge:
     def __init__(self, undisturbed: Run, tolerance: float | None = None) -> None:
         self.undisturbed = undisturbed
         self.expected = history_of(undisturbed.records)
+        self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
 
     def tolerance(self, other_order: bool) -> float:
@@ -175,13 +177,11 @@ class Judge:
 
     def _losses(self, run: Run, history: History, verdict: Verdict) -> list[Finding]:
         """Check each restart and rollback against the checkpoints that were complete by then."""
-        finished = [save.finished_at for save in saves(run.records) if save.finished_at]
         for before, step in _restarts(history):
             if history.trainer is not None:
                 needed, reason = _needed_step(run, before, step)
             else:
-                needed = int(any(place < step.place for place in finished))
-                reason = "although it had saved a checkpoint. If it needs arguments to resume, give --resume"
+                needed, reason = _needed_by_plain_job(run, history, step, self.saves_optimizer)
             if step.number < needed:
                 text = f"the job goes back from step {before.number + 1} to step {step.number}, {reason}"
                 return [Finding(Aspect.LOSS, None, text)]
@@ -232,6 +232,24 @@ def _needed_step(run: Run, before: Step, step: Step) -> tuple[int, str]:
     if saved and not usable:
         return 1, f"although it had a checkpoint of step {max(saved)}, which it could not read"
     return max(usable, default=0), f"although it had a checkpoint of step {max(usable, default=0)}"
+
+
+def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer: bool) -> tuple[int, str]:
+    """Return the earliest step at which a job without a Trainer may go on at ``step``, and the reason.
+
+    It is that of the newest complete save of the files that the job has read, unless a fault has hit them.
+    """
+    complete = [save for save in saves(run.records[: step.place], with_optimizer) if save.finished_at]
+    numbers = {(each.view.first.start, each.view.first.index): each.number + 1 for each in history.all_steps}
+    newest = {kind_of_file(path): numbers.get(save.update, 0) for save in complete for path in save.paths}
+    reads = (each for each in run.records[: step.place] if isinstance(each, Read))
+    read = {kind_of_file(each.path) for each in reads if each.submission == step.submission} & newest.keys()
+    if not read or any(isinstance(fault, DISK_FAULTS) for fault in run.faults):
+        return int(
+            bool(complete)
+        ), "although it had saved a checkpoint. If it needs arguments to resume, give --resume"
+    needed = min(newest[kind] for kind in read)
+    return needed, f"although it had a checkpoint of step {needed}"
 
 
 def _output_and_orders(run: Run, history: History) -> Iterator[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -97,7 +98,10 @@ class Reached(Record, kw_only=True):
 
 
 class Attempt(Record, kw_only=True):
-    """A Trainer begins the gradient of ``ranges`` on the state ``base``; "" if it will be thrown away."""
+    """A Trainer begins the gradient of ``ranges`` on the state ``base``; "" if it will be thrown away.
+
+    Any job has thrown away the batches since its last update if it records this.
+    """
 
     base: str
     ranges: tuple[Range, ...]
@@ -151,6 +155,13 @@ class Wrote(Record, kw_only=True):
     path: str
     index: int
     in_background: bool
+    has_optimizer: bool = False
+
+
+class Read(Record, kw_only=True):
+    """A restarted job without a Trainer opens a file of a checkpoint, before its first update."""
+
+    path: str
 
 
 class Saved(Record, kw_only=True):
@@ -173,7 +184,9 @@ class Refused(Record, kw_only=True):
     path: str
 
 
-AnyRecord: TypeAlias = Configured | Reached | Attempt | Batch | Update | Wrote | Saved | Struck | Refused
+AnyRecord: TypeAlias = (
+    Configured | Reached | Attempt | Batch | Update | Wrote | Read | Saved | Struck | Refused
+)
 
 
 def is_for_driver(fault: TestFault) -> bool:
@@ -199,7 +212,21 @@ def read_records(folder: Path) -> list[AnyRecord]:
     for line in (folder / LOG).read_bytes().splitlines():
         with contextlib.suppress(msgspec.DecodeError):
             records.append(decoder.decode(line))
+    _tell_restarts_apart(records)
     return records
+
+
+def _tell_restarts_apart(records: list[AnyRecord]) -> None:
+    """Give a new ``start`` to processes that a job has restarted itself, as a shell's loop does."""
+    restarts: Counter[str] = Counter()
+    pids: dict[str, dict[int, int]] = defaultdict(dict)  # of the latest start, by position
+    for record in records:
+        start = record.start
+        if isinstance(record, Update) and not record.shares:
+            if pids[start].setdefault(record.position, record.pid) != record.pid:
+                restarts[start] += 1
+                pids[start] = {record.position: record.pid}
+        record.start += "+" * restarts[start]
 
 
 def weights_digest(update: Update) -> int:

@@ -25,7 +25,7 @@ from emulator.rehearsal.faults import struck_file
 from faultinject import vocabulary as v
 
 from . import services, submission
-from .checkpoints import Damage, Unmounted, next_folder, recorded_checkpoints, saves, step_of
+from .checkpoints import Damage, Save, Unmounted, next_folder, recorded_checkpoints, saves, step_of
 from .job import Job, program_of, with_launch_options, words
 from .operator import Operator
 from .records import (
@@ -57,8 +57,9 @@ class Stopped(Exception):
 class Scheduler:
     """Carries out one run of ``job`` in the new ``folder``. ``known`` and ``aligned`` go to the probes.
 
-    seed:     chooses the hash seed of the first submission
-    stopping: when it is set, the job is killed and ``run`` raises Stopped
+    seed:            chooses the hash seed of the first submission
+    saves_optimizer: only saves that hold an optimizer are checkpoints
+    stopping:        when it is set, the job is killed and ``run`` raises Stopped
     """
 
     def __init__(
@@ -72,18 +73,20 @@ class Scheduler:
         known: dict[int, int] | None = None,
         aligned: bool = False,
         seed: int = 0,
+        saves_optimizer: bool = False,
     ) -> None:
         self._job = job
         self._servers = servers
         self._stopping = stopping
         self._seed = seed
+        self._saves_optimizer = saves_optimizer
         ordered = sorted(faults, key=lambda fault: not is_for_driver(fault))
         self._run = Run(folder, tuple(ordered))
         self._work = folder / "files" / (job.folder.name or "root")
         self._settings = ProbeSettings(
             folder=str(folder),
             work=str(self._work),
-            writable=writable_folders(folder),
+            writable=writable_folders(folder, job.folder),
             submission=0,
             faults=self._run.faults,
             steps=job.steps,
@@ -218,10 +221,14 @@ class Scheduler:
         """Return the arguments of ``--resume`` if there is a complete checkpoint, as an operator would."""
         run = self._run
         left_well = bool(run.submissions) and run.submissions[-1].status == 0
-        usable = [save for save in saves(run.records) if save.files() and (save.finished_at or left_well)]
+        usable = [
+            files
+            for save in self._saves()
+            if (save.finished_at or left_well) and (files := save.files(run.folder))
+        ]
         if not (usable or recorded_checkpoints(self._job_folder)):
             return []
-        file = usable[-1].files()[0] if usable else recorded_checkpoints(self._job_folder)[-1] / "file"
+        file = usable[-1][0] if usable else recorded_checkpoints(self._job_folder)[-1] / "file"
         arguments = words(self._job.resume)
         return [word.replace("{file}", str(file)).replace("{folder}", str(file.parent)) for word in arguments]
 
@@ -279,7 +286,10 @@ class Scheduler:
         if self._launched:
             newest = recorded_checkpoints(self._job_folder)[-1:]
             return next((file for folder in newest for file in folder.glob(f"__{position}_*")), None)
-        return next((file for save in reversed(saves(self._run.records)) for file in save.files()), None)
+        return next((file for save in reversed(self._saves()) for file in save.files(self._run.folder)), None)
+
+    def _saves(self) -> list[Save]:
+        return saves(self._run.records, self._saves_optimizer)
 
     def _repair_if_noticed(self, running_s: float) -> None:
         """A Trainer waits for a checkpoint that it cannot read, so the file is restored after a while."""

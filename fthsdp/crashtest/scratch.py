@@ -61,11 +61,18 @@ def _is_mirrored_folder(entry: Path) -> bool:
     return not os.path.exists(entry / "pyvenv.cfg")
 
 
-def writable_folders(run: Path) -> tuple[str, ...]:
-    """Return where a job may write: its run's folder, devices, and the caches of libraries."""
+def writable_folders(run: Path, project: Path) -> tuple[str, ...]:
+    """Return where a job may write: its run's folder, devices, and the caches of libraries that do not
+    contain the user's ``project``."""
     caches = [os.environ.get(name) for name in ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")]
     caches.append(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-    return tuple(os.path.realpath(folder) for folder in (str(run), "/dev", "/proc", *caches) if folder)
+    real = [os.path.realpath(cache) for cache in caches if cache]
+    return (
+        str(run),
+        "/dev",
+        "/proc",
+        *(cache for cache in real if not project.resolve().is_relative_to(cache)),
+    )
 
 
 def confine(writable: Iterable[str]) -> bool:

@@ -130,7 +130,10 @@ class CrashTest:
     def _execute_undisturbed(self, job: Job, **settings: Any) -> Run:
         run = self.execute(job, **settings)
         why = why_unfinished(run)
-        if not (why or history_of(run.records).steps):
+        history = history_of(run.records)
+        if not why and history.trainer is None and len(history.steps) < len(history.all_steps):
+            why = "it trains in several processes one after another; test each stage by itself"
+        if not (why or history.steps):
             why = (
                 "no step of a torch optimizer was observed; its Python must be one that has fthsdp installed"
             )
@@ -164,9 +167,10 @@ class CrashTest:
 
     def try_case(self, case: Case) -> Outcome:
         """Run one case. A stall is the only finding that rests on time, so it must happen twice."""
-        run = self.execute(self.job, faults=case, known=self._known)
+        settings = {"faults": case, "known": self._known, "saves_optimizer": self.judge.saves_optimizer}
+        run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled:
-            run = self.execute(self.job, faults=case, known=self._known)
+            run = self.execute(self.job, **settings)
         return Outcome(case, run, self.judge_run(run))
 
     def judge_run(self, run: Run) -> Verdict:

@@ -64,6 +64,8 @@ def python_program(command: Sequence[str]) -> list[str] | None:
 @functools.cache
 def import_libraries(folder: str, program: tuple[str, ...]) -> None:
     """Import in the server the large libraries with which ``program`` begins."""
+    if program[0] == "-m" and "." in program[1] and not program[1].startswith("fthsdp."):
+        return  # finding the module would run its package here, outside the sandbox
     path = list(sys.path)
     with contextlib.suppress(ConfigError), contextlib.chdir(folder):
         preload(program)

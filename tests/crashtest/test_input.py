@@ -8,8 +8,10 @@ from click.testing import CliRunner
 
 from faultinject import ScheduleError, loads
 from fthsdp.cli import main
+from fthsdp.crashtest.checkpoints import Save
 from fthsdp.crashtest.job import Job
-from fthsdp.crashtest.scratch import COPIED_BYTES, mirror
+from fthsdp.crashtest.scratch import COPIED_BYTES, mirror, writable_folders
+from fthsdp.crashtest.submission import import_libraries
 
 
 @pytest.mark.parametrize(
@@ -53,6 +55,27 @@ def test_scratch_folder_copies_small_files_and_links_the_rest(tmp_path):
     mirror(project, work)
     assert {path.name for path in work.rglob("*") if path.is_symlink()} == {".git", "large"}
     assert (work / "data" / "small").read_text() == "small" and (work / "../beside").read_text() == "beside"
+
+
+def test_link_to_a_file_of_the_users_is_no_checkpoint_to_damage(tmp_path):
+    (run := tmp_path / "run").mkdir()
+    (tmp_path / "precious").write_text("mine, and larger")
+    (run / "previous.pt").symlink_to(tmp_path / "precious")
+    (run / "new.pt").write_text("new")
+    assert Save([run / "previous.pt", run / "new.pt"], ("", 0), 1).files(run) == [run / "new.pt"]
+
+
+def test_cache_that_contains_the_project_is_not_writable(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
+    assert str(tmp_path) in writable_folders(tmp_path / "run", tmp_path.parent / "elsewhere")
+    assert str(tmp_path) not in writable_folders(tmp_path / "run", tmp_path / "project")
+
+
+def test_package_of_a_tested_module_is_not_run_outside_the_sandbox(tmp_path):
+    (tmp_path / "theirs").mkdir()
+    (tmp_path / "theirs" / "__init__.py").write_text("open('log', 'w').close()")
+    import_libraries(str(tmp_path), ("-m", "theirs.train"))
+    assert not (tmp_path / "log").exists()
 
 
 def test_absolute_paths_into_the_users_folder_lead_into_the_scratch_folder(tmp_path):

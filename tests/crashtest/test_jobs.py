@@ -52,12 +52,19 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
         ("position", Aspect.SAMPLES, 6, "4 from step 0. In all, 24 samples are repeated and 24 skipped"),
         ("counter", Aspect.GRADIENTS, 6, "although weights and inputs are equal"),
         ("never-loads", Aspect.LOSS, None, "goes back from step 7 to step 0"),
+        ("oldest", Aspect.LOSS, None, "to step 3, although it had a checkpoint of step 6"),
     ],
 )
 def test_state_that_is_not_restored_is_named_at_its_first_step(tested, bug, aspect, step, text):
     found = findings(tested(f"plain.py {bug}", faults=KILL))
     assert next(iter(found)) == aspect
     assert found[aspect].step == step and text in found[aspect].text
+
+
+def test_warm_up_best_weights_and_a_renamed_checkpoint_raise_no_false_alarm(tested):
+    early = {"kind": "job_killed", "step": 2, "point": "compute.launch"}
+    report = tested("plain.py awkward", faults=[early, *KILL], resume="{file}")
+    assert report.ok and report.exercised[Aspect.LOSS] == 1 and report.exercised[Aspect.SAMPLES] == 6
 
 
 def test_order_that_depends_on_the_process_is_reported_before_any_fault(tested, monkeypatch):

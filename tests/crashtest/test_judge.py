@@ -10,7 +10,17 @@ from fthsdp.crashtest.faults import FOLDERS, ORDERS, Menu, as_json, read_case
 from fthsdp.crashtest.history import View, history_of
 from fthsdp.crashtest.judge import Judge
 from fthsdp.crashtest.probe.tensors import row_digests, summarise
-from fthsdp.crashtest.records import Attempt, Batch, Configured, Reached, Saved, Struck, Update
+from fthsdp.crashtest.records import (
+    LOG,
+    Attempt,
+    Batch,
+    Configured,
+    Reached,
+    Saved,
+    Struck,
+    Update,
+    read_records,
+)
 from fthsdp.crashtest.run import Run, Submission
 
 STEPS = 8
@@ -157,22 +167,17 @@ def torchft_job(restarted_at, first_sample):
     return records
 
 
-@pytest.mark.parametrize(
-    ("first_sample", "texts"),
-    [
-        (5, []),
-        (
-            0,
-            [
-                "step 5: a restarted replica trains samples again: 1 from step 0. In all, 3 samples are repeated"
-            ],
-        ),
-    ],
-)
+@pytest.mark.parametrize(("first_sample", "texts"), [(5, []), (0, [REPEATS])])
 def test_torchft_job_must_not_read_its_data_again_after_a_restart(tmp_path, first_sample, texts):
     judge = Judge(Run(tmp_path, (), [Submission()], torchft_job(STEPS, 0)))
     verdict = judge.judge(Run(tmp_path, (), [Submission()], torchft_job(5, first_sample)))
     assert list(map(str, verdict.findings)) == texts and verdict.exercised[Aspect.REPLICAS] == 3
+
+
+def test_process_that_the_job_restarts_itself_begins_another_start(tmp_path):
+    updates = [Update(index=0, start="0", pid=pid, position=pid % 2) for pid in (10, 11, 10, 13, 12)]
+    (tmp_path / LOG).write_bytes(b"\n".join(map(msgspec.json.encode, updates)))
+    assert [record.start for record in read_records(tmp_path)] == ["0", "0", "0", "0+", "0+"]
 
 
 def test_trainer_is_given_every_variant_of_the_events_of_resuming(tmp_path):

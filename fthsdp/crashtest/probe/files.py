@@ -21,14 +21,14 @@ import torch
 
 from faultinject import vocabulary as v
 
-from ..records import Refused, Wrote
+from ..records import Read, Refused, Wrote
 from .imports import when_imported
 from .injector import Injector
 from .recorder import Recorder
 from .training import TrainingProbe, wrap
 
 CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$", re.IGNORECASE)
-LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml)$|tfevents")
+LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
 EVENTS: Final = frozenset(("open", "os.rename", "os.mkdir", *REMOVALS))
 WRITING: Final = os.O_WRONLY | os.O_RDWR
@@ -42,6 +42,7 @@ class FileProbe:
         self._injector = injector
         self._training = training
         self._busy = threading.local()
+        self._written: set[Path] = set()  # the files of checkpoints
         self.step: Callable[[], int] = lambda: training.step
 
     def install(self) -> None:
@@ -54,8 +55,13 @@ class FileProbe:
 
     def _torch_save(self, save: Callable[..., None], /, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = _absolute(f)
+        is_named = path is not None
+        if not (is_named or self._training.managed) and _has_optimizer(obj):
+            path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            self._guarded(self._writing, path, truncates=True, is_checkpoint=True)
+            self._guarded(
+                self._writing, path, is_named, is_checkpoint=True, has_optimizer=_has_optimizer(obj)
+            )
         save(obj, f, *args, **kwargs)
         if path is not None:
             self._training.reached("checkpoint.saved")
@@ -93,7 +99,7 @@ class FileProbe:
         elif event == "os.rename" and (target := _absolute(args[1])) is not None:
             self._check_allowed(path)
             self._check_allowed(target)
-            if self._is_checkpoint(target):
+            if self._is_checkpoint(target) or any(file.is_relative_to(path) for file in self._written):
                 self._begin_checkpoint_file(target, truncates=False)
         elif path.exists() == (event in REMOVALS):
             self._check_allowed(path)
@@ -107,20 +113,22 @@ class FileProbe:
 
     def _reading(self, path: Path) -> None:
         if not self._training.managed and self._recorder.struck_before and self._training.index < 0:
+            self._recorder.write(Read(path=str(path)))
             self._injector.reached("restore.begin", 0)
         if self._injector.active(v.CheckpointUnreadable):
             raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} (injected)", str(path))
 
-    def _writing(self, path: Path, truncates: bool, is_checkpoint: bool) -> None:
+    def _writing(self, path: Path, truncates: bool, is_checkpoint: bool, has_optimizer: bool = False) -> None:
         self._check_allowed(path)
-        if path.is_symlink() and path.is_file() and not self._is_writable(path.resolve()):
+        is_linked = path.is_symlink() and path.is_file() and path.is_relative_to(self._recorder.folder)
+        if is_linked and not path.resolve().is_relative_to(self._recorder.folder):
             original = path.resolve()  # a large file of the user's, which the scratch folder only links to
             path.unlink()
             shutil.copy2(original, path)
         if is_checkpoint:
-            self._begin_checkpoint_file(path, truncates)
+            self._begin_checkpoint_file(path, truncates, has_optimizer)
 
-    def _begin_checkpoint_file(self, path: Path, truncates: bool) -> None:
+    def _begin_checkpoint_file(self, path: Path, truncates: bool, has_optimizer: bool = False) -> None:
         """A fault strikes as if the file had just been opened: what it held before is gone."""
         step = self.step()
         if step >= 0:
@@ -131,7 +139,11 @@ class FileProbe:
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} (injected)", str(path))
         if not self._training.managed:
             background = threading.current_thread() is not threading.main_thread()
-            self._recorder.write(Wrote(path=str(path), index=self._training.index, in_background=background))
+            index = self._training.index
+            self._written.add(path)
+            self._recorder.write(
+                Wrote(path=str(path), index=index, in_background=background, has_optimizer=has_optimizer)
+            )
         for fault in self._injector.active(v.DiskSlow):
             time.sleep(fault.seconds)
 
@@ -143,6 +155,20 @@ class FileProbe:
             if "__pycache__" not in path.parts:
                 self._recorder.write(Refused(path=str(path)))
             raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
+
+
+def _has_optimizer(content: Any, depth: int = 3) -> bool:
+    """Return whether ``content`` is or holds the ``state_dict`` of an optimizer."""
+    if isinstance(content, dict) and "param_groups" in content:
+        return True
+    parts = (
+        content.values()
+        if isinstance(content, dict)
+        else content
+        if isinstance(content, list | tuple)
+        else ()
+    )
+    return depth > 0 and any(_has_optimizer(part, depth - 1) for part in parts)
 
 
 def _absolute(path: Any) -> Path | None:

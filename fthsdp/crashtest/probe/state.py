@@ -6,14 +6,14 @@ import gc
 import math
 import re
 import weakref
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from torch import Tensor, nn
 
 from ..records import Update
-from .tensors import summarise
+from .tensors import combined, summarise
 
 WRAPPERS: Final = re.compile(r"^module\.|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 
@@ -42,17 +42,22 @@ class StateFinder:
                         update.optimizer[f"{key} of {name}"] = summarise(value)
 
     def record_buffers_and_copies(self, update: Update) -> None:
-        """Add the trained modules' persistent buffers, and models that no optimizer trains, to ``update``."""
+        """Add the trained modules' buffers and frozen parameters, and untrained models, to ``update``."""
         for prefix, reference in self._trained:
             for path, module in _submodules(reference()):
                 for name, buffer in module.named_buffers(path, recurse=False):
                     if name.rpartition(".")[2] not in module._non_persistent_buffers_set:
                         update.other[f"buffer {prefix}{WRAPPERS.sub('', name)}"] = summarise(buffer)
+                for name, param in module.named_parameters(path, recurse=False):
+                    if not param.requires_grad and _has_values(param):
+                        update.other[f"frozen {prefix}{WRAPPERS.sub('', name)}"] = summarise(param)
+        copies = defaultdict(list)
         for kind, reference in self._copies:
             for path, module in _submodules(reference()):
                 for name, param in module.named_parameters(path, recurse=False):
                     if id(param) not in self._names and _has_values(param):
-                        update.other[f"{name} of the untrained {kind}"] = summarise(param)
+                        copies[f"{name} of the untrained {kind}"].append(summarise(param))
+        update.other |= {name: combined(namesakes) for name, namesakes in copies.items()}
 
     def record_gradients(self, update: Update, optimizer: Any) -> None:
         """Add the gradients that ``optimizer`` has applied, and their groups' numbers, to ``update``."""
@@ -75,9 +80,7 @@ class StateFinder:
                 self._named.append(param)
                 self._names[id(param)] = f"tensor {len(self._named)} outside the model"
         untrained = [root for root in roots if self._names.keys().isdisjoint(map(id, root.parameters()))]
-        kinds = Counter(type(root).__name__ for root in untrained)  # namesakes cannot be told apart
-        named = [(type(root).__name__, weakref.ref(root)) for root in untrained]
-        self._copies = [(kind, reference) for kind, reference in named if kinds[kind] == 1]
+        self._copies = [(type(root).__name__, weakref.ref(root)) for root in untrained]
 
     def _name_module(self, root: nn.Module) -> None:
         prefix = f"model {len(self._trained) + 1}: " if self._trained else ""

@@ -68,6 +68,12 @@ def summarise(value: Tensor | float) -> Summary:
     return Summary(digest(_bytes(shard)), sketch.tobytes())
 
 
+def combined(summaries: list[Summary]) -> Summary:
+    """Return one summary of tensors whose order is not known."""
+    sketch = np.sum([np.frombuffer(each.sketch) for each in summaries], axis=0)
+    return Summary(sum(each.digest for each in summaries) % 2**63, sketch.tobytes())
+
+
 def _is_small_and_plain(tensor: Tensor) -> bool:
     """Return whether one product gives the sketch. A test's tensors mostly cost only the calls."""
     plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and not tensor.is_sparse

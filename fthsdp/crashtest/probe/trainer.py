@@ -14,6 +14,7 @@ from emulator.rehearsal.striking import StrikingDriver
 from faultinject import AnyFault
 from faultinject.vocabulary import StoreRestart
 from ftruntime.driver import Driver, Settings, Work
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
 from ftruntime.train.arguments import Arguments
@@ -49,6 +50,7 @@ class TrainerProbe:
         self._training = training
         self._files = files
         self._draws = False
+        self._has_looped = False
 
     def install(self) -> None:
         ObservedDriver.probe = self
@@ -58,6 +60,8 @@ class TrainerProbe:
         wrap(Job, "steps", self._steps)
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
+        if self._has_looped:
+            raise ConfigError("the crash test cannot judge a script with several Trainers: test one phase")
         self._training.managed = True
         self._files.step = lambda: -1  # the initial state is no checkpoint of a step
         create(job, given)
@@ -77,6 +81,7 @@ class TrainerProbe:
         self.recorder.write(configured)
 
     def _steps(self, steps: Callable[..., Any], job: Job, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        self._has_looped = True
         with closing(steps(job, *args, **kwargs)) as attempts:
             for step in attempts:
                 self._training.counts = lambda step=step: step.batch_samples > 0  # type: ignore[misc]

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ..records import Batch, Update, weights_digest
+from ..records import Attempt, Batch, Update, weights_digest
 from .injector import Injector
 from .recorder import Recorder
 from .state import StateFinder
@@ -67,6 +67,8 @@ class TrainingProbe:
         wrap(nn.Module, "__call__", self._call)
         wrap(torch.autograd, "backward", self._backward)
         wrap(torch.autograd, "grad", self._backward)
+        wrap(torch.optim.Optimizer, "zero_grad", self._zero_grad)
+        wrap(nn.Module, "zero_grad", self._zero_grad)
         register_optimizer_step_pre_hook(self._before_step)
         register_optimizer_step_post_hook(self._after_step)
 
@@ -113,6 +115,15 @@ class TrainingProbe:
     def _backward(self, backward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._backwards += 1
         return backward(*args, **kwargs)
+
+    def _zero_grad(self, clear: Callable[..., None], owner: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Record that gradients are thrown away which no update has used, as those of a warm-up."""
+        if not self.managed and self._backwards > max(self._last_backward.values(), default=0):
+            is_module = isinstance(owner, nn.Module)
+            params = owner.parameters() if is_module else (p for g in owner.param_groups for p in g["params"])
+            if any(param.grad is not None for param in params):
+                self._recorder.write(Attempt(base="", ranges=()))
+        clear(owner, *args, **kwargs)
 
     # -- updates -------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
 """A plain training loop with its own checkpoints. Its arguments name the bugs to plant."""
 
+import glob
 import os
 import sys
 
@@ -10,7 +11,7 @@ from torch import nn
 BUGS = sys.argv[1:]
 STEPS = 12
 BATCH = 4
-FILE = "checkpoint.pt"
+FILE = "state.bin" if "awkward" in BUGS else "checkpoint.pt"
 
 if "RANK" in os.environ:
     dist.init_process_group("gloo")
@@ -26,6 +27,12 @@ if "order" in BUGS:
     order.sort(key=lambda index: hash(str(index)))
 if "outside" in BUGS:
     torch.save({}, BUGS[-1])
+
+if "awkward" in BUGS:  # these habits are no bugs
+    wrapped(inputs[:5]).sum().backward()
+    optimizer.zero_grad()
+if "oldest" in BUGS:
+    FILE = min(glob.glob("checkpoint-*.pt"), default=FILE)
 
 first = 0
 if os.path.exists(FILE) and "never-loads" not in BUGS:
@@ -52,6 +59,8 @@ for counter, step in enumerate(range(first, STEPS)):
     with torch.no_grad():
         model.eval()(inputs[:3] + os.getpid())  # an evaluation is not training
         model.train()
+    if "awkward" in BUGS and step == 0:
+        torch.save(model.state_dict(), "best.pt")
     if (step + 1) % 3 == 0 and rank == 0 and "never-saves" not in BUGS:
         state = {
             "model": model.state_dict(),
@@ -62,4 +71,4 @@ for counter, step in enumerate(range(first, STEPS)):
         }
         torch.save(state, FILE if "in-place" in BUGS else "new.pt")
         if "in-place" not in BUGS:
-            os.replace("new.pt", FILE)
+            os.replace("new.pt", f"checkpoint-{step + 1}.pt" if "oldest" in BUGS else FILE)
