@@ -19,3 +19,6 @@ layout:
 
 failures:
   mtbf_minutes: 120         # somebody trips over the cable often
+
+accept:
+  lost_steps: 300           # about five times a month, the second replica fails while the first is away

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 
+from ..cause_names import NEED_REPAIR, UNKNOWN, read_cause
 from ..errors import ScheduleError, shown
 from .rows import Columns, Row, listed
 from .table import Cells, Table, column_list, places_of, plain
 from .times import unit_in
 
 NOT_NAMED = "not named"
+DETAILS = "details"  # the other columns that are named like a cause
 REQUIRED = ("time", "host", "cause")
 # The usual names of each column, the most telling first.
 _NAMES = {
@@ -59,6 +62,9 @@ def find_columns(names: Sequence[str], line: int, columns: Columns) -> Places:
         places["time"] = [*places_of(names, "date"), *places["time"]]
     if places["repair"] and not unit_in(names[places["repair"][0]]) and columns.repair is None:
         places["repair"] = [] if places["end"] else places["repair"]
+    others = (place for name in USUAL["cause"] for place in places_of(names, name))
+    unused = dict.fromkeys(place for place in others if place not in places["cause"] + places["state"])
+    places[DETAILS] = list(unused) if columns.cause is None else []
     return places
 
 
@@ -88,10 +94,19 @@ def rows_of(table: Table, places: Places) -> list[Row]:
             line=line,
             time=joined(cells, "time"),
             host="" if host.lower() in _NO_HOST else host,
-            cause=joined(cells, "cause", ", ") or NOT_NAMED,
+            cause=_with_details(joined(cells, "cause", ", "), joined(cells, DETAILS, ", ")) or NOT_NAMED,
             end=joined(cells, "end"),
             repair=joined(cells, "repair"),
             states=tuple(cells[place].strip() for place in places["state"]),
         )
         rows.append(row)
     return rows
+
+
+@lru_cache(maxsize=4096)
+def _with_details(cause: str, details: str) -> str:
+    """Add the ``details`` to a mild cause if they name broken hardware, as "Xid 79" does beside "timeout"."""
+    if not details or read_cause(cause, {}).effect in NEED_REPAIR:
+        return cause
+    effect, basis = read_cause(details, {})
+    return f"{cause}, {details}" if effect in NEED_REPAIR and basis != UNKNOWN else cause

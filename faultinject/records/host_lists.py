@@ -6,11 +6,14 @@ import re
 from collections.abc import Iterator
 
 _ITEM = re.compile(r"([^\s,;\[\]]+)(?:\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\]([^\s,;\[\]]*))?")
+_SPACED = re.compile(r"([^\s\d]+)\d\S*(?: +\1\d\S*)+")  # "n1 n2", but not "rack1 slot2"
+EVERY_HOST = ("all", "*", "all nodes", "all hosts")
 
 
 def hosts_in(cell: str) -> Iterator[str]:
     """Yield the hosts of a list, or else the cell itself. The caller limits how many it takes."""
-    items = list(_ITEM.finditer(cell)) if re.search(r"[,;\[]", cell) else []
+    several = re.search(r"[,;\[]", cell) or _SPACED.fullmatch(cell)
+    items = list(_ITEM.finditer(cell)) if several else []
     numbered = all(re.search(r"\d", item[0]) for item in items)  # "n1, top shelf" is one host
     if not items or not numbered or _ITEM.sub("", cell).strip(",; "):
         yield cell

@@ -10,7 +10,7 @@ from .repairs import Failure
 
 # Among this many gaps between random failures, one outlasts all others in 1 of 2,000 logs.
 GAPS_FOR_A_PAUSE = 16
-LEAST_SECONDS = 12 * 3600.0  # Failures that all lie closer together are one burst, and show no rate.
+LEAST_SECONDS = 2 * 3600.0  # Failures that all lie closer together are one burst, and show no rate.
 
 
 def without_pauses(failures: Sequence[Failure]) -> tuple[list[Failure], list[float]]:

@@ -18,7 +18,7 @@ from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_c
 from ..errors import ScheduleError, shown
 from . import kernel_log, kubernetes, slurm
 from .columns import find_columns, header_names, rows_of
-from .host_lists import hosts_in
+from .host_lists import EVERY_HOST, hosts_in
 from .pauses import without_pauses
 from .repairs import Failure, Paired, paired
 from .rows import Hints, Row, RowFilter, listed, printable
@@ -47,8 +47,11 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
     repair_seconds: float | None = None
 
     def out_seconds(self, usual_repair_seconds: float) -> float:
-        """Return for how long the host cannot be used: as recorded, or else as its effect implies."""
-        if self.repair_seconds is not None and self.effect != "flap":
+        """Return for how long the host cannot be used: as recorded, or else as its effect implies.
+
+        A recorded time of zero counts as missing.
+        """
+        if self.repair_seconds and self.effect != "flap":
             return self.repair_seconds
         return usual_repair_seconds if self.effect in NEED_REPAIR else 0.0
 
@@ -204,6 +207,9 @@ def _from_table(table: Table, hints: Hints, row_filter: RowFilter) -> _Log:
 
 def _for_each_host(rows: Sequence[Row]) -> list[Row]:
     """Repeat a row that names several hosts for each of them. Raises ScheduleError."""
+    if whole := next((row for row in rows if row.host.lower() in EVERY_HOST), None):
+        remedy = "list them, as gpu[001-512], or leave the row out with failures.trace_drop"
+        raise ScheduleError(f"line {whole.line}: the host {shown(whole.host)} stands for many; {remedy}")
     each = (row._replace(host=host) for row in rows for host in hosts_in(row.host))
     found = list(islice(each, len(rows) + MOST_EVENTS))
     if len(found) == len(rows) + MOST_EVENTS:
@@ -231,9 +237,9 @@ def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[Failure]:
         if end is not None and end < start - 3600:  # A change to winter time may put it an hour earlier.
             what = f"the end {shown(row.end)} is before the start {shown(row.time)}"
             raise ScheduleError(f"line {row.line}: {what}; correct it, or failures.trace_columns")
-        repair = (
-            read_duration((row.line, row.repair), repair_column) if end is None else max(0.0, end - start)
-        )
+        repair = read_duration((row.line, row.repair), repair_column)
+        if end is not None:
+            repair = max(repair or 0.0, end - start)
         failures.append(Failure(start, printable(row.host), printable(row.cause), row.states, repair))
     return sorted(failures, key=lambda failure: (failure.seconds, failure.host, failure.cause))
 

@@ -154,15 +154,21 @@ def _split(line: str, separator: str) -> list[str]:
 
 def _separated(text: str, separator: str, first: int) -> Iterator[tuple[int, Cells]]:
     """Yield the rows of a text that begins with its header, on line ``first``. Raises ScheduleError."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
+    lines = list(io.StringIO(text, newline=""))
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    begin = 0  # the index of the row's first line
     try:
         names = next(reader)
+        begin = reader.line_num
         for cells in reader:
+            if reader.line_num > begin + 1:  # A quotation mark that is left open would swallow rows.
+                spanned = lines[begin : reader.line_num]
+                list(csv.reader(spanned, delimiter=separator, skipinitialspace=True, strict=True))
             if any(cell.strip() for cell in cells) and cells != names:
                 yield first + reader.line_num - 1, cells
+            begin = reader.line_num
     except csv.Error as error:
-        line = first + reader.line_num - 1
-        raise ScheduleError(f"line {line}: {error}; is a quotation mark left open above?") from None
+        raise ScheduleError(f"line {first + begin}: {error}; is a quotation mark left open there?") from None
 
 
 def _aligned(text: str, spans: Sequence[tuple[int, int]], underline: int) -> Iterator[tuple[int, Cells]]:

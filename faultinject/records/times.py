@@ -88,6 +88,8 @@ def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> lis
     """
     if cells and cells[0][1].lower() in (*UNITS, *UNIT_SIGNS):  # a row of units below the names
         said, cells = said or unit_in(cells[0][1]), [(cells[0][0], ""), *cells[1:]]
+    if (said or unit_in(name)) not in UNITS:
+        cells = _with_compact_dates_spelt(cells)
     mark = _thousands([text for _, text in cells if "," in text])
     if mark:
         cells = [(line, text.replace(mark, "")) for line, text in cells]
@@ -106,6 +108,16 @@ def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> lis
         if value is not None and abs(value) > _MOST_SECONDS:
             raise ScheduleError(f"line {line}: time {shown(text)} is too large; check failures.trace_times")
     return seconds
+
+
+def _with_compact_dates_spelt(cells: Sequence[Cell]) -> Sequence[Cell]:
+    """Write 20260131 and 20260131120000 as ISO dates, if all times look so. Otherwise they are numbers."""
+    if not all(re.fullmatch(r"(19|20)\d{6}(\d{6})?", text) or text.lower() in _NONE for _, text in cells):
+        return cells
+    return [
+        (line, f"{text[:4]}-{text[4:6]}-{text[6:8]}T{text[8:] or '00'}" if text.isdigit() else text)
+        for line, text in cells
+    ]
 
 
 def read_duration(cell: Cell, name: str) -> float | None:
@@ -193,9 +205,6 @@ def _number(text: str) -> float:
     digits = re.match(r"-?([\d.]+)e", text, re.IGNORECASE)
     if digits and abs(value) >= 1e8 and len(digits[1].replace(".", "")) < 9:
         raise ValueError("!was shortened by a spreadsheet; format the column as a number, and save it again")
-    if re.fullmatch(r"(19|20)\d{6}(\d{6})?", text):
-        compact = datetime.strptime(text, "%Y%m%d%H%M%S" if len(text) == 14 else "%Y%m%d")
-        return compact.replace(tzinfo=UTC).timestamp()
     return value
 
 

@@ -118,7 +118,7 @@ def answer(
     """Return the answer from the runs of all seeds. The ``drill`` counts for safety alone, and the runs of
     the worst ``bursts`` also for stalls and lost steps."""
     emulated = _effective(job, runs)
-    effective, lost = _with_long_term_losses(job, emulated, _lost(job, runs, emulated))
+    effective, lost = _with_long_term_losses(job, runs, emulated)
     compared = _compared(job, emulated, lost)
     stall = _stall_check(job, [*runs, *bursts])
     accepted = [
@@ -195,11 +195,16 @@ def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, 
 
 
 def _with_long_term_losses(
-    job: Job, emulated: Spread, lost: dict[str, float]
+    job: Job, runs: Sequence[SeedResult], emulated: Spread
 ) -> tuple[Spread, dict[str, float]]:
     """Take the losses that are not emulated from the training time, one after the other."""
+    lost = _lost(job, runs, emulated)
+    losses = long_term_losses(job)
+    if ROLLBACKS in losses and (struck := sum(_struck(job, run) for run in runs)):
+        repeated_s = sum(run.rolled_back * run.step_seconds for run in runs)  # These are counted already.
+        losses[ROLLBACKS] = max(0.0, losses[ROLLBACKS] - repeated_s / struck / mtbf_seconds(job))
     left = 1.0
-    for name, share in long_term_losses(job).items():
+    for name, share in losses.items():
         lost = lost | {name: emulated.mean * left * share}
         left *= 1 - share
     return Spread(emulated.mean * left, emulated.low * left, emulated.high * left), lost

@@ -54,6 +54,5 @@ def assumptions(job: Job) -> list[Assumption]:
 def _repair_seconds(job: Job) -> float:
     """Return the mean time for which a host that needs a spare is out."""
     usual = 3600 * job.failures.repair_hours
-    out = (event for event in job.recorded if event.repair_seconds == 0 or event.out_seconds(usual))
-    times = [event.out_seconds(usual) for event in out]
+    times = [seconds for event in job.recorded if (seconds := event.out_seconds(usual))]
     return sum(times) / len(times) if times else usual

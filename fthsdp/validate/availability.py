@@ -18,6 +18,7 @@ ROLLBACKS = "rollbacks"
 NO_SPARE = "no spare host"
 MAINTENANCE = "maintenance"
 NEGLIGIBLE = 5e-4  # With enough spare hosts, waiting for one costs less than this share of the time.
+UNLIKELY = 0.05  # With fewer expected outages, a plan has none with 95 % confidence.
 TAIL_DEVIATIONS = 10
 
 
@@ -85,7 +86,14 @@ def waiting_share(job: Job, spares: int) -> float:
 def outages_in_plan(job: Job) -> float:
     """Return how often all replicas are expected to be down at once during the planned days."""
     found = survey(job)
-    return found.outages * 86_400 * job.plan.days / found.seconds if found.outages else 0.0
+    planned_s = 86_400 * job.plan.days
+    if found.seconds:
+        return found.outages * planned_s / found.seconds
+    # Without a log or bursts, replicas fail independently. An outage is a failure while all others are down.
+    replicas = job.layout.replicas
+    down = away_seconds(job) / (away_seconds(job) + replicas * mtbf_seconds(job))
+    outages = planned_s / mtbf_seconds(job) * down ** (replicas - 1)
+    return outages if outages > UNLIKELY else 0.0
 
 
 def steps_per_rollback(job: Job) -> float:

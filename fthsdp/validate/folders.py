@@ -147,7 +147,9 @@ def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
         "cluster.gpus_per_host": Figure(planning.gpus_per_host, Source("typed", "--mock-gpu")),
     }
     if planning.step_seconds and not other_size:
-        figures["model.step_seconds"] = Figure(planning.step_seconds, predicted)
+        low, high = planning.step_low_seconds, planning.step_high_seconds
+        note = f"{predicted.note}, {low:.3g} to {high:.3g} s" if low and high else predicted.note
+        figures["model.step_seconds"] = Figure(planning.step_seconds, Source("predicted", note))
     return figures
 
 

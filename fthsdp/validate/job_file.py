@@ -26,7 +26,7 @@ from ftruntime.protocol.errors import ConfigError
 from .folders import Figures, figures_of, open_folder
 from .job import DERIVED, MONTH_HOURS, Job, Section, Source
 from .quantities import SHARES, amount, full_name, kind_of
-from .record import log_sources
+from .record import log_sources, repair_times
 from .yaml_text import KeyPath, Lines, file_text, parsed
 
 MOST_GPUS = 1 << 24
@@ -158,7 +158,7 @@ def _with_log(job: Job, base: Path) -> Job:
         gap_seconds(events)
     except ScheduleError as error:
         raise ConfigError(str(error)) from None
-    repairs = [event.repair_seconds for event in events if event.repair_seconds is not None]
+    repairs = repair_times(events)
     if repairs and "failures.repair_hours" not in job.sources:
         # A repair that the log does not time is not taken to be quicker than those that it does.
         hours = max(failures.repair_hours, fmean(repairs) / 3600)
@@ -289,11 +289,10 @@ def _complaints(job: Job) -> Iterator[tuple[str, str]]:
         place = f"runtime.timeouts.{key}"
         if not 0 < value < 1e9:
             yield place, f"{place} {value:g} does not fit; write seconds, more than 0"
-    if job.failures.trace and job.failures.mtbf_minutes:
-        what = (
-            "failures.mtbf_minutes contradicts failures.trace, which says how often failures come; keep one"
-        )
-        yield "failures.mtbf_minutes", what
+    for key in ("mtbf_minutes", "weibull_shape", "bursts", "offenders", "per_component"):
+        if job.failures.trace and getattr(job.failures, key):
+            place = f"failures.{key}"
+            yield place, f"{place} contradicts failures.trace, which says how often failures come; keep one"
     yield from _layout_complaints(job)
     if job.shrinks:
         yield from _shrink_complaints(job)

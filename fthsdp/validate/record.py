@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import faultinject
 from faultinject.cause_names import EFFECTS
-from faultinject.recorded import Found, gap_seconds
+from faultinject.recorded import Event, Found, gap_seconds
 from faultinject.records.rows import printable
 
 from .job import Job, Source
@@ -29,6 +29,11 @@ def scale_of(job: Job) -> float:
     return quiet if quiet > TOO_QUIET else 1.0
 
 
+def repair_times(events: Iterable[Event]) -> list[float]:
+    """Return the seconds of the repairs that the log has timed."""
+    return [event.repair_seconds for event in events if event.repair_seconds]
+
+
 def log_sources(job: Job) -> dict[str, Source]:
     """Return the sources of the figures that the job's log supplies."""
     name = printable(job.failures.trace)
@@ -39,7 +44,7 @@ def log_sources(job: Job) -> dict[str, Source]:
         rate = Source("predicted", f"{name}, scaled from {job.failures.trace_gpus:,} GPUs")
     else:
         rate = Source("default", f"the published rate, because {name} has too few failures")
-    timed = sum(event.repair_seconds is not None for event in job.recorded)
+    timed = len(repair_times(job.recorded))
     repair = Source("measured", f"{name}, for {timed:,} of {len(job.recorded):,} failures")
     return {"failures.mtbf_minutes": rate} | ({"failures.repair_hours": repair} if timed else {})
 
@@ -94,7 +99,7 @@ def _causes(found: Found) -> Iterator[str]:
 
 
 def _repairs(job: Job) -> str:
-    times = [event.repair_seconds for event in job.recorded if event.repair_seconds is not None]
+    times = repair_times(job.recorded)
     usual = f"{job.failures.repair_hours:.4g} h (failures.repair_hours)"
     if not times:
         return f"the log does not say how long repairs take: each is taken to last {usual}"

@@ -21,7 +21,8 @@ cluster: {gpus: 4}
 model: {parameters: 1e8}
 layout: {replicas: 2}
 failures: {mtbf_minutes: 3, restart_seconds: 60}
-accept: {effective_training_time: 0.3}
+runtime: {checkpoint_every: 2}
+accept: {effective_training_time: 0.3, lost_steps: 3000}
 run: {hours: 0.25, seeds: 2}
 """
 
@@ -126,7 +127,7 @@ def test_the_report_loads_no_external_resources(folder):
     [
         (("gpus: 4", "gpus: 4, hbm_gib: 16"), "GPU memory: "),
         (("gpus: 4", "gpus: 4, host_gbps: 0.001"), "catch-up: "),
-        (("run:", "runtime: {timeouts: {lease: 20}}\nrun:"), "set runtime.timeouts to lease: 75"),
+        (("checkpoint_every: 2", "timeouts: {lease: 20}"), "set runtime.timeouts to lease: 75"),
     ],
 )
 def test_a_job_that_cannot_work_is_a_no_go_at_once(tmp_path, capsys, change, reason):

@@ -13,7 +13,7 @@ from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spa
 from fthsdp.validate.capacity import capacity, spare_hosts, storage
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
-from fthsdp.validate.job_file import read_job
+from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.lanes import Lanes
 from fthsdp.validate.record import reading
 from fthsdp.validate.report import page
@@ -182,7 +182,15 @@ def test_a_log_with_many_undated_failures_is_refused(tmp_path):
 
 @pytest.mark.parametrize(
     "cell, hosts",
-    [("n[001-064]", 64), ('"n[1-3,7].dc,m9"', 5), ("a1;a2", 2), ('"n1, top shelf"', 1), ("rack 1 slot 2", 1)],
+    [
+        ("n[001-064]", 64),
+        ('"n[1-3,7].dc,m9"', 5),
+        ("a1;a2", 2),
+        ("n1 n20 n3", 3),
+        ("r1 n2", 1),
+        ('"n1, top shelf"', 1),
+        ("rack 1 slot 2", 1),
+    ],
 )
 def test_every_host_of_a_list_needs_a_spare(tmp_path, cell, hosts):
     job = _logged(tmp_path, [*HOURLY, (DAY, cell, "power supply")])
@@ -200,3 +208,54 @@ def test_a_repair_without_an_end_takes_as_long_as_the_others(tmp_path):
     header = "time,host,cause,end"
     assert spares_needed(_logged(tmp_path, rows, header=header)) == 17
     assert spares_needed(_logged(tmp_path, rows, "failures.repair_hours=1", header=header)) == 10
+
+
+@pytest.mark.parametrize("replicas, lost", [(1, "2,138,400"), (2, None)])
+def test_rare_failures_of_a_single_replica_lose_steps_over_the_planned_days(replicas, lost):
+    job = parse_job(
+        f"cluster: {{gpus: 512}}\nmodel: {{parameters: 7B}}\nlayout: {{replicas: {replicas}}}\n"
+        "runtime: {checkpoint_every: 0}\nplan: {days: 90}\nfailures: {mtbf: 196 h}"
+    )
+    reasons = " ".join(_answer(job).reasons)
+    assert (
+        f"about {lost} committed steps are lost to 11 rollbacks" in reasons
+        if lost
+        else "steps" not in reasons
+    )
+
+
+@pytest.mark.parametrize(
+    "header, cells",
+    [
+        ("time,host,category,description", ("Kernel", "GPU fell off the bus")),
+        ("time,host,error,message", ("timeout", "Xid 79")),
+        ("time,host,cause,downtime (h)", ("GPU lost", 0)),
+    ],
+)
+def test_a_broken_gpu_needs_a_spare_whatever_else_its_row_says(tmp_path, header, cells):
+    job = _logged(tmp_path, [(time, host, *cells) for time, host, _ in HOURLY], header=header)
+    assert spares_needed(job) == 34
+
+
+def test_the_longer_of_an_end_and_a_repair_time_counts(tmp_path):
+    rows = [(time, host, "fan", time + 360, 72) for time, host, _ in HOURLY]
+    job = _logged(tmp_path, rows, header="time,host,cause,end,downtime (h)")
+    assert {event.repair_seconds for event in job.recorded} == {72 * 3600}
+
+
+@pytest.mark.parametrize(
+    "row, setting, said",
+    [
+        ((1, 1, '"GPU lost'), "run.seeds=1", "line 2: .* is a quotation mark left open"),
+        ((1, "all", "power cut"), "run.seeds=1", 'line 2: the host "all" stands for many'),
+        ((1, 1, "fan"), "failures.bursts=0.5", "failures.bursts contradicts failures.trace"),
+    ],
+)
+def test_what_would_be_left_out_of_the_failures_is_refused(tmp_path, row, setting, said):
+    with pytest.raises(ConfigError, match=said):
+        _logged(tmp_path, [row, *HOURLY], setting)
+
+
+def test_seconds_that_look_like_a_date_stay_seconds(tmp_path):
+    job = _logged(tmp_path, [(19_040_000, 1, "fan"), (19_040_101, 2, '"two\nlines"')])
+    assert [event.seconds for event in job.recorded] == [0, 101]
