@@ -24,7 +24,7 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 LLAMA3_TOKENS = 128_000  # without the special ones
-UNUSED = ("*.png", "*.jpg", "*.gif", "*.ipynb", "*c4_test/data.json", "*wikitext-2/*")
+UNUSED = ("*.png", "*.jpg", "*.gif", "*.pdf", "*.ipynb", "*c4_test/data.json", "*wikitext-2/*")
 TEXT = "some words " * 500
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "WANDB_MODE": "disabled"}
 
@@ -36,7 +36,7 @@ def check_out(clones: Path, source: str, folder: Path) -> None:
         sys.exit(f"{clones / repository} is missing: clone github.com/{repository} there")
     command = ["git", "-C", str(clones / repository), "archive", commit, *paths]
     command += [f":!{pattern}" for pattern in UNUSED]
-    archive = subprocess.run(command, stdout=subprocess.PIPE, check=True)
+    archive = subprocess.run(command, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     if write_data := DATA.get(repository):
         write_data(folder)
@@ -103,15 +103,20 @@ def _nanochat(folder: Path) -> None:
         )
 
 
-def _examples(folder: Path) -> None:
-    """Write 256 blank images as MNIST, and a short text as WikiText."""
-    for home, split in itertools.product(("data", "mnist_forward_forward/data"), ("train", "t10k")):
-        raw = folder / home / "MNIST/raw"
+def _mnist(folder: Path) -> None:
+    """Write 256 blank images."""
+    for split in ("train", "t10k"):
+        raw = folder / "data/MNIST/raw"
         _write(raw / f"{split}-images-idx3-ubyte", struct.pack(">4I", 2051, 256, 28, 28) + bytes(256 * 784))
         _write(
             raw / f"{split}-labels-idx1-ubyte",
             struct.pack(">2I", 2049, 256) + bytes(n % 10 for n in range(256)),
         )
+
+
+def _examples(folder: Path) -> None:
+    _mnist(folder)
+    _mnist(folder / "mnist_forward_forward")
     for split in ("train", "valid", "test"):
         _write(
             folder / f"word_language_model/data/wikitext-2/{split}.txt",
@@ -122,6 +127,7 @@ def _examples(folder: Path) -> None:
 DATA = {
     "pytorch/torchtitan": _torchtitan,
     "pytorch/examples": _examples,
+    "huggingface/pytorch-image-models": _mnist,
     "karpathy/nanoGPT": _nanogpt,
     "karpathy/llama2.c": _llama2c,
     "karpathy/nanochat": _nanochat,

@@ -34,7 +34,7 @@ def origin(size: int) -> str:
     built_in = ""
     while frame is not None:
         if frame.f_code is _CALL.__code__:
-            kind = type(frame.f_locals["self"])
+            kind = type(_unwrapped(frame.f_locals["self"]))
             if not kind.__module__.startswith("torch.") or kind.__name__.startswith("FSDP"):
                 return f"activations of {kind.__name__.removeprefix('FSDP')}"
             built_in = built_in or f"activations of {kind.__name__}"
@@ -44,6 +44,12 @@ def origin(size: int) -> str:
     if in_backward() and not built_in:
         return "temporaries of the backward pass"
     return built_in or f"tensors from {program_place()}"
+
+
+def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
+    """Return the module inside the wrappers of ``torch.compile`` and of activation checkpointing."""
+    inner = module._modules.get("_orig_mod", module._modules.get("_checkpoint_wrapped_module"))
+    return module if inner is None else _unwrapped(inner)
 
 
 def in_backward() -> bool:

@@ -28,6 +28,7 @@ from ..gpu.compilers import note_uncompiled
 from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
 from ..gpu.models import VISIBLE_DEVICES
+from .deepspeed_adam import adapt_deepspeed
 from .program import is_python, run_program
 from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
 from .settings import Rehearsal
@@ -89,6 +90,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
             machine.substitute("the rest of the program", f"not run, because of --steps {rehearsal.steps}")
             raise SystemExit(0)
 
+    adapt_deepspeed(machine)
     machine.recorder.on_step = stepped
     machine.recorder.on_full = partial(_save_recording, rehearsal, machine)
     machine.on_finding = found
