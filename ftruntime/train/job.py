@@ -15,7 +15,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
@@ -36,6 +37,7 @@ from .feeds.ramp import Ramp
 from .loop.forms import LoopForm
 from .loop.guards import StateGuards
 from .loop.step import Step, check_metrics
+from .loop.steps import Steps
 from .loop.submitted import SubmittedForm
 from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport
@@ -89,6 +91,7 @@ class Job:
     execution: ClassVar[type[Execution]] = Execution
     _work: Work | None = None  # while the body runs
     _guards: StateGuards | None = None  # once the loop has begun
+    _steps: weakref.ref[Steps] | None = None
     _left_early = _ended = False
     # By store and replica, what leads on from the last loop that this process has left.
     _next_phase: ClassVar[dict[tuple[str, int], Callable[[], Phase]]] = {}
@@ -258,6 +261,8 @@ class Job:
 
         After a ``break`` it is false if other replicas train on, and finding that out takes up to a step.
         """
+        if self._steps is not None and (steps := self._steps()) is not None and steps.is_left:
+            steps.close()
         return self._is_main_after_break if self._left_early else self._process.is_main()
 
     @cached_property
@@ -278,6 +283,11 @@ class Job:
 
         The loop ends when all replicas have the last state, or when ``timeouts.linger`` has passed.
         """
+        steps = Steps(self._attempts(until))
+        self._steps = weakref.ref(steps)  # or a break would never close them
+        return steps
+
+    def _attempts(self, until: int | None) -> Generator[Step, None, None]:
         if until is None and not self._ends:
             raise ConfigError("the job has no end: give steps(until=), or give the Trainer epochs=")
         if until is not None and until < 1:

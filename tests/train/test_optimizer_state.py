@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import collections
 import functools
+import itertools
 import random
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -174,6 +176,20 @@ def keeps_views(optimizer, group, state, grad):
     return grad
 
 
+def keeps_an_attribute(optimizer, group, state, grad):
+    optimizer.param.last = grad.clone()
+    return grad
+
+
+def with_helper(helper, use):
+    def make(params):
+        optimizer = Custom(params, lambda optimizer, group, state, grad: (use(optimizer.helper), grad)[1])
+        optimizer.helper = helper
+        return optimizer
+
+    return make
+
+
 def grows(optimizer, group, state, grad):
     if optimizer.count == 10:
         state["late"] = grad.clone()
@@ -186,6 +202,10 @@ def grows(optimizer, group, state, grad):
         (functools.partial(Custom, rule=keeps_an_object), "keeps a SimpleNamespace in projector of"),
         (functools.partial(Custom, rule=keeps_views), "views of one tensor"),
         (functools.partial(Custom, rule=grows), "has made late of .* had not in its first steps"),
+        (functools.partial(Custom, rule=keeps_an_attribute), "changes an attribute of a parameter"),
+        (with_helper(set(), lambda seen: seen.add(1)), "changes a set"),
+        (with_helper(itertools.count(), next), "changes a count"),
+        (with_helper(np.random.default_rng(0), np.random.Generator.random), "changes a Generator"),
         (torch.optim.SparseAdam, "SparseAdam cannot take a trial step"),
     ],
 )

@@ -112,6 +112,47 @@ def test_a_body_that_writes_to_the_state_through_data_is_refused(name):
         train(model, two_optimizers(model), line=lambda step: tensor.data.mul_(0.99), state=state)
 
 
+def test_a_small_change_of_bfloat16_weights_is_refused_when_the_pause_ends():
+    model = network().bfloat16()
+    job = Trainer(model, two_optimizers(model), loader())
+    with pytest.raises(ConfigError, match=r"changed 0\.weight"):
+        for _ in job.steps(1):
+            with job.pause():
+                model[0].weight.data.mul_(0.98)
+
+
+def test_a_break_is_noticed_although_a_progress_bar_holds_the_steps():
+    model = network()
+    job = Trainer(model, two_optimizers(model), loader(), warm_up=False)
+    steps = job.steps(3)
+    for _ in range(2):  # a script may go on after it has left one loop
+        for step in steps:
+            step.backward(loss_of(model, *next(iter(step))))
+            break
+    assert job.is_main and job.trainee.is_frozen and job.step == 1
+    with pytest.raises(ConfigError, match="one loop"):
+        next(steps)
+
+
+@pytest.mark.parametrize("name", [None, "all"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda param: setattr(param, "grad", None),
+        lambda param: setattr(param, "grad", param.grad * 0.1),
+        lambda param: param.grad.data.mul_(0.1),
+    ],
+)
+def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, name, change):  # noqa: F811
+    model = network() if name else fully_shard(network(), mesh=mesh)
+    job = Trainer(model, two_optimizers(model), loader(), losses=name and {name: model})
+    with pytest.raises(ConfigError, match=r"gradient of 2\.weight was changed"):
+        for step in job.steps(1):
+            for x, y in step:
+                step.backward(loss_of(model, x, y), name=name)
+                change(model[2].weight)
+
+
 def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
     model = network()
     job = Trainer(model, two_optimizers(model), loader(), warm_up=False)

@@ -11,7 +11,8 @@ way there (``loss_scale``).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import groupby
 
@@ -31,7 +32,7 @@ from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
-from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight
+from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero
 
 
 class Gradients:
@@ -40,7 +41,8 @@ class Gradients:
     Call ``begin`` before the body of a step and ``complete`` after it. The constructor checks ``model``
     against ``layout`` (ConfigError), and makes the copies of each parameter equal.
 
-    losses:       the named losses, if the script has any. Their gradients are collected after each pass
+    losses:       the named losses, if the script has any. Their gradients are collected after each pass,
+                  which runs inside ``around_named_pass``
     buckets:      how many buckets hold gradients
     in_backward:  whether ``backward`` is running, as opposed to a pass that the script has started itself
     """
@@ -70,6 +72,9 @@ class Gradients:
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
         self.in_backward = False
         self.losses = losses
+        self.around_named_pass: Callable[[], AbstractContextManager[object]] = nullcontext
+        # Whether a pass needs no other rank, so that ranks may have different named losses.
+        self._is_local = not any(isinstance(param, DTensor) for param in model.parameters())
         self.buckets = len(groups) + (len(losses.bucket_bytes) if losses else 0)
         self._loss: Loss | None = None  # the named loss whose pass is running
         self._work: Work | None = None
@@ -151,25 +156,39 @@ class Gradients:
         last:   whether it belongs to the step's last microbatch. ``param.grad`` then becomes the weighted
                 mean
         """
+        self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
+        if self._loss is not None:
+            self._named_pass(self._loss, loss, weight, accumulation, retain_graph)
+            return
         if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
             self._change_unit(1.0)
         elif first or self._sharded or self._layout.data_ranks == 1:
             mean = mean_weight(weight, self._layout, self._device)
             self._change_unit(mean * accumulation)
             self._weight = self._weight + mean
-        self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
+        self._run(loss, weight, retain_graph)
+        if last and self._layout.stages == 1:
+            self._change_unit(self._weight)
+
+    def _run(self, loss: Tensor, weight: Number, retain_graph: bool) -> None:
         self.in_backward = True
         try:
             torch.autograd.backward(loss.float() * (weight / self._unit), retain_graph=retain_graph)
         finally:
             self.in_backward = False
-        if self._loss is not None:
-            self._collect_named(self._loss)
-        elif last and self._layout.stages == 1:
-            self._change_unit(self._weight)
+
+    def _named_pass(self, named: Loss, loss: Tensor, weight: Number, accumulation: int, retain: bool) -> None:
+        """Run the pass of a named loss, whose gradients stay in ``param.grad`` until the next one."""
+        with self.around_named_pass():
+            for _, param, _ in self._params:
+                param.grad = None
+            mean = not_zero(weight) if self._is_local else mean_weight(weight, self._layout, self._device)
+            self._unit = mean * accumulation
+            self._run(loss, weight, retain)
+            self._collect_named(named)
 
     def _collect_named(self, loss: Loss) -> None:
-        """Move the gradients that a pass of ``loss`` has left into its buckets, and drop all others."""
+        """Add the gradients that a pass of ``loss`` has left to its buckets, and drop all others."""
         assert self._work is not None
         if any(sharded.unreduced() for sharded in self._sharded):
             raise ConfigError(
@@ -178,9 +197,10 @@ class Gradients:
         for bucket, group in enumerate(self._groups):
             flat = self._floats(self._work, loss.first_bucket + bucket)
             for param, start, numel in group.pieces:
-                if group.module is None and param.grad is not None and param in loss.params:
+                if param not in loss.params:
+                    param.grad = None
+                elif group.module is None and param.grad is not None:
                     add_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
-                param.grad = None
 
     def before_own_backward(self) -> None:
         """Prepare for a backward pass that the script runs itself, on a sum."""

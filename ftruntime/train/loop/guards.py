@@ -93,7 +93,10 @@ class Guards(StateGuards):
         self._step: Step | None = None
         self._attempts = 0
         self._grads: dict[Any, tuple[Tensor, int]] = {}  # by parameter, as the backward pass left them
-        self._collected = {p.param for g in groups if g.module is not None for p in g.pieces}
+        # The gradients of these parameters go to their buckets after each pass.
+        named = body.gradients.losses is not None
+        self._collected = {p.param for g in groups if named or g.module is not None for p in g.pieces}
+        body.gradients.around_named_pass = self._around_named_pass
         self._compares_norms = bool(self._collected) or not alone
         self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
         tables = enumerate(one.param_groups for one in trainee.optimizers.all)
@@ -129,8 +132,6 @@ class Guards(StateGuards):
                     "the loop starts a backward pass of its own after step.backward: start it with "
                     "loss.backward() and call step.record, or use step.backward for all losses"
                 )
-            if self._gradients.losses is not None:
-                return  # the gradient is collected and dropped when the pass ends
             self._reached.add(self._optimizer_of.get(param))
             self._norms = None
             self._check_accumulated(param)
@@ -149,8 +150,8 @@ class Guards(StateGuards):
         self._reached = set()
 
     def _check_accumulated(self, param: Any) -> None:
-        """Refuse a gradient that was reset between backward passes. FSDP's gradients are exempt, because they
-        are collected after each pass."""
+        """Refuse a gradient that was reset between backward passes. Those that are collected after each
+        pass are exempt."""
         if param not in self._grads or param in self._collected:
             return
         grad, version = self._grads[param]
@@ -189,7 +190,7 @@ class Guards(StateGuards):
         """Refuse a block that changes the norm of a parameter, or of a tensor of the script's objects."""
         device = self._trainee.device
         content = self._trainee.content
-        tensors = {name: param for param, name in content.param_names.items() if type(param) in PLAIN_TYPES}
+        tensors: dict[str, Tensor] = {n: p for p, n in content.param_names.items() if type(p) in PLAIN_TYPES}
         tensors |= {part.name: part.tensor for one in content.objects for part in one.parts}
         shards = {n: local(t) for n, t in tensors.items() if t.dtype in TYPES and t.device == device}
         if not shards:
@@ -222,7 +223,16 @@ class Guards(StateGuards):
                 'Trainer state={"ema": ema} and after_update=lambda update: ema.update_parameters(model)'
             )
 
+    @contextmanager
+    def _around_named_pass(self) -> Iterator[None]:
+        self._check_gradients()
+        yield
+        self._take_norms()
+
     def _take_norms(self) -> None:
+        """Note the gradients as the last pass has left them."""
+        for param in [p for p in self._collected if p.grad is None]:
+            self._grads.pop(param, None)
         self._norms = self._present_norms() if self._compares_norms and self._grads else None
 
     def _present_norms(self) -> Tensor:
@@ -230,9 +240,14 @@ class Guards(StateGuards):
         return torch.stack(norms).nan_to_num()
 
     def _check_gradients(self) -> None:
+        all_dropped = all(param.grad is None for param in self._grads)  # a harmless zero_grad()
         for param, (grad, version) in self._grads.items():
-            self._check_accumulated(param)
-            if grad._version != version:
+            if param.grad is not grad:
+                self._check_accumulated(param)
+                if not all_dropped:
+                    raise self._changed_gradient(param)
+            elif grad._version != version:
+                self._check_accumulated(param)
                 raise self._changed_gradient(param)
         if self._norms is not None:
             for param, changed in zip(

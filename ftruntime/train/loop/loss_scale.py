@@ -30,6 +30,11 @@ def mean_weight(weight: Number, layout: ReplicaLayout, device: torch.device) -> 
         total = torch.zeros((), dtype=torch.float32, device=device).add_(weight)
         dist.all_reduce(total)
         weight = (float(total) if total.is_cpu else total) / layout.ranks
+    return not_zero(weight)
+
+
+def not_zero(weight: Number) -> Number:
+    """Return ``weight``, or a tiny number in place of 0."""
     return weight.clamp(min=LEAST_WEIGHT) if isinstance(weight, Tensor) else max(weight, LEAST_WEIGHT)
 
 

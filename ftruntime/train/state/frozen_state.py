@@ -27,9 +27,10 @@ class FrozenState:
             fetched = memory.fetch(view)
             self.views.append((fetched if isinstance(view, Tensor) else fetched.copy()).data)
 
-    def restore(self, parts: Sequence[Part]) -> str:
+    def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
         """Copy the frozen bytes back into ``parts``. Returns the name of the first part that differed by more
-        than rounding, or "" if none did."""
+        than rounding, or "" if none did. The rounding of a 16-bit type could hide a real change, so it
+        is allowed only if the script is known to make ``round_trips``."""
         changed = ""
         for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):
             now = bytes_of(part.tensor)
@@ -37,13 +38,13 @@ class FrozenState:
             if now.shape != then.shape:
                 return changed or part.name
             if not torch.equal(now, then):
-                if not _is_rounded(now.view(part.tensor.dtype), then.view(part.tensor.dtype)):
+                dtype = part.tensor.dtype
+                may_round = dtype.is_floating_point and dtype.itemsize >= (2 if round_trips else 4)
+                if not (may_round and _is_rounded(now.view(dtype), then.view(dtype))):
                     changed = changed or part.name
                 now.copy_(then)
         return changed
 
 
 def _is_rounded(now: Tensor, then: Tensor) -> bool:
-    if not then.is_floating_point() or then.element_size() < 2:
-        return False
     return bool((now - then).abs().max() <= ROUNDINGS * torch.finfo(then.dtype).eps * then.abs().max())

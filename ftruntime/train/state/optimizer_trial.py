@@ -6,6 +6,7 @@ computes is kept: the optimizers initialise themselves again in their first real
 
 from __future__ import annotations
 
+import pickle
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -122,6 +123,7 @@ class Trial:
         }
         self._versions = {tensor: tensor._version for tensor in self._unchanged}
         self._helpers = [(value, _summary(value)) for value in existing if _is_helper(value)]
+        self._attributes = [_summary(tensor) for tensor in self._updated]
         self._group_numbers = [options(group) for group in self._optimizers.param_groups]
         loaded = tree_leaves([v for c, v in self._cells.items() if self._cells.is_state(c)])
         self._make_variable({id(value) for value in loaded})
@@ -161,7 +163,14 @@ class Trial:
             if _summary(helper) != summary:
                 raise ConfigError(
                     f"a step of {self._optimizers.name} changes a {type(helper).__name__}, which a returning "
-                    "replica would not get: put that object into state=, and step it in after_update="
+                    "replica would not get: keep numbers, tensors, lists and dicts in the optimizer, or put "
+                    "that object into state= and step it in after_update="
+                )
+        for tensor, summary in zip(self._updated, self._attributes, strict=True):
+            if _summary(tensor) != summary:
+                raise ConfigError(
+                    f"a step of {self._optimizers.name} changes an attribute of a parameter, which a "
+                    "returning replica would not get: keep it in the optimizer's state[param]"
                 )
 
     def _read(self, seen: Callable[[int, Tensor], object]) -> dict[Cell, Outline]:
@@ -283,13 +292,17 @@ def _always_the_same_tensors(outlines: Sequence[Outline]) -> bool:
 
 
 def _is_helper(value: object) -> bool:
-    return hasattr(value, "__dict__") and not isinstance(
-        value, (*IMMUTABLE, Tensor, nn.Module, optim.Optimizer)
-    )
+    return not (value is None or isinstance(value, (*IMMUTABLE, Tensor, nn.Module, optim.Optimizer)))
 
 
 def _summary(helper: object) -> list[object]:
-    """Return something that changes when a number or a tensor among the attributes of ``helper`` does."""
+    """Return something that changes when a number or a tensor among the attributes of ``helper`` does,
+    or the content of a helper without attributes, such as a set or a generator of NumPy."""
+    if not hasattr(helper, "__dict__"):
+        try:
+            return [pickle.dumps(helper)]
+        except (TypeError, AttributeError, pickle.PicklingError):
+            return [repr(helper)]
     leaves = tree_leaves(dict(vars(helper)))
     numbers = [repr(leaf) for leaf in leaves if type(leaf) in PLAIN and type(leaf) is not bool]
     tensors = (leaf for leaf in leaves if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter))

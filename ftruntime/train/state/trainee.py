@@ -152,7 +152,8 @@ class TorchTrainee:
         if found := self.content.changed(tensors_too=False):
             return found[0]  # the copy stays in use until the process has ended
         self.content.accept_writes()
-        changed = self._frozen.restore(self.content.parts)
+        schedule_free = any(hasattr(optimizer, "eval") for optimizer in self.optimizers.all)
+        changed = self._frozen.restore(self.content.parts, round_trips=schedule_free)
         self.content.accept_writes()
         self._frozen = None
         return changed

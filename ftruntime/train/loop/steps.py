@@ -1,0 +1,43 @@
+"""Wraps the steps of a job, to notice when a ``for`` loop over them is left."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+
+from ftruntime.protocol.errors import ConfigError
+
+from .step import Step
+
+
+class Steps(Iterator[Step]):
+    """Iterates over ``attempts``.
+
+    A ``break`` closes a generator only if nothing else holds it, and a progress bar does. So each loop gets
+    an iterator of its own, whose end sets ``is_left``. A script may still go on, as with ``islice``.
+    """
+
+    def __init__(self, attempts: Generator[Step, None, None]) -> None:
+        self._attempts = attempts
+        self._is_closed = False
+        self.is_left = False
+
+    def __next__(self) -> Step:
+        if self._is_closed:
+            raise ConfigError(
+                "the loop goes on after job.is_main has ended it: write one loop over job.steps()"
+            )
+        self.is_left = False
+        return next(self._attempts)
+
+    def __iter__(self) -> Iterator[Step]:
+        try:
+            while (step := next(self, None)) is not None:
+                yield step
+        except GeneratorExit:
+            self.is_left = True
+            raise
+
+    def close(self) -> None:
+        """End the loop of this replica, as a ``break`` does."""
+        self._is_closed = True
+        self._attempts.close()
