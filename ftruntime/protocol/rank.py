@@ -204,6 +204,7 @@ class Rank:
     def _pause(self, event: e.Pause, now: float, out: list[Effect]) -> None:
         self.member.over |= event.final
         if self.leader is not None:
+            self.leader.session.done |= event.final
             self.leader.pause(event.paused, out)
 
     def _noticed(self, event: e.Notice, now: float, out: list[Effect]) -> None:

@@ -59,6 +59,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     description: the settings of its process (``description.py``); empty in an emulation
     lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
+    done:      its script has left its loop, so it stays ``paused`` until it exits
     """
 
     member: MemberId
@@ -81,6 +82,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     stalled: Round = 0
     description: bytes = b""
     lagging: bool = False
+    done: bool = False
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

@@ -64,6 +64,7 @@ class Session:
     lone_polls: consecutive polls before registration that found neither a head nor a lease
     said:     the last record that was put, whether or not the store has answered yet
     draft:    the leader's current record, published or not
+    done:     whether the script has left its loop, which every later record says
     description: the settings of this process (``description.py``), if its driver gives them
     """
 
@@ -81,6 +82,7 @@ class Session:
         "_waits_for_names",
         "client",
         "description",
+        "done",
         "me",
         "phase",
         "said",
@@ -102,6 +104,7 @@ class Session:
         self.description = b""
         self.client = StoreClient(config.timeouts.store)
         self.me = MemberId(replica, 0)
+        self.done = False
         self.phase = Phase.REGISTERING
         self.said: Record | None = None
         self.draft: Record | None = None
@@ -212,6 +215,7 @@ class Session:
 
     def publish(self, record: Record, out: list[Effect]) -> None:
         """Write this replica's record if it has changed."""
+        record = msgspec.structs.replace(record, done=True) if self.done else record
         if record != self.said and self.phase is not Phase.GONE:
             self.said = record
             self._put(out)

@@ -45,7 +45,12 @@ def main(how):
     data = DataLoader(torch.arange(1.0, 5000.0)[:, None], 1)
     job = Trainer(model, optimizer, data, metrics=["sample", "validation"], before_update=before_update)
     for step in job.steps(until=1000):
-        if step.number >= EVALUATED_AT and step.due(every=EVALUATED_AT):
+        if how == "break" and step.number == EVALUATED_AT and step.due(every=1, all_replicas=True):
+            with job.pause():  # the first replica leaves while the second still evaluates
+                time.sleep(0.5 if job.me.replica == 0 else 2.5)
+            if job.me.replica == 0:
+                break
+        elif step.number >= EVALUATED_AT and step.due(every=EVALUATED_AT):
             if how == "break":
                 break
             with job.pause():

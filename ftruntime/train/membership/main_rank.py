@@ -7,9 +7,12 @@ from concurrent.futures import Future
 from typing import Final
 
 from ftruntime.driver import Driver
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.planner import Members
+from ftruntime.protocol.record import Record, Stance
 
 POLL_S: Final = 0.05
-QUIET_S: Final = 1.0  # for which all other replicas must have stopped training
 
 
 def trained_last(driver: Driver) -> bool:
@@ -24,29 +27,42 @@ def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
     """Return whether ``driver``, whose script has left its loop early, is the job's main rank.
 
     It is not if the other replicas train on, because one of them will have a newer state. So this waits until
-    they commit a step or have stopped too, for at most ``patience_s``.
+    they commit a step or have left their loops too. It waits for as long as one of them pauses, and then for
+    at most ``patience_s``.
     """
-    began_s = active_s = time.monotonic()
+    since_s = time.monotonic()
     while True:
-        is_main, others_train = _look(driver)
-        now_s = time.monotonic()
-        active_s = now_s if others_train else active_s
-        if not is_main or driver.config.replicas == 1:
+        is_main, others = _look(driver)
+        if any(record is not None and record.paused for record in others):
+            since_s = time.monotonic()
+        if not (is_main and others) or time.monotonic() - since_s >= patience_s:
             return is_main
-        if now_s - active_s >= QUIET_S or now_s - began_s >= patience_s:
-            return True
         time.sleep(POLL_S)
 
 
-def _look(driver: Driver) -> tuple[bool, bool]:
-    """Return ``trained_last``, and whether another replica is present and not paused."""
-    found: Future[tuple[bool, bool]] = Future()
+def _look(driver: Driver) -> tuple[bool, list[Record | None]]:
+    """Return ``trained_last``, and the record of each other replica that may still train; None if it is
+    absent."""
+    found: Future[tuple[bool, list[Record | None]]] = Future()
 
     def look() -> None:
         leader = driver.rank.leader
-        members = None if leader is None else leader.session.client.members
-        others = [] if members is None else [m for m in members.leased if not members.paused(m)]
-        found.set_result((trained_last(driver), any(m.replica != driver.address[0] for m in others)))
+        client = None if leader is None else leader.session.client
+        head = None if client is None else client.head
+        others = (
+            [] if client is None or head is None else _still_training(head, client.members, driver.address[0])
+        )
+        found.set_result((trained_last(driver), others))
 
     driver.loop.call(look)
     return found.result()
+
+
+def _still_training(head: Head, members: Members, own: int) -> list[Record | None]:
+    found = []
+    for replica in range(len(head.incarnations)):
+        member = MemberId(replica, head.latest(replica))
+        record = members.record(member)
+        if replica != own and not (record is not None and (record.done or record.stance is Stance.GONE)):
+            found.append(record if member in members.leased else None)
+    return found
