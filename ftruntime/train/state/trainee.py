@@ -333,8 +333,8 @@ class TorchTrainee:
     def _set_gradients(self, sums: Sequence[Any], divisor: float, clip: float) -> None:
         """Give each parameter its sum, divided and then clipped. That order gives the bits of torch's own
         HSDP."""
-        blocks = [as_tensor(block) for block in sums[: len(self.groups)]]
-        unused = self._unused.find(blocks)
+        blocks = sums[: len(self.groups)]
+        unused = self._unused.find([as_tensor(block) for block in blocks])
         for group, block in zip(self.groups, blocks, strict=True):
             flat = self.place.tensor(block).view(torch.float32)  # held sums reach a GPU one at a time
             for param, start, numel in group.pieces:
