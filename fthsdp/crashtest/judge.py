@@ -107,11 +107,13 @@ class Judge:
         return verdict
 
     def _recovered_steps(self, run: Run, history: History) -> list[Step]:
-        """Return the steps that show a recovery: after a fault, or in a plain job after a real resume."""
+        """Return the steps that show a recovery: after a fault, or without a Trainer after a real restart."""
         if history.trainer is not None or history.is_elastic:
             places = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
             first = next(places, len(run.records))
-            return [step for step in history.steps if step.place > first]
+            later = [step for step in history.steps if step.place > first]
+            earlier = {record.start for record in run.records[:first]}
+            return [step for step in later if history.trainer or step.views.keys() - earlier]
         return [step for step in history.steps if step.number > step.view.first.index]
 
     def _may_reorder(self) -> bool:

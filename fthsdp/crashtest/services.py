@@ -21,7 +21,7 @@ def node_name(pid: int) -> str:
 
 
 def register(run: Path, name: str, pid: int) -> None:
-    fresh = run / f"{name}.new"
+    fresh = run / f"{name}.{pid}.new"
     fresh.write_text(str(pid))
     fresh.replace(run / f"{name}.pid")
 

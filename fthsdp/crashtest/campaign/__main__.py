@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from faultinject import ScheduleError
 
 from ..faults import Case, read_case
 from ..report import Report
+from ..scheduler import Stopped
 from ..servers import Servers
 from .cluster import available_clusters
 from .recipe import Recipe, draw_recipes
@@ -47,30 +48,32 @@ class Campaign:
             ThreadPoolExecutor(at_a_time) as threads,
         ):
             (folder := Path(parent, "empty")).mkdir()
+            trials = [
+                threads.submit(self._try, *each, folder, servers) for each in list(enumerate(drawn))[first:]
+            ]
             try:
-                list(
-                    threads.map(
-                        lambda each: self._try(each[0], each[1], folder, servers),
-                        list(enumerate(drawn))[first:],
-                    )
-                )
+                left_s = min(self._end_s - time.monotonic(), threading.TIMEOUT_MAX)
+                done = wait(trials, left_s, FIRST_EXCEPTION).done
             finally:
-                self._end_s = 0.0
-                for trial in list(self._running):
-                    trial.stop()
+                with self._lock:
+                    self._end_s = 0.0
+                    for trial in self._running:
+                        trial.stop()
+            for future in done:
+                future.result()
 
     def _try(self, number: int, recipe: Recipe, folder: Path, servers: Servers) -> None:
-        if time.monotonic() > self._end_s:
-            return
         lines = [f"job {number}: {recipe.as_json()}"]
-        with contextlib.closing(
-            Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
-        ) as trial:
+        with self._lock:
+            if not self._end_s:
+                return
+            trial = Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
             self._running.add(trial)
+        with contextlib.closing(trial), contextlib.suppress(Stopped):  # the cases that have ended count
             trial.run_trial(self._cases, self._seed + number, self._shrinks)
-            self._running.discard(trial)
         lines += [f"  {line}" for failure in trial.report.failures for line in failure.lines()]
         with self._lock:
+            self._running.discard(trial)
             click.echo("\n".join(lines))
             self.total.add(trial.report)
             self.jobs[not trial.report.failures] += 1
@@ -80,9 +83,7 @@ class Campaign:
 @click.option("--recipes", type=click.IntRange(1, 100_000), default=20, help="Training jobs to draw.")
 @click.option("--first", type=click.IntRange(0), default=0, help="Leave out the jobs before this one.")
 @click.option("--cases", type=click.IntRange(0, 1000), default=5, help="Cases of faults for each job.")
-@click.option(
-    "--minutes", type=click.FloatRange(0), default=float("inf"), help="Begin no job after this time."
-)
+@click.option("--minutes", type=click.FloatRange(0), default=float("inf"), help="End after this time.")
 @click.option("--seed", default=0, help="Seed of the jobs and the faults.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=6, help="Training jobs at a time.")
 @click.option("--shrink/--no-shrink", default=True, help="Make each failing case simpler.")

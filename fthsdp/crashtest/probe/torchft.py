@@ -9,13 +9,17 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+import psutil
+
+from .. import services
 from ..records import Attempt
 from .recorder import Recorder
 from .training import TrainingProbe, wrap
 
-# A test's steps take milliseconds, so the others would finish before a replica returns. The first steps
-# without it therefore take longer.
-ABSENT_S: Final = 4.0
+# A test's steps take milliseconds, so the others would finish before a replica returns. They wait for its new
+# process, and then take their first steps slowly.
+RETURN_S: Final = 120.0
+JOINING_S: Final = 1.0
 SLOWED_STEPS: Final = 6
 
 
@@ -42,6 +46,7 @@ class TorchftProbe:
                 "the crash test cannot tell torchft's replicas apart: end replica_id with a number"
             )
         self._recorder.replica = int(digits[0])
+        services.register(self._recorder.folder, f"torchft-{digits[0]}", os.getpid())
         self._training.numbered = True
         self._training.step = 0
 
@@ -53,6 +58,13 @@ class TorchftProbe:
         present = manager.num_participants()
         self._replicas = max(self._replicas, present)
         self._absent_steps = self._absent_steps + 1 if present < self._replicas else 0
-        if 1 < self._absent_steps <= SLOWED_STEPS:
-            time.sleep(ABSENT_S)
+        if 0 < self._absent_steps <= SLOWED_STEPS:
+            end = time.monotonic() + RETURN_S * (self._absent_steps == 1)
+            while not self._all_have_processes() and time.monotonic() < end:
+                time.sleep(JOINING_S)
+            time.sleep(JOINING_S)
         return commits
+
+    def _all_have_processes(self) -> bool:
+        pids = [services.pid_of(self._recorder.folder, f"torchft-{n}") for n in range(self._replicas)]
+        return all(pid and psutil.pid_exists(pid) for pid in pids)
