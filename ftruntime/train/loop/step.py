@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_map
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.feeds import Batch
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.state.totals import Tally
+from ftruntime.train.torch_internals import tree_map
 
 from .gradients import Gradients
 from .loss_graphs import is_divided_by, is_mean

@@ -20,6 +20,7 @@ from ftruntime.shrink_rules import ShrinkRules, write_rules
 from .standalone import launched
 
 BAD_INPUT: Final = 2
+LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "contextlib", "importlib", "runpy")
 
 
 class LayoutError(ConfigError):
@@ -86,10 +87,10 @@ class FailureReport:
 
 
 def _line_of_script(trace: TracebackType | None) -> str:
-    """The innermost one outside torch and this package."""
+    """The innermost one outside ``LIBRARIES``."""
     found = ""
     for frame, line in traceback.walk_tb(trace):
-        if frame.f_globals.get("__name__", "").partition(".")[0] in ("torch", "ftruntime", "contextlib"):
+        if frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:
             continue
         found = f" ({Path(frame.f_code.co_filename).name}, line {line})"
     return found

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store
+from torch.distributed import PrefixStore, Store
 
 from ftruntime.driver.handlers.wait_reports import LATE_TICKS, REPEAT_TICKS, TICK_S, StartupWait
 from ftruntime.launch.preflight import refuse_second

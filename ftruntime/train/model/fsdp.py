@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.torch_internals import TrainingState
 
 
 def fsdp_groups(model: nn.Module) -> list[FsdpGroup]:
@@ -87,16 +87,22 @@ class FsdpGroup:
         found = [self._group._partial_reduce_output]
         for param in filter(_has_gradient, self._start_of):
             found += [param.unsharded_accumulated_grad, param.unsharded_param.grad]
-        return [gradient for gradient in found if gradient is not None]
+        # From torch 2.16 on, both are one tensor, which must not be scaled twice (!).
+        return list(dict.fromkeys(gradient for gradient in found if gradient is not None))
 
     def _post_backward(self, *unused: Any) -> None:
         if self._group.reduce_grads:
-            self._reducing = list(filter(_has_gradient, self._group.fsdp_params))
+            self._reducing = list(filter(_has_gradient, self._packed()))
             if self._reducing != list(self._start_of):
                 self._add_zeros()
-                self._reducing = list(filter(_has_gradient, self._group.fsdp_params))
+                self._reducing = list(filter(_has_gradient, self._packed()))
             self._unify_types()
         type(self._group).post_backward(self._group)
+
+    def _packed(self) -> list[Any]:
+        """Return the parameters in the order of the flat gradient, which torch 2.16 sorts by type (!)."""
+        params = self._group.fsdp_params
+        return [params[i] for i in getattr(self._group, "_reduce_scatter_param_indices", range(len(params)))]
 
     def _add_zeros(self) -> None:
         """Give unused parameters zero gradients, so that all ranks reduce the same parameters even if an
@@ -106,12 +112,13 @@ class FsdpGroup:
             missing = [param for param in params if not _has_gradient(param)]
             if ran or len(missing) < len(params):
                 for param in missing:
-                    param.unsharded_param.grad = torch.full_like(param.unsharded_param, self._zero_of(param))
+                    whole = param.unsharded_param
+                    whole.grad = torch.full_like(whole, self._zero_of(param), dtype=whole.grad_dtype)
 
     def _unify_types(self) -> None:
         if any(param.unsharded_accumulated_grad is not None for param in self._start_of):
             for param in self._start_of:  # FSDP wants one type for all
-                if param.unsharded_accumulated_grad is None:
+                if param.unsharded_accumulated_grad is None and _has_gradient(param):  # never in torch 2.16
                     param.to_accumulated_grad_if_needed()
 
     def _zero_of(self, param: Any) -> float:

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Shard
-from torch.distributed.tensor.placement_types import _StridedShard
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.layout import Dim, dims_of
+from ftruntime.train.torch_internals import StridedShard
 
 
 class Box(NamedTuple):
@@ -140,8 +140,8 @@ def _splits(name: str, param: DTensor, axes: dict[int, Axis]) -> tuple[Split, ..
     that tensor parallelism has made."""
     splits: list[Split] = []
     placed = [(param.placements[index], axis) for index, axis in axes.items()]
-    for placement, axis in sorted(placed, key=lambda pair: isinstance(pair[0], _StridedShard)):
-        if isinstance(placement, Shard | _StridedShard):
+    for placement, axis in sorted(placed, key=lambda pair: isinstance(pair[0], StridedShard)):
+        if isinstance(placement, Shard | StridedShard):
             dim = placement.dim % param.ndim
             before = math.prod(split.axis.size for split in splits if split.dim == dim)
             if getattr(placement, "split_factor", before) == before:

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.torch_internals import tree_leaves
 from ftruntime.train.update import Update, UpdateHook
 
 Tensors = Callable[[], Iterable[Tensor]]

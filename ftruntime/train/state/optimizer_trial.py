@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn, optim
-from torch.utils._pytree import tree_leaves
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.tensor_memory import inner_tensors, is_dense, memory_order, zeros_maker
+from ftruntime.train.torch_internals import tree_leaves
 
 from .objects import same
 from .optimizer_cells import Cell, Cells

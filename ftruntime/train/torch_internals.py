@@ -1,0 +1,107 @@
+"""Lists the private names of torch that the runtime uses, and checks on import that this torch has them.
+
+A renamed attribute could otherwise turn a hook or a guard off without an error. Private modules are imported
+only here. A test compares the list with the source.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import Any, Final
+
+import torch
+
+from ftruntime.protocol.errors import ConfigError
+
+from .membership.failure_report import FailureReport
+
+TESTED: Final = "2.13 to 2.16"
+FSDP: Final = "torch.distributed.fsdp._fully_shard"
+NODES: Final = "torch._C:_functions"
+PIPELINES: Final = "torch.distributed.pipelining.schedules"  # checked only if the script has imported it
+# The names of each module, or of a class after a colon. Of names with a bar between them, one must exist.
+NAMES: Final = {
+    "torch": "_C _foreach_copy_ _foreach_mul_ _foreach_norm",
+    "torch:Tensor": "_values _version",
+    "torch:UntypedStorage": "_cdata",
+    "torch._C": "_storage_Use_Count",
+    f"{NODES}.AddBackward0": "_saved_alpha",
+    f"{NODES}.DivBackward0": "_saved_other",
+    f"{NODES}.MeanBackward0": "_saved_self_sym_numel",
+    f"{NODES}.NllLossBackward0": "_saved_reduction",
+    f"{NODES}.SumBackward1": "_saved_dim",
+    "torch.amp.grad_scaler:GradScaler": "_scale",
+    "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
+    "torch.distributed:ProcessGroupGloo._Options": "_timeout",
+    "torch.distributed.checkpoint._fsspec_filesystem": "FileSystem FsspecWriter",
+    "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh",
+    "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
+    f"{FSDP}._fsdp_common:TrainingState": "PRE_BACKWARD",
+    f"{FSDP}._fsdp_param:FSDPParam": (
+        "_module_info _param_fqn _unsharded_param padded_sharded_param_size sharded_param "
+        "to_accumulated_grad_if_needed|defers_grad_upcast unsharded_accumulated_grad unsharded_param"
+    ),
+    f"{FSDP}._fsdp_param_group:FSDPParamGroup": (
+        "_all_reduce_hook _partial_reduce_output _training_state force_sum_reduction_for_comms fsdp_params "
+        "gradient_divide_factor mesh_info modules post_backward reduce_grads reshard "
+        "_reduce_scatter_param_indices|fsdp_params"
+    ),
+    f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups",
+    PIPELINES: "_PipelineSchedule",
+    f"{PIPELINES}:_PipelineSchedule": "_compute_loss _has_backward _loss_fn _n_microbatches",
+    f"{PIPELINES}:PipelineScheduleSingle": "_stage",
+    f"{PIPELINES}:PipelineScheduleMulti": "_stages",
+    "torch.distributed.tensor:DTensor": "_local_tensor _spec",
+    "torch.distributed.tensor.placement_types": "_StridedShard",
+    "torch.nn:Module": "_buffers _non_persistent_buffers_set",
+    "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
+    "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
+    "torch.utils._pytree": "tree_leaves tree_map",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_shutdown_workers",
+}
+
+
+def check_torch() -> None:
+    """Raise ConfigError if this torch lacks one of ``NAMES``."""
+    missing = []
+    for place, names in NAMES.items():
+        if not place.startswith(PIPELINES) or PIPELINES in sys.modules:
+            owner = _find(place)
+            absent = (name for name in names.split() if not any(_has(owner, n) for n in name.split("|")))
+            missing += [f"{place.replace(':', '.')}.{name}" for name in absent]
+    if missing:
+        FailureReport()  # prints it as one line
+        more = f" and {len(missing) - 1} more names" if len(missing) > 1 else ""
+        raise ConfigError(
+            f"torch {torch.__version__} lacks {missing[0]}{more}, which fthsdp needs: install torch {TESTED}"
+        )
+
+
+def _find(place: str) -> Any:
+    module, _, path = place.partition(":")
+    try:
+        owner: Any = import_module(module)
+    except ImportError:
+        return None
+    for name in filter(None, path.split(".")):
+        owner = getattr(owner, name, None)
+    return owner
+
+
+def _has(owner: Any, name: str) -> bool:
+    """Return whether ``owner`` has the attribute, or is a class whose methods name it for instances."""
+    members = (member for kind in getattr(owner, "__mro__", ()) for member in vars(kind).values())
+    codes = (getattr(getattr(member, "__wrapped__", member), "__code__", None) for member in members)
+    return hasattr(owner, name) or any(name in (*code.co_names, *code.co_consts) for code in codes if code)
+
+
+check_torch()
+
+from torch.distributed.checkpoint._fsspec_filesystem import FileSystem as FsspecFileSystem  # noqa: E402
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter  # noqa: E402
+from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState  # noqa: E402
+from torch.distributed.tensor.placement_types import _StridedShard as StridedShard  # noqa: E402
+from torch.utils._pytree import tree_leaves, tree_map  # noqa: E402
+
+__all__ = ["FsspecFileSystem", "FsspecWriter", "StridedShard", "TrainingState", "tree_leaves", "tree_map"]
