@@ -22,7 +22,17 @@ from .recorder import Recorder, excuse, reason_of, unrelated_file
 from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 
 # Imported after this, so that a failed assertion shows its values.
-NAMES: Final = ("allreduce", "devices", "loaders", "runtime", "samples", "snapshots", "stores", "wires")
+NAMES: Final = (
+    "allreduce",
+    "devices",
+    "jobs",
+    "loaders",
+    "runtime",
+    "samples",
+    "snapshots",
+    "stores",
+    "wires",
+)
 SUITES: Final = [f"conformance.{name}" for name in NAMES]
 pytest.register_assert_rewrite(*(name for name in SUITES if name not in sys.modules))
 BOUND_S: Final = 120  # no conformance test takes longer, whatever the back end does

@@ -17,8 +17,8 @@ from fthsdp.cli import COMMANDS, main
 from ftruntime.protocol import config
 
 ROW = re.compile(r"([a-z_]+(?:, [a-z_]+)*): {2,}(\S.*)")  # "name, name:  text" in a docstring
-FIRST = ("Trainer", "Step", "Update", "replica_mesh", "local_device")  # the other names follow by alphabet
-WITH_METHODS = ("Trainer", "Step")
+FIRST = ("Trainer", "Job", "Step", "Update", "replica_mesh", "local_device")  # the others follow by alphabet
+WITH_METHODS = ("Job", "Step")
 FOR_THE_RUNTIME = ("gradient_arrived", "finish")  # methods that scripts do not call
 
 

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from .arguments import Config
     from .feeds import Mixture, RandomBatches, Repeated, SampleError, Sharded, TokenFile
+    from .job import Job
     from .loop.step import Step
     from .membership.process_group import replica_mesh
     from .model.accelerator import local_device
@@ -25,6 +26,7 @@ _LAZY = {
     "Config": ".arguments",
     "ConfigError": "ftruntime.protocol.errors",
     **dict.fromkeys(("JobSize", "job_size"), ".size"),
+    "Job": ".job",
     "Step": ".loop.step",
     "Update": ".update",
     "Trainer": ".trainer",
@@ -34,6 +36,7 @@ _LAZY = {
 __all__ = [
     "Config",
     "ConfigError",
+    "Job",
     "JobSize",
     "Mixture",
     "RandomBatches",

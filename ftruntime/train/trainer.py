@@ -37,6 +37,8 @@ from .update import Schedule, UpdateHook
 class Trainer(Job):
     """Trains a model as one rank of one replica of a job. Raises ConfigError for what cannot work.
 
+    It is a ``Job`` that finds and collects the gradients itself, and has all methods of that class.
+
     model:             A module, or a list of this rank's pipeline stages.
     optimizer:         One optimizer, a list of them, or a container with a ``step`` method.
     source:            The data, if it is given by position. An object with a ``tokens`` method selects the

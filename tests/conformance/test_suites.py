@@ -11,6 +11,7 @@ import pytest
 from conformance.allreduce import AllReduceConformance
 from conformance.broken import Broken, Misuse
 from conformance.devices import DeviceConformance
+from conformance.jobs import JobConformance
 from conformance.loaders import LoaderConformance
 from conformance.runtime import RuntimeConformance
 from conformance.samples import SampleSourceConformance
@@ -29,6 +30,7 @@ SUITES = [
     AllReduceConformance,
     ConsensusStoreConformance,
     DeviceConformance,
+    JobConformance,
     LoaderConformance,
     RuntimeConformance,
     SampleSourceConformance,

@@ -76,7 +76,7 @@ class DataForm:
     """The form in which the script reports each loss with its weight."""
 
     adopts_state = True
-    collector = Gradients
+    collector: type[Gradients] = Gradients
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]

@@ -53,6 +53,7 @@ class SubmittedGradients(Gradients):
                 target.zero_()
             elif gradient.shape == shard.shape:
                 copy_scaled(target.view(shard.shape), gradient.detach(), scale)
+                target[:1].add_(0.0)  # or negative zeros would mark the shard as unused
             else:
                 raise ConfigError(
                     f"the gradient of shard {name} has shape {list(gradient.shape)}: give this rank's part, "
@@ -86,4 +87,4 @@ class SubmittedGradients(Gradients):
 class SubmittedForm(DataForm):
     """The form in which the script records its losses and submits their gradients."""
 
-    collector = SubmittedGradients
+    collector: type[Gradients] = SubmittedGradients

@@ -82,8 +82,8 @@ def _check(trained: Mapping[str, Tensor], duplicates: Collection[str]) -> None:
         raise ConfigError(f"shards is {given}: give a dict of this rank's trained tensors by name")
     first: dict[Tensor, str] = {}
     for name, shard in trained.items():
-        if not isinstance(shard, Tensor) or isinstance(shard, DTensor) or not shard.is_leaf:
-            raise ConfigError(f"shard {name} is no plain leaf tensor: give the local tensor, detached")
+        if not isinstance(shard, Tensor) or isinstance(shard, DTensor):
+            raise ConfigError(f"shard {name} is no plain tensor: give this rank's local one")
         if shard.dtype not in TYPES:
             raise ConfigError(f"shard {name} is {shard.dtype}: give float32 or bfloat16 master weights")
         if first.setdefault(shard, name) != name:
