@@ -3,13 +3,13 @@
     python -m benchmarks.training.titan                              each model with each kind of parallelism
     python -m benchmarks.training.titan llama3 --kills 20 --steps 100 --layers 1 --undisturbed
 
-What is compared is the loss and gradient norm that torchtitan logs. Other flags are passed on to torchtitan.
-Its pipeline parallelism needs torch 2.14.
+What is compared is the loss and gradient norm that torchtitan logs. Other flags are passed on to torchtitan
+0.3, whose pipeline parallelism needs torch 2.14. torchtitan 0.4 needs torch 2.15.
 """
 
 from __future__ import annotations
 
-from benchmarks.training.titan_cpu import debug_config  # isort: skip
+import benchmarks.training.titan_shims  # isort: skip # noqa: F401
 
 import argparse
 import json
@@ -20,11 +20,16 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torchtitan.components.metrics import BaseLogger
 
 from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from fthsdp.adapters.versions import require
 from fthsdp.titan import FaultTolerantTrainer
 from ftruntime.train.model.fsdp import fsdp_groups
+
+if require("torchtitan") >= (0, 4):
+    from benchmarks.training.titan_recipes import BaseLogger, case_config
+else:
+    from benchmarks.training.titan_cpu import BaseLogger, case_config
 
 DEGREES = {
     "fsdp": "data_parallel_shard_degree",
@@ -61,7 +66,9 @@ def stock_main(config: Any, folder: Path) -> None:
     """Train with torchtitan's own HSDP."""
     config.parallelism.data_parallel_replicate_degree = REPLICAS
     trainer = config.build()
-    for group in (group for part in trainer.model_parts for group in fsdp_groups(part)):
+    for group in (
+        group for part in getattr(trainer, "engine", trainer).model_parts for group in fsdp_groups(part)
+    ):
         group.set_force_sum_reduction_for_comms(True)  # gloo has no other reduction
     trainer.metrics_processor.logger = Curve(folder)
     trainer.train()
@@ -71,9 +78,9 @@ def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
     killer = Kills(folder, kills)
 
     class Killed(FaultTolerantTrainer):
-        def train_step(self, data_iterator: object) -> None:
-            super().train_step(data_iterator)
-            killer.after_backward(self.attempt)
+        def train_step(self, given: Any) -> None:
+            super().train_step(given)
+            killer.after_backward(getattr(self, "attempt", given))
 
     settings = {"timeouts": TIMEOUTS, "checksum_every": 1, "min_replicas": REPLICAS if wait else 1}
     trainer = Killed(config, config=settings)
@@ -85,12 +92,9 @@ def compare(case: str, folder: Path, given: argparse.Namespace, flags: list[str]
     """Prints one line, and returns whether the curves agree."""
     model, *kinds = case.split(",")
     ranks = 2 ** len(set(kinds) - {"ep"})
-    config = debug_config(model, given.layers, [
-        *(f"--parallelism.{DEGREES[kind]}=2" for kind in kinds), f"--training.steps={given.steps}",
-        f"--training.seq_len={256 if 'cp' in kinds else 32}", f"--dump_folder={folder}",
-        f"--training.local_batch_size={2 if 'pp' in kinds else 1}",
-        "--parallelism.pipeline_parallel_schedule=1F1B", *flags,
-    ])  # fmt: skip
+    config = case_config(
+        model, {DEGREES[kind]: 2 for kind in kinds}, given.layers, given.steps, folder, flags
+    )
     base, killed = folder / "base", folder / "killed"
     if given.undisturbed:
         run_job(partial(rank_main, config, base, 0, given.wait), ranks, base)

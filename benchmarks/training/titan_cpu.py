@@ -1,82 +1,21 @@
-"""Lets torchtitan 0.3 run on CPUs, with or without fault tolerance. Import it before the rest of torchtitan.
-
-It supplies what torchtitan asks of a GPU, attention with a backward pass, and text that needs no download.
-"""
+"""Configures the debug models of torchtitan 0.3 for CPUs. Import it before the rest of torchtitan."""
 
 from __future__ import annotations
 
-import os
+from benchmarks.training.titan_shims import TEXTS, ByteTokenizer, dense_attention  # isort: skip
 
-os.environ |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
-
-from dataclasses import dataclass
-from pydoc_data.topics import topics
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any
 
-import torch
 from datasets import Dataset
-from torch import Tensor
-from torch.nn.attention.flex_attention import AuxOutput, create_mask
-from torch.nn.functional import scaled_dot_product_attention
-from torchtitan.tools import utils
+from torchtitan.components.metrics import BaseLogger as BaseLogger
+from torchtitan.config import ConfigManager
+from torchtitan.hf_datasets import DatasetConfig, text_datasets
+from torchtitan.models.common.attention import FlexAttention
 
-
-def _nothing(*args: object) -> None:
-    """A CPU has no cache, memory statistics or queue."""
-
-
-utils.device_type = "cpu"
-utils.get_local_device = lambda: torch.device("cpu")
-utils.get_peak_flops = lambda name: 1e12
-utils.device_module = SimpleNamespace(
-    **dict.fromkeys(("set_device", "synchronize", "empty_cache", "reset_peak_memory_stats"), _nothing),
-    current_device=lambda: 0,
-    get_device_name=lambda device: "CPU",
-    get_device_properties=lambda device: SimpleNamespace(total_memory=1 << 34),
-    memory_stats=lambda device: {},
-)
-if not hasattr(torch.distributed, "set_timeout"):  # torch 2.13
-    torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
-
-from torchtitan.components.tokenizer import BaseTokenizer  # noqa: E402
-from torchtitan.config import ConfigManager  # noqa: E402
-from torchtitan.hf_datasets import DatasetConfig, text_datasets  # noqa: E402
-from torchtitan.models.common.attention import FlexAttention  # noqa: E402
-
-
-def _attention(q: Tensor, k: Tensor, v: Tensor, **options: Any) -> tuple[Tensor, AuxOutput]:
-    """FlexAttention has no backward pass on CPUs. This is the same attention with a dense mask."""
-    assert options["score_mod"] is None
-    blocks = options["block_mask"]
-    if not hasattr(blocks, "dense"):
-        with torch.utils._python_dispatch._disable_current_modes():  # not a part of what is recomputed
-            blocks.dense = create_mask(blocks.mask_mod, len(q), 1, q.size(2), k.size(2), "cpu")
-    kept = {name: options[name] for name in ("scale", "enable_gqa")}
-    return scaled_dot_product_attention(q, k, v, blocks.dense, **kept), AuxOutput()
-
-
-class ByteTokenizer(BaseTokenizer):
-    @dataclass(kw_only=True, slots=True)
-    class Config(BaseTokenizer.Config):
-        pass
-
-    def __init__(self, config: Config, tokenizer_path: str) -> None:
-        super().__init__()
-
-    def encode(self, text: str, **unused: bool) -> list[int]:
-        return [256, *text.encode(), 257]
-
-    def decode(self, tokens: list[int]) -> str:
-        return bytes(token for token in tokens if token < 256).decode(errors="replace")
-
-    def get_vocab_size(self) -> int:
-        return 258
-
-
-_TEXT = Dataset.from_dict({"text": [part for topic in topics.values() for part in topic.split("\n\n")]})
+_TEXT = Dataset.from_dict({"text": TEXTS})
 text_datasets.DATASETS["python"] = DatasetConfig("", lambda path: _TEXT, lambda sample: sample["text"])
-FlexAttention._compiled_flex_attn = _attention
+FlexAttention._compiled_flex_attn = dense_attention
 
 
 def debug_config(model: str, layers: int, flags: list[str]) -> Any:
@@ -90,3 +29,17 @@ def debug_config(model: str, layers: int, flags: list[str]) -> Any:
     config.tokenizer = ByteTokenizer.Config()
     del config.model_spec.model.layers[layers:]
     return config
+
+
+def case_config(
+    model: str, degrees: dict[str, int], layers: int, steps: int, folder: Path, flags: list[str]
+) -> Any:
+    """Return ``debug_config`` with a batch that is as small as the ``degrees`` of parallelism allow."""
+    settings = {f"parallelism.{name}": degree for name, degree in degrees.items()} | {
+        "parallelism.pipeline_parallel_schedule": "1F1B",
+        "training.steps": steps,
+        "training.seq_len": 256 if "context_parallel_degree" in degrees else 32,
+        "training.local_batch_size": degrees.get("pipeline_parallel_degree", 1),
+        "dump_folder": folder,
+    }
+    return debug_config(model, layers, [*(f"--{name}={value}" for name, value in settings.items()), *flags])

@@ -1,0 +1,1 @@
+"""Parts of the adapters for training frameworks (docs/frameworks.md)."""

@@ -1,0 +1,27 @@
+"""Combines the arguments that an adapter gives a job with those that its user adds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ftruntime.train.update import Update, UpdateHook
+
+
+def with_options(own: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``own`` overridden by ``options``. Hooks run in turn, and dicts are merged."""
+    merged = {**own, **options}
+    for name in own.keys() & options.keys():
+        if name in ("before_update", "after_update"):
+            merged[name] = _in_turn(own[name], options[name])
+        elif name in ("state", "buffers", "config"):  # the first pattern that matches a buffer counts
+            merged[name] = {**options[name], **{k: v for k, v in own[name].items() if k not in options[name]}}
+    return merged
+
+
+def _in_turn(first: UpdateHook, second: UpdateHook) -> UpdateHook:
+    def both(update: Update) -> None:
+        first(update)
+        second(update)
+
+    return both

@@ -1,0 +1,109 @@
+"""Adapts the trainer of torchtitan 0.3, which keeps its own loop."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.config import ConfigManager
+from torchtitan.tools.logging import init_logger
+from torchtitan.trainer import Trainer as TitanTrainer
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import Sharded, Trainer, Update
+from ftruntime.train.loop.step import WeightedStep
+
+from . import titan_common as common
+from .options import with_options
+
+
+class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
+    """``config`` is torchtitan's; ``options`` are more arguments of ``Trainer``. Raises ConfigError."""
+
+    def __init__(self, config: Any, /, **options: Any) -> None:
+        _check(config)
+        super().__init__(config)
+        self.checkpointer.load(step=config.checkpoint.load_step)
+        common.refuse_resumed(self.step)
+        self.output_folder = config.dump_folder
+        size = config.training.global_batch_size
+        defaults = {
+            "data": Sharded(self._loader, config.training.local_batch_size),
+            "accumulation": common.accumulation(
+                "--training.global_batch_size", size, self.gradient_accumulation_steps
+            ),
+            "batch": "constant",
+            "scheduler": self.lr_schedulers,
+            "max_norm": config.training.max_norm,
+            "buffers": common.BUFFERS,
+            "after_update": self.log_update,
+            "save_every": config.checkpoint.interval if config.checkpoint.enable else 0,
+            "mesh": self.parallel_dims._global_meshes["dataloading"],
+        }
+        self.job = Trainer(self.model_parts, self.optimizers, **with_options(defaults, options))
+        self._steps = self.job.steps(until=config.training.steps)
+        # torchtitan's loop would save and validate before the update, and at every replica.
+        self._validates = config.validator.enable
+        config.validator.enable = False
+        self.checkpointer.enable = False
+
+    def init_distributed(self) -> Any:
+        common.init_group(self.config.comm)
+        return super().init_distributed()
+
+    def _loader(self, shard: int, shards: int) -> Any:
+        return self.config.dataloader.build(
+            dp_rank=shard,
+            dp_world_size=shards,
+            tokenizer=self.tokenizer,
+            seq_len=self.config.training.seq_len,
+            local_batch_size=self.config.training.local_batch_size,
+        )
+
+    def train(self) -> None:
+        """Train until the last step, and export the model if torchtitan's checkpoints are enabled."""
+        super().train()
+        if self.config.checkpoint.enable:
+            self.checkpointer.enable = True
+            common.export(self.job, self.checkpointer, self.output_folder)
+
+    def should_continue_training(self) -> bool:
+        """Wait for the next attempt at a step. Updates and catch-up happen meanwhile."""
+        self.attempt = next(self._steps, None)
+        self.step: int = self.job.step if self.attempt is None else self.attempt.number
+        return self.attempt is not None
+
+    def train_step(self, data_iterator: object) -> None:
+        """Gradients of the summed loss. The update divides by the tokens of all replicas."""
+        step, one = self.attempt, torch.ones((), device=self.device)
+        assert isinstance(step, WeightedStep)
+        if self._validates and step.number and step.due(self.config.validator.freq):
+            with self.job.pause():
+                self.validator.validate(self.model_parts, step.number)
+        batches, pipelined = self.batch_generator(step), self.parallel_dims.pp_enabled
+        for _ in range(len(step)):
+            inputs, labels = next(batches)
+            tokens = (labels != IGNORE_INDEX).sum() / self.parallel_dims.cp  # weights add up along cp
+            if pipelined:
+                size = self.config.parallelism.pipeline_parallel_microbatch_size
+                parts = zip(labels.split(size), *(v.split(size) for v in inputs.values()), strict=True)
+                inputs = [dict(zip(inputs, values, strict=True)) for _, *values in parts]
+                labels = list(labels.split(size))
+            loss = self.forward_backward_step(input_dict=inputs, labels=labels, global_valid_tokens=one)
+            step.record(0.0 if pipelined and not self.pp_has_last_stage else loss, weight=tokens)
+
+    def log_update(self, update: Update) -> None:
+        common.log(self.metrics_processor, update)
+
+
+def _check(config: Any) -> None:
+    if not hasattr(torch.distributed, "set_timeout"):
+        raise ConfigError(f"torchtitan 0.3 does not run on torch {torch.__version__}: install torch 2.14")
+    common.check_common(config, TitanTrainer)
+
+
+def parse_arguments(arguments: list[str]) -> Any:
+    """Start torchtitan's log, and return the configuration that its command line gives."""
+    init_logger()
+    return ConfigManager().parse_args(arguments)

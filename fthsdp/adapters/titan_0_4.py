@@ -1,0 +1,169 @@
+"""Adapts the trainer of torchtitan 0.4, whose engine runs the forward and backward passes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.distributed import config as distributed_config
+from torchtitan.config import ConfigLoader
+from torchtitan.distributed.utils import set_pg_timeouts
+from torchtitan.observability.logging import init_logger
+from torchtitan.trainer import Trainer as TitanTrainer
+
+from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update
+
+from . import titan_common as common
+from .options import with_options
+
+
+class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
+    """``config`` is torchtitan's; ``options`` are more arguments of ``Trainer``. Raises ConfigError."""
+
+    def __init__(self, config: Any, /, **options: Any) -> None:
+        _check(config)
+        if config.parallelism.pipeline_parallel_degree > 1:
+            distributed_config.pipeline_per_edge_p2p = True  # type: ignore[attr-defined,unused-ignore]
+        common.init_group(config.comm)
+        super().__init__(config)
+        engine = self.engine
+        engine.load_checkpoint()
+        common.refuse_resumed(engine.num_completed_steps)
+        if any(name.endswith("_cumulative_expert_counts_E") for name in _buffer_names(engine.model_parts)):
+            raise ConfigError("BatchWiseLoadBalanceLoss would see one replica: use the microbatch-wise loss")
+        self.output_folder = config.dump_folder
+        tokens = config.training.num_tokens_per_train_step
+        own = {
+            "data": Sharded(self._loader, batch_size=1),
+            "accumulation": common.accumulation(
+                "training.num_tokens_per_train_step", tokens, self.gradient_accumulation_steps
+            ),
+            "batch": "constant",
+            "scheduler": engine.optim.lr_schedulers,
+            "max_norm": engine.optim.config.max_norm,
+            "state": {} if engine.optim.ema is None else {"ema": engine.optim.ema},
+            "buffers": common.BUFFERS | {"*required_bias_histogram_EB": "sum", "*instance_acc": "local"},
+            "after_update": self._after_update,
+            "save_every": 0 if config.checkpointer is None else config.checkpointer.interval,
+            "mesh": engine.parallelism_context._global_meshes["dense"],
+        }
+        self.job = Trainer(engine.model_parts, engine.optim.optimizers, **with_options(own, options))
+
+    def _loader(self, shard: int, shards: int) -> _Groups:
+        training = self.config.training
+        loader = self.config.dataloader.build(
+            dp_rank=shard,
+            dp_world_size=shards,
+            tokenizer=self.tokenizer,
+            max_context_length=training.max_context_length,
+            num_tokens_per_microbatch=training.num_tokens_per_microbatch_per_dp_rank,
+        )
+        return _Groups(loader, self.num_pp_microbatches)
+
+    def train(self) -> None:
+        """Train until the last step, and export the model if torchtitan has a checkpointer."""
+        engine = self.engine
+        engine.start_profiler()
+        for index, step in enumerate(self.job.steps(until=self.config.training.steps)):
+            engine.num_completed_steps = step.number
+            if step.due(every=1) and self._validates(step.number):
+                with self.job.pause():
+                    self.validator.validate(engine.model_parts, step.number)
+            self.train_step(step)
+            if step.first_attempt:
+                engine.step_profiler()
+            if index == 0:
+                timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
+                set_pg_timeouts(timeout, engine.parallelism_context)
+        engine.close_profiler()
+        if self.config.checkpointer is not None:
+            common.export(self.job, engine.checkpointer, self.output_folder)
+        if self._validates(self.job.step) and self.job.in_main_replica:
+            self.validator.validate(engine.model_parts, self.job.step)
+
+    def _validates(self, step: int) -> bool:
+        return step > 0 and self.config.validator is not None and self.validator.should_validate(step)
+
+    def train_step(self, step: Step) -> None:
+        """Compute the gradients of the summed loss. The update divides by the tokens of all replicas."""
+        engine = self.engine
+        metrics = self.metrics_processor
+        began_s = time.perf_counter()
+        for group in step:
+            metrics.data_loading_times.append(time.perf_counter() - began_s)
+            metrics.ntokens_since_last_log += sum(microbatch.labels.numel() for microbatch in group)
+            tokens = sum(microbatch.loss_token_counts for microbatch in group)
+            routed = sum(microbatch.routing_token_counts for microbatch in group)
+            # An auxiliary loss is a mean over the routed tokens, and gets the same weight as the loss.
+            loss, _ = engine.forward_backward(
+                microbatch_groups=[group],
+                global_loss_token_counts=torch.ones_like(tokens),
+                global_routing_token_counts=routed / tokens.clamp(min=1),
+            )
+            weight = tokens / engine.parallelism_context.cp  # weights add up along cp
+            step.record(loss if engine.pp_has_last_stage else 0.0, weight=weight)
+            began_s = time.perf_counter()
+
+    def _after_update(self, update: Update) -> None:
+        if self.engine.optim.ema is not None:
+            self.engine.optim.ema.step(update.step)
+        if common.log(self.metrics_processor, update):
+            self.metrics_processor.reset()
+
+
+class _Groups:
+    """Wraps a loader, and yields lists of the ``size`` microbatches that go through a pipeline together."""
+
+    def __init__(self, loader: Any, size: int) -> None:
+        self._loader = loader
+        self._size = size
+        self.state_dict = loader.state_dict
+        self.load_state_dict = loader.load_state_dict
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        microbatches = iter(self._loader)
+        while len(group := list(islice(microbatches, self._size))) == self._size:
+            yield group
+
+    def __del__(self) -> None:
+        self._loader.close()  # or its thread would live on
+
+
+def _buffer_names(parts: list[torch.nn.Module]) -> Iterator[str]:
+    return (name for part in parts for name, _ in part.named_buffers())
+
+
+def _check(config: Any) -> None:
+    common.check_common(config, TitanTrainer)
+    refused = {
+        "sdc_replayer": (config.sdc_replayer, "use the job's duplicate_every"),
+        "dist_moe_runtime": (config.dist_moe_runtime, "use plain expert parallelism"),
+        "dataloader.num_mtp_layers": (
+            config.dataloader.num_mtp_layers,
+            "train without multi-token prediction",
+        ),
+        "create_seed_checkpoint": (config.create_seed_checkpoint, "run torchtitan itself for that"),
+        "comm.backend": ("fake" in str(config.comm.backend), "rehearse with fthsdp run"),
+        "optim.gradient_clipper": (
+            config.optim.gradient_clipper._owner.__name__ != "GradientClipper",
+            "the job clips by optim.max_norm",
+        ),
+    }
+    for name, (given, remedy) in refused.items():
+        if given:
+            raise ConfigError(f"this {name} is not supported: {remedy}")
+
+
+def parse_arguments(arguments: list[str]) -> Any:
+    """Start torchtitan's log, and return the configuration that its command line gives.
+
+    That has no flag for CUDA graphs, so they are turned off here.
+    """
+    init_logger()
+    config = ConfigLoader().load(arguments)
+    config.training.disable_cuda_graphs = True
+    return config

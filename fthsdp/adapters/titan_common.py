@@ -1,0 +1,77 @@
+"""Holds what the adapters for all releases of torchtitan do alike."""
+
+from __future__ import annotations
+
+import math
+import os
+from datetime import timedelta
+from typing import Any, Final
+
+import torch
+
+from ftruntime.train import ConfigError, Trainer, Update, local_device
+from ftruntime.train.membership.process_group import init_replica_group
+
+BUFFERS: Final = {"*tokens_per_expert*": "sum", "*rope.cache": "local"}
+
+
+def init_group(comm: Any) -> None:
+    """Create the replica's process group, which torchtitan then uses instead of making one."""
+    torch.autograd.set_multithreading_enabled(False)  # as torchtitan does when it makes the group itself
+    init_replica_group(local_device(), timedelta(seconds=comm.init_timeout_seconds))
+
+
+def accumulation(setting: str, size: int, passes: int) -> int:
+    """Return a replica's share of the ``passes`` that torchtitan derives from the global batch ``size``."""
+    replicas = int(os.environ.get("FTHSDP_REPLICAS", "1"))
+    if size > 0 and passes % replicas:
+        raise ConfigError(
+            f"{setting} is {size}: make it a multiple of {size // passes * replicas}, which is one "
+            f"microbatch for each data-parallel rank of {replicas} replicas"
+        )
+    return passes // replicas if size > 0 else 1
+
+
+def check_common(config: Any, stock: type) -> None:
+    """Raise ConfigError for a setting that cannot work. ``stock`` is torchtitan's own trainer class."""
+    if config._owner is not stock:
+        raise ConfigError(f"{config._owner.__name__} has its own training step: choose a language model")
+    if not config.training.disable_cuda_graphs:
+        raise ConfigError("a replayed CUDA graph skips gradient hooks: set training.disable_cuda_graphs")
+    if config.training.enable_cpu_offload:
+        raise ConfigError("training.enable_cpu_offload is not supported: leave it out")
+
+
+def refuse_resumed(step: int) -> None:
+    if step:
+        raise ConfigError(
+            f"torchtitan's checkpoint of step {step} has no data positions for these replicas: load only its "
+            "model, with initial_load_path and a new output folder"
+        )
+
+
+def log(metrics: Any, update: Update) -> bool:
+    """Log the loss and the norm of all replicas, and this rank's throughput, if that is due.
+
+    Returns whether it was. A replica that catches up is silent.
+    """
+    due = (
+        metrics.should_log(update.step)
+        and metrics.data_loading_times
+        and update.step != metrics.step_last_log
+    )
+    if due:
+        extra = {"lr": update.lr, "replicas": update.replicas}
+        metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
+    return bool(due)
+
+
+def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
+    """Save the model as torchtitan does after its last step, at the main replica.
+
+    It goes to a folder of its own, because a restarted torchtitan would try to resume from it.
+    """
+    if job.in_main_replica:
+        checkpointer.folder = os.path.join(output_folder, "final")
+        checkpointer.last_save_model_only = True  # torchtitan's own loader has not moved
+        checkpointer.save(job.step, last_step=True)

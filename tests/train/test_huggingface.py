@@ -1,0 +1,155 @@
+"""The adapter for transformers' Trainer trains, reports and saves what the Trainer itself does."""
+
+from __future__ import annotations
+
+import copy
+from types import SimpleNamespace
+
+import peft
+import pytest
+import torch
+import transformers
+
+from fthsdp import ConfigError
+from fthsdp.adapters.evaluations import read_evaluations, write_evaluation
+from fthsdp.huggingface import fault_tolerant
+
+pytestmark = pytest.mark.slow
+TolerantTrainer = fault_tolerant(transformers.Trainer)
+
+
+def llama():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, **sizes))
+
+
+def rows(count=24):
+    """Rows with different numbers of labels, of which two that make a microbatch have none."""
+    tokens = torch.randint(32, (count, 8), generator=torch.Generator().manual_seed(1))
+    hidden = [8 if index in (2, 3) else index % 5 for index in range(count)]
+    labels = [row.masked_fill(torch.arange(8) < n, -100) for row, n in zip(tokens, hidden, strict=True)]
+    return [{"input_ids": row, "labels": label} for row, label in zip(tokens, labels, strict=True)]
+
+
+def trainer_of(kind, folder, model=None, callbacks=None, **given):
+    arguments = {
+        "use_cpu": True,
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "train_sampling_strategy": "sequential",
+        "learning_rate": 0.01,
+        "num_train_epochs": 2,
+        "logging_steps": 2,
+        "disable_tqdm": True,
+        "report_to": [],
+    }
+    args = transformers.TrainingArguments(str(folder), **(arguments | given))
+    return kind(model or llama(), args, train_dataset=rows(), eval_dataset=rows(4), callbacks=callbacks)
+
+
+class Events(transformers.TrainerCallback):
+    def __init__(self):
+        self.seen = []
+
+    def __getattribute__(self, name):
+        if not name.startswith("on_") or name in ("on_epoch_begin", "on_epoch_end", "on_log"):
+            return super().__getattribute__(name)
+        return lambda args, state, control, **more: self.seen.append((name, state.global_step))
+
+
+@pytest.fixture(autouse=True)
+def in_scratch_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def assert_equal_weights(one, other):
+    torch.testing.assert_close(one.state_dict(), other.state_dict(), rtol=0, atol=2e-5)
+
+
+def test_weights_logs_callbacks_and_checkpoints_equal_those_of_the_stock_trainer(tmp_path):
+    runs = []
+    for name, kind in (("stock", transformers.Trainer), ("tolerant", TolerantTrainer)):
+        events = Events()
+        settings = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "epoch", "warmup_steps": 2}
+        trainer = trainer_of(kind, tmp_path / name, callbacks=[events], **settings)
+        runs.append((trainer, trainer.train(), sorted(events.seen)))
+    (stock, expected, stock_events), (tolerant, result, events) = runs
+    assert_equal_weights(tolerant.model, stock.model)
+    assert events == stock_events
+    assert (result.global_step, result.training_loss) == pytest.approx(expected[:2], rel=1e-5)
+    for key in ("loss", "grad_norm", "learning_rate", "eval_loss"):
+        curves = [
+            {
+                (entry["step"], round(entry["epoch"], 6)): entry[key]
+                for entry in run.state.log_history
+                if key in entry
+            }
+            for run in (tolerant, stock)
+        ]
+        assert curves[0] and curves[0] == pytest.approx(curves[1], rel=1e-4), key
+    load = transformers.LlamaForCausalLM.from_pretrained
+    for step in (6, 12):
+        assert_equal_weights(
+            *(load(tmp_path / name / f"checkpoint-{step}") for name in ("stock", "tolerant"))
+        )
+
+
+def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
+    model = peft.get_peft_model(llama(), peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
+    stock = trainer_of(transformers.Trainer, tmp_path / "stock", copy.deepcopy(model), max_steps=3)
+    tolerant = trainer_of(TolerantTrainer, tmp_path / "tolerant", model, max_steps=3)
+    stock.train()
+    tolerant.train()
+    tolerant.save_model(tmp_path / "final")
+    assert_equal_weights(peft.PeftModel.from_pretrained(llama(), tmp_path / "final"), stock.model)
+
+
+def test_early_stopping_ends_the_job_and_the_best_model_is_loaded(tmp_path):
+    stopping = transformers.EarlyStoppingCallback(early_stopping_patience=2)
+    settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
+    worst = {"metric_for_best_model": "loss", "greater_is_better": True, "max_steps": 100}
+    trainer = trainer_of(TolerantTrainer, tmp_path, callbacks=[stopping], **settings, **worst)
+    assert trainer.train().global_step == 7, "one step after the third evaluation"
+    assert_equal_weights(trainer.model, type(trainer.model).from_pretrained(tmp_path / "checkpoint-2"))
+
+
+def test_the_next_replica_to_evaluate_gets_the_results_from_before_its_step(tmp_path):
+    def replica(step, best=None, counter=0):
+        stopping = transformers.EarlyStoppingCallback()
+        stopping.early_stopping_patience_counter = counter
+        return SimpleNamespace(
+            args=SimpleNamespace(output_dir=tmp_path),
+            job=SimpleNamespace(config=SimpleNamespace(random_key="", initial_digest="a")),
+            state=transformers.TrainerState(global_step=step, best_metric=best),
+            callback_handler=SimpleNamespace(callbacks=[stopping]),
+        )
+
+    for written in (replica(2, 0.9), replica(10, 0.5, counter=3), replica(12, 0.1)):
+        write_evaluation(written)
+    reader = replica(12)
+    read_evaluations(reader)
+    assert reader.state.best_metric == 0.5
+    assert reader.callback_handler.callbacks[0].early_stopping_patience_counter == 3
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"auto_find_batch_size": True},
+        {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"},
+        {"optim": "lomo"},
+        {"train_sampling_strategy": "batch_rebalance"},
+        {"include_num_input_tokens_seen": "all"},
+    ],
+    ids=lambda given: next(iter(given)),
+)
+def test_an_argument_that_cannot_work_is_refused_by_name(tmp_path, given):
+    with pytest.raises(ConfigError, match=f"^{next(iter(given))} "):
+        trainer_of(TolerantTrainer, tmp_path, **given).train()
+
+
+def test_resuming_from_a_checkpoint_of_transformers_is_refused(tmp_path):
+    trainer_of(transformers.Trainer, tmp_path, max_steps=1).train()
+    with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is set"):
+        trainer_of(TolerantTrainer, tmp_path).train(resume_from_checkpoint=True)

@@ -1,0 +1,59 @@
+"""The manual's recipes for Accelerate and Fabric train what the plain loop of each library trains."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import torch
+from accelerate import Accelerator
+from accelerate.state import AcceleratorState
+from lightning_fabric import Fabric
+
+from .running import ROOT
+from .scripts import loader, network
+
+pytestmark = pytest.mark.slow
+STEPS = 4
+
+
+def plain_accelerate(model, optimizer):
+    accelerator = Accelerator(mixed_precision="bf16")
+    return *accelerator.prepare(model, optimizer), accelerator.backward
+
+
+def plain_fabric(model, optimizer):
+    fabric = Fabric(accelerator="cpu", precision="bf16-mixed")
+    return *fabric.setup(model, optimizer), fabric.backward
+
+
+def new_script():
+    model = network()
+    return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)}
+
+
+@pytest.fixture(autouse=True)
+def new_accelerator_state():
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+
+
+@pytest.mark.parametrize(
+    ("library", "prepare"), [("accelerate", plain_accelerate), ("lightning_fabric", plain_fabric)]
+)
+def test_a_recipe_equals_the_plain_loop_of_its_library(library, prepare):
+    plain = new_script()
+    model, optimizer, backward = prepare(**plain)
+    for number, (x, y) in zip(range(1, 2 * STEPS + 1), loader(), strict=False):
+        backward(torch.nn.functional.mse_loss(model(x), y) / 2)
+        if number % 2 == 0:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+    (recipe,) = re.findall(
+        f"```python\n(from {library} .*?)```", (ROOT / "docs/frameworks.md").read_text(), re.S
+    )
+    script = new_script() | {"loader": loader(), "max_iters": STEPS, "loss_function": torch.nn.MSELoss()}
+    exec(recipe, script)
+    torch.testing.assert_close(script["model"].state_dict(), plain["model"].state_dict(), rtol=0, atol=1e-6)
