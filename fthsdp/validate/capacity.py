@@ -26,6 +26,7 @@ from .sizes import (
     held_steps,
     host_bytes,
     storage_seconds,
+    tap_seconds,
 )
 
 BUSY = 0.5  # usable share of the store's write rate; the rest is for bursts after a failure
@@ -93,6 +94,10 @@ def network(job: Job, suggest: bool = True) -> Check:
 
 def catch_up(job: Job, suggest: bool = True) -> Check:
     """A fetch must end within the steps that may be held, or it begins again for ever."""
+    if (tap_s := tap_seconds(job)) > (step_s := job.model.step_seconds):
+        why = f"the sums of a step of {step_s:g} s need {tap_s:,.1f} s on a host's link, so all replicas wait"
+        mend = "set runtime.catch_up to zeros"
+        return Check(name="catch-up", ok=False, used=tap_s, limit=step_s, unit="s", why=why, mend=mend)
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"

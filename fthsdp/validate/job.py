@@ -92,10 +92,10 @@ class Layout(Section, frozen=True, kw_only=True):
 class Runtime(Section, frozen=True, kw_only=True):
     """This section has the settings of the [runtime](timeouts.md).
 
-    catch_up:            A returning replica is sent the others' sums (`tap`), or joins with zero gradients.
+    catch_up:            A returning replica joins with zero gradients, or is sent the others' sums (`tap`).
     gradient_retention:  Gradients wait in this memory for a retry of their step.
     batch:               While a replica is away, steps are smaller (`elastic`) or take longer (`constant`).
-    microbatches:        A step has this many forward passes. More than one takes another gradient buffer.
+    microbatches:        A step has this many forward passes.
     on_gpu_loss:         A replica without a spare host waits for one (`restart`), or shrinks.
     checkpoint_every:    The runtime saves a checkpoint after this many steps, or never for 0.
     wire_dtype:          Gradients travel as float32 (`same`), or rounded to half that size.
@@ -105,7 +105,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     timeouts:            Timeouts are given in seconds by name, as in `{chunk: 15}`.
     """
 
-    catch_up: Literal["tap", "zeros"] = "tap"
+    catch_up: Literal["tap", "zeros"] = "zeros"
     gradient_retention: Literal["device", "host", "none"] = "device"
     batch: Literal["elastic", "constant"] = "elastic"
     microbatches: int = 8

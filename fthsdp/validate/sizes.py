@@ -83,6 +83,14 @@ def fetch_seconds(job: Job) -> float:
     return 2 * state / ComputeConfig().copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)
 
 
+def tap_seconds(job: Job) -> float:
+    """Return how long a host's link needs to tap the sums of one step, or 0 without a tap."""
+    if job.runtime.catch_up != "tap":
+        return 0.0
+    shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
+    return shared * sizes(job).gradients / (job.cluster.host_gbps * 1e9 / 8)
+
+
 def held_steps(job: Job) -> int:
     """Return how many steps the others train while a replica fetches. It must hold their sums."""
     return math.ceil(fetch_seconds(job) / job.model.step_seconds) + 1

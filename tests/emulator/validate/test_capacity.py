@@ -51,7 +51,7 @@ def test_the_example_jobs_fit_their_clusters(path):
 @pytest.mark.parametrize(
     "job, check",
     [
-        (_but(layout__replicas=128, model__activations_gib=40), gpu_memory),
+        (_but(layout__replicas=128, model__activations_gib=50), gpu_memory),
         (_but(layout__replicas=128, cluster__host_memory_gib=512), host_memory),
         (_but(layout__replicas=64, cluster__nic_gbps=1), network),
         (_but(cluster__nic_gbps=0.1, layout__replicas=2), network),
@@ -70,7 +70,7 @@ def test_a_job_that_does_not_fit_gets_the_nearest_setting_that_does(job, check):
 
 
 def test_the_nearest_number_of_replicas_is_the_largest_that_fits():
-    job = _but(layout__replicas=128, model__activations_gib=40)
+    job = _but(layout__replicas=128, model__activations_gib=50)
     assert check_replicas(job) == 32
     assert not gpu_memory(changed(job, "layout.replicas", 64)).ok
 
@@ -85,7 +85,7 @@ def test_too_little_memory_for_any_layout_is_reported():
 
 def test_mixed_precision_takes_float32_gradients_in_memory_and_on_the_network():
     job = _but(model__parameters=2048 * 2**28, model__activations_gib=0, runtime__microbatches=1)
-    assert gpu_memory(job).used == 32 / 4 + 0.125
+    assert gpu_memory(job).used == 20 / 4 + 3 / 16
     assert ftar_seconds(changed(job, "runtime.wire_dtype", "bfloat16")) == pytest.approx(
         ftar_seconds(job) / 2, rel=0.02
     )

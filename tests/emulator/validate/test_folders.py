@@ -41,11 +41,11 @@ def _folder(path, planning=None):
     return path
 
 
-def test_a_rehearsal_gives_layout_and_memory_with_the_buffers_that_it_lacks(tmp_path):
+def test_a_rehearsal_gives_layout_and_memory(tmp_path):
     job = read_job(_folder(tmp_path, PLANNING), settings=[STEP, "cluster.gpus=512"])
     assert (job.layout.replicas, job.ranks_per_replica, job.cluster.gpus_per_host) == (8, 64, 4)
     assert (sizes(job).state, sizes(job).gradients) == (3 * GIB, GIB)
-    assert gpu_bytes(job) == (30 + 2) * GIB + sizes(job).slots
+    assert gpu_bytes(job) == 30 * GIB + sizes(job).slots
     assert job.runtime.timeouts["round"] == Timeouts().round
     keys = ("model.parameters", "model.activations_gib", "model.step_seconds", "failures.repair_hours")
     assert [job.source_of(key).kind for key in keys] == ["measured", "predicted", "typed", "default"]
@@ -64,7 +64,7 @@ def test_a_typed_value_wins_and_the_report_names_the_other(tmp_path):
     job = read_job(tmp_path / "job.yaml", [_folder(tmp_path / "rehearsal", PLANNING)])
     assert (
         job.model.activations_gib == 10
-        and "in place of 24, predicted" in job.source_of("model.activations_gib").note
+        and "in place of 25, predicted" in job.source_of("model.activations_gib").note
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate.answer import answer
 from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spares_needed, waiting_share
-from fthsdp.validate.capacity import capacity, spare_hosts, storage
+from fthsdp.validate.capacity import capacity, catch_up, spare_hosts, storage
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import parse_job, read_job
@@ -259,3 +259,9 @@ def test_what_would_be_left_out_of_the_failures_is_refused(tmp_path, row, settin
 def test_seconds_that_look_like_a_date_stay_seconds(tmp_path):
     job = _logged(tmp_path, [(19_040_000, 1, "fan"), (19_040_101, 2, '"two\nlines"')])
     assert [event.seconds for event in job.recorded] == [0, 101]
+
+
+def test_a_tap_that_is_slower_than_the_gradients_is_refused():
+    slow = changed(changed(PAPER, "cluster.host_gbps", 3.0), "runtime.window", 1000)
+    assert catch_up(slow).ok
+    assert catch_up(changed(slow, "runtime.catch_up", "tap")).mend == "set runtime.catch_up to zeros"
