@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-WIDTH = 256
+WIDTH = 512
 LAYERS = 32
 PARAMETERS = LAYERS * WIDTH * WIDTH
 KILL_STEP = 2
