@@ -240,7 +240,6 @@ class Scheduler:
             **DEFAULT_VARIABLES,
             **own,
             **kept,
-            **({"FTHSDP_SUMS": "nccl"} if self._job.mock_gpu else {}),  # FTAR's kernels need a real GPU
             "FTHSDP_TOKEN": secrets.token_hex(16),
             "PYTHONPATH": os.pathsep.join([str(SITE), *filter(None, [os.environ.get("PYTHONPATH")])]),
             "PWD": str(self._work),

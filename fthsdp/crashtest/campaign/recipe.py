@@ -37,7 +37,7 @@ CLUSTERS: Final = (*["local"] * 4, "gpu", "nodes", "spare", "tcp", "etcd", "etcd
 CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
 HABITS: Final = ("none", "average", "swap", "metrics", "early_stop", *SIMPLE, *CHANGES, "edited_rate")
-SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar_in_python")
+SUMS: Final = (*["ring"] * 5, "nccl", "ftar", "ftar_in_python", "ftar_interpreted")
 SCHEDULES: Final = ("constant", "function", "scheduler")
 CHOICES: Final = {
     "model": MODELS,
@@ -173,7 +173,7 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE))
     usual = shrinks or cluster == "gpu"
     sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
-    config = {} if usual or sums != "ring" else draw("config", CONFIGS)
+    config = {} if usual else draw("config", CONFIGS if sums == "ring" else CONFIGS[:2])
     return Recipe(
         model=model,
         optimizer=optimizer,

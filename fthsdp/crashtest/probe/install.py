@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
 
 from ..records import probe_settings
@@ -39,6 +40,8 @@ def install() -> None:
     def observe_trainer() -> None:
         from .trainer import TrainerProbe
 
+        if settings.mock_gpu:
+            _sum_on_mock_gpus()
         TrainerProbe(recorder, injector, training, files).install()
         if settings.aligned:
             align_trainer()
@@ -47,3 +50,17 @@ def install() -> None:
     torchft = TorchftProbe(recorder, training)
     when_imported("torchft.manager", lambda: torchft.install(sys.modules["torchft.manager"].Manager))
     injector.start()
+
+
+def _sum_on_mock_gpus() -> None:
+    """Let FTAR run on the installed mock GPUs, or choose ``nccl`` if its libraries are missing."""
+    from emulator import gpu
+    from ftruntime.ftar import backends
+
+    machine = gpu.installed()
+    if machine is None or backends.missing_modules("ftar"):
+        os.environ.setdefault("FTHSDP_SUMS", "nccl")
+        return
+    from emulator.rehearsal.mock_ftar import MockPlatform
+
+    backends.platform = MockPlatform(machine)
