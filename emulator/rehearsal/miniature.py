@@ -70,6 +70,7 @@ class Miniature(SmallShard):
             self._slots = place.take(slot_bytes(self._ftar.slots, self._ftar.chunk_bytes))
         grads = GradientBlocks(place, self._ftar.buckets).gradients()
         full = self._full = Work(work.base, work.step, work.ranges, work.round, grads, ready)
+        full.scales = None if place.on_cpu else {}
         full.plan = work.plan
         full.discarded = work.discarded
         full.repeated = work.repeated

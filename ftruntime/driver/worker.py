@@ -102,6 +102,8 @@ class Work:
     repeated:     whether it is discarded and the next work must give the same gradients
     lent:         whether ``grads`` is emptied when the training thread goes on, so that a script that still
                   refers to the work keeps no memory
+    scales:       if it is not None, the loop may note here, for a bucket of float32 on a GPU, a factor by
+                  which it is yet to be multiplied. ``param.grad`` can then lie there at its usual scale
     began_s:      when the training thread took it up, on the monotonic clock
     waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
@@ -129,6 +131,7 @@ class Work:
         self.waited_s: Callable[[], float] = lambda: 0.0
         self.repeated = False
         self.lent = False
+        self.scales: dict[int, Any] | None = None
         self._report = ready
 
     def ready(self, bucket: int, event: Any = None) -> None:

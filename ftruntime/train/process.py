@@ -18,7 +18,7 @@ from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
-from ftruntime.driver.device.gradient_blocks import GradientBlocks
+from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.observe import say
@@ -264,7 +264,7 @@ class RankProcess:
         return self._execution.works(self._works(until))
 
     def _works(self, until: int) -> Iterator[Work]:
-        yield from self._before_joining(until)
+        yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)
         works = self._ordered()
@@ -290,12 +290,22 @@ class RankProcess:
     def _ordered(self) -> Iterator[Work]:
         return self.drivers[0].worker.works()
 
+    def _warming_up(self, until: int) -> Iterator[Work]:
+        """Yield the work before joining with the memory of a real step occupied, and then free its
+        gradients."""
+        done = []
+        with room_for_sums(self.trainee.place, self.config.ftar):
+            for work in self._before_joining(until):
+                done.append(work)
+                yield work
+            for work in done:
+                work.grads = []
+
     def _before_joining(self, until: int) -> Iterator[Work]:
         if self._script.warm_up:
             work = self._warm_up_work(self.config, self._first_ranges(self.config.samples_per_step))
-            with room_for_sums(self.trainee.place, self.config.ftar):
-                yield work
-                work.grads = []
+            work.scales = {} if takes_scales(self.trainee.place, self.config) else None
+            yield work
 
     def _first_ranges(self, samples: int) -> Ranges:
         """Return the samples that this replica would train first if it were alone."""

@@ -91,7 +91,7 @@ def case_threads_copy_to_the_host_at_the_same_time():
     assert all(ThreadPoolExecutor(3).map(copied, range(30))) and not machine.races
 
 
-def train_like_the_cpu(offload):
+def train_like_the_cpu(offload, weight):
     machine.streams = Streams(3)
     mesh, plain = replica_mesh(), scripts.network()
     model = copy.deepcopy(plain).cuda()
@@ -100,12 +100,13 @@ def train_like_the_cpu(offload):
     job = Trainer(model, optimizer, data=scripts.loader(), accumulation=2, offload=offload)
     for step in job.steps(4):
         for x, y in step:
-            step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
+            step.backward(scripts.loss_of(model, x.cuda(), y.cuda()), weight=weight)
             if not step.warm_up:
                 (scripts.loss_of(plain, x.cpu(), y.cpu()) / 2).backward()
         if not step.warm_up:
             buckets = {bucket.data_ptr() for bucket in job.driver.device.gradients.blocks.tensors()}
             assert model[0].weight.grad.to_local().data_ptr() in buckets
+            torch.testing.assert_close(model[0].weight.grad.to_local().cpu(), plain[0].weight.grad)
             reference.step(), reference.zero_grad()
     for trained, expected in zip(model.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(trained.to_local().cpu(), expected)
@@ -113,11 +114,11 @@ def train_like_the_cpu(offload):
 
 
 def case_fsdp_gradients_accumulate_in_their_buckets_and_train_like_the_cpu():
-    train_like_the_cpu(offload=False)
+    train_like_the_cpu(offload=False, weight=torch.tensor(3.0, device=GPU))
 
 
 def case_an_offloaded_optimizer_trains_like_the_cpu():
-    train_like_the_cpu(offload=True)
+    train_like_the_cpu(offload=True, weight=7)
 
 
 def train_in_bfloat16(seed):

@@ -32,19 +32,23 @@ class Accumulation:
         self._memory = memory
         self._dtype = dtype
         self._ready = ready
-        self._totals: dict[int, tuple[Any, Any]] = {}  # bucket -> (block, the event after which it is whole)
-        self._earlier: dict[int, tuple[Any, Any]] | None = None if earlier is None else earlier._totals
+        self._totals: dict[
+            int, tuple[Any, Any, Any]
+        ] = {}  # by bucket: its block, last event and scale
+        self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
 
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
         if bucket in self._totals:
             return
         block = work.grads[bucket]
+        scale = (work.scales or {}).get(bucket, 1.0)
         if self._earlier is not None:
-            event = self._add(block, event, *self._earlier.pop(bucket))
-        self._totals[bucket] = block, event
+            kept, kept_event, kept_scale = self._earlier.pop(bucket)
+            event = self._add(block, event, kept, kept_event, lambda: kept_scale / scale)
+        self._totals[bucket] = block, event, scale
         self._ready(work, bucket, event)
 
-    def _add(self, block: Any, event: Any, kept: Any, kept_event: Any) -> Any:
+    def _add(self, block: Any, event: Any, kept: Any, kept_event: Any, factor: Callable[[], Any]) -> Any:
         if self._memory.on_cpu:
             adder(self._dtype)(kept, block, block)
             return event
@@ -54,7 +58,7 @@ class Accumulation:
             if awaited is not None:
                 awaited.synchronize()
         total, addend = (self._memory.tensor(b).view(getattr(torch, self._dtype)) for b in (block, kept))
-        total += addend
+        total.add_(addend, alpha=float(factor()))
         added = self._memory.mark()
         if added is not None:
             added.synchronize()  # ``kept`` is freed next, and another stream may get its memory

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -11,6 +11,9 @@ from ftruntime.driver.ring_bytes import whole_units
 from ftruntime.memory import Pool
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import layout
+from ftruntime.seams import Summing
+
+from .gradient_blocks import weighted
 
 
 class ExternalRound:
@@ -19,6 +22,7 @@ class ExternalRound:
     That thread has let go of the round before by then, so a retry gets the memory of the round that failed,
     and a GPU has one buffer of sums at any time.
 
+    scales:   the ``Work.scales`` of the gradients. They are multiplied into the sums, and summed in place
     held_in:  at a replica that catches up on a GPU, the host memory to which the sums are moved
     reader:   background work that may still read the sums of an earlier round
     """
@@ -30,27 +34,30 @@ class ExternalRound:
         memory: ComputeMemory,
         geometry: Geometry,
         grads: Sequence[Any],
+        *,
+        scales: Mapping[int, Any] | None,
         held_in: Pool | None,
         reader: Future[Any] | None,
     ) -> None:
         self._memory = memory
         self._sizes = geometry.buckets
         self._table = layout(geometry, 0)
+        self._scales = scales
         self._held_in = held_in
         self._reader = reader
         self.grads = grads
         self.sums: list[Any] = []
 
-    def allocate(self, offered: Sequence[Any] | None) -> Sequence[Any]:
-        """Return the tensors into which the round is summed: those that the all-reduce has ``offered``, or
-        new ones."""
+    def allocate(self, wanted: Summing, offered: Sequence[Any] | None) -> Summing:
+        """Return ``wanted`` with memory for its sums: what the all-reduce has ``offered``, or new blocks."""
         memory = self._memory
         if self._reader is not None:
             wait([self._reader])
         tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
         blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
         self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
-        return tensors
+        grads = None if wanted.grads is None else weighted(wanted.grads, self._scales, tensors)
+        return wanted._replace(grads=grads, sums=tensors)
 
     def complete(self) -> None:
         """Move the finished sums to the host, if they are to be held there. Raises MemoryError."""

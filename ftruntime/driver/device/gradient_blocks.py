@@ -7,11 +7,12 @@ steps at once.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.ring_bytes import whole_units
+from ftruntime.protocol.config import JobConfig
 
 
 class BucketViews(Sequence[Any]):
@@ -27,6 +28,29 @@ class BucketViews(Sequence[Any]):
     def __getitem__(self, index: Any) -> Any:
         found = self._buckets[index]
         return list(map(self._view, found)) if isinstance(found, range) else self._view(found)
+
+
+def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
+    """Return whether works may have ``Work.scales``. A plug-in may rely on gradients and sums being apart."""
+    return not memory.on_cpu and config.ftar.sums in ("ftar", "nccl")
+
+
+def weighted(
+    grads: Sequence[Any], scales: Mapping[int, Any] | None, into: Sequence[Any] | None = None
+) -> Sequence[Any]:
+    """Return ``grads`` multiplied by their ``Work.scales``. A bucket is multiplied whenever it is looked
+    up, on the calling thread's stream, into its block of ``into`` or else into new memory."""
+    if scales is None:
+        return grads
+    import torch  # a driver on the host runs without torch
+
+    def product(bucket: int) -> Any:
+        if bucket not in scales:
+            return grads[bucket]
+        target = None if into is None else into[bucket].view(torch.float32)
+        return torch.mul(grads[bucket].view(torch.float32), scales[bucket], out=target).view(torch.uint8)
+
+    return BucketViews(len(grads), product)
 
 
 class GradientBlocks:

@@ -16,7 +16,7 @@ from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
 from .duplication import Duplication
-from .gradient_blocks import GradientBlocks
+from .gradient_blocks import GradientBlocks, weighted
 from .rank_state import RankState
 from .recomputation import Recomputation
 from .threads import DeviceThreads
@@ -39,6 +39,7 @@ class Gradients:
     """Holds the gradients that this rank computes from ``state``, in buckets of ``bucket_bytes``.
 
     check_finite:  whether each bucket is checked for infinities and NaNs before it is reported
+    scaled:        whether the all-reduce looks a bucket up only once it is ready, and can sum it in place
     audit:         whether the journal reads the gradients of each work
     """
 
@@ -50,6 +51,7 @@ class Gradients:
         bucket_bytes: tuple[int, ...],
         *,
         check_finite: bool,
+        scaled: bool,
         audit: bool,
     ) -> None:
         self._loop = loop
@@ -57,6 +59,7 @@ class Gradients:
         self._memory = state.memory
         self._threads = threads
         self._check_finite = check_finite
+        self._scaled = scaled
         self._audit = audit
         self.bucket_bytes = bucket_bytes
         self.work: Work | None = None
@@ -98,6 +101,7 @@ class Gradients:
             report = passes.second
         self.work = Work(lineage, self._state.step, ranges, plan.round, self.blocks.gradients(), report)
         self.work.plan = plan
+        self.work.scales = {} if self._scaled else None
         self.work.lent = not (self._memory.on_cpu or self._audit)
         self._events = {}
         self.reported = 0
@@ -119,6 +123,7 @@ class Gradients:
         work.plan = plan
         work.discarded = True
         work.repeated = repeated
+        work.scales = {} if self._scaled else None
         self._state.worker.put(work)
 
     def _bucket_finished(
@@ -171,6 +176,10 @@ class Gradients:
     def computed(self) -> bool:
         """Whether every bucket of the current work is ready."""
         return self.work is not None and self.reported == len(self.bucket_bytes)
+
+    def work_as_lists(self, work: Work) -> list[list[float]]:
+        """Return the weighted gradients of ``work`` as lists of numbers, for an audit's journal."""
+        return self.as_lists(weighted(work.grads, work.scales))
 
     def as_lists(self, blocks: Sequence[Any]) -> list[list[float]]:
         """Return gradients or sums as lists of numbers, for an audit's journal."""

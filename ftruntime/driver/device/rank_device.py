@@ -10,6 +10,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.plan import beginning
 from ftruntime.wire import Loop
 
+from .gradient_blocks import takes_scales
 from .gradients import Gradients
 from .rank_state import RankState
 from .round_sums import RoundSums
@@ -43,6 +44,7 @@ class RankDevice:
             self._threads,
             config.ftar.buckets,
             check_finite=config.not_finite == "exclude",
+            scaled=takes_scales(memory, config),
             audit=audit,
         )
         self.sums = RoundSums(loop, self.state, self.gradients, self._threads)

@@ -64,12 +64,16 @@ class RoundSums:
         assert plan.round not in self.rounds, f"round {plan.round} is open already"
         # The device runs behind the host, so an update may still read the memory that the sums will get (!).
         wanted = Summing(plan.round, plan.ring(), gradients.bucket_bytes, None, (), begins=memory.mark())
+        own: Sequence[Any] = ()
+        scales = None
         if not zeros:
             assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
             wanted = wanted._replace(grads=gradients.blocks.tensors(), events=gradients.work.events)
-        own = () if zeros or gradients.blocks is None else gradients.blocks.gradients()
+            own = gradients.blocks.gradients()
+            scales = gradients.work.scales
         held_in = self._held_in if zeros and not memory.on_cpu else None
-        opened = self.rounds[plan.round] = ExternalRound(memory, geometry, own, held_in, self._measuring)
+        opened = ExternalRound(memory, geometry, own, scales=scales, held_in=held_in, reader=self._measuring)
+        self.rounds[plan.round] = opened
         return wanted, opened
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> None:

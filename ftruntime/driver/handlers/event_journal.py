@@ -114,13 +114,13 @@ class EventJournal:
                 *state,
                 _rows(work.ranges),
                 work.corpus_digest,
-                self._lists(work.grads),
+                self._gradient_lists(work),
             )
 
     def reused(self, round: Round) -> None:
         work = self._device.gradients.work
         if self._log is not None and work is not None:
-            self._write("reused", round, _rows(self._device.gradients.launched), self._lists(work.grads))
+            self._write("reused", round, _rows(self._device.gradients.launched), self._gradient_lists(work))
 
     def applied(
         self, plan: Plan, scalars: Sequence[float], base: tuple[Lineage, int], sums: Sequence[Any]
@@ -161,6 +161,9 @@ class EventJournal:
         once the shard is durable."""
         digest = self._state.digest
         return lambda: self._write("shard", name, step, lineage, digest)
+
+    def _gradient_lists(self, work: Work) -> list[list[float]]:
+        return self._device.gradients.work_as_lists(work) if self._audit else []
 
     def _lists(self, buffers: Sequence[Any]) -> list[list[float]]:
         return self._device.gradients.as_lists(buffers) if self._audit else []

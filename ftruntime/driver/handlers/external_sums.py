@@ -136,7 +136,7 @@ class ExternalSums:
         if memory is None:
             return self._sum(me, back_end, wanted)
         offered = back_end.sum_buffers(wanted.sizes) if isinstance(back_end, OffersSumBuffers) else None
-        ended = self._sum(me, back_end, wanted._replace(sums=memory.allocate(offered)))
+        ended = self._sum(me, back_end, memory.allocate(wanted, offered))
         if ended.whole:
             memory.complete()
         return ended

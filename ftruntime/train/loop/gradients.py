@@ -241,12 +241,15 @@ class Gradients:
                 f"bucket {bucket} gets gradients while replicas sum it: call backward once in a step, or "
                 "once for each batch of step.batches(of=...)"
             )
+        factor = self._unit
+        if (scales := self._scales_of(work)) is not None:
+            factor = self._unit / scales.setdefault(bucket, self._unit * divisor)
+            if isinstance(sharded := self._groups[bucket].module, FsdpGroup):
+                sharded.use_as_gradient(self._floats(work, bucket))
         if bucket in self._being_read:
-            add_scaled(self._floats(work, bucket), flat, self._unit)
+            add_scaled(self._floats(work, bucket), flat, factor)
         else:
-            copy_scaled(self._floats(work, bucket), flat, self._unit)
-        if self._shares_buckets(work) and isinstance(sharded := self._groups[bucket].module, FsdpGroup):
-            sharded.use_as_gradient(self._floats(work, bucket))
+            copy_scaled(self._floats(work, bucket), flat, factor)
         # Its memory belongs to the reduce-scatter stream, which could reuse it before this stream has read
         # it (!). FSDP waits for this stream before it reduces the group again, and when backward ends.
         self._being_read[bucket] = flat
@@ -256,13 +259,14 @@ class Gradients:
                 self._send(work, bucket)
         return divisor
 
-    def _shares_buckets(self, work: Work) -> bool:
-        """Return whether ``param.grad`` may lie in the buckets, which saves a GPU a copy of all gradients.
+    def _scales_of(self, work: Work) -> dict[int, Number] | None:
+        """Return ``work.scales`` if ``param.grad`` may lie in the buckets, which saves a GPU a copy of all
+        gradients. A bucket then keeps the scale of plain FSDP, with the weight of its first pass left out.
 
-        The round must then not commit before the body was checked for changing it. The buckets of totals
-        ensure that, because they are sent last (!).
+        The round must not commit before the body was checked for changing it. The buckets of totals ensure
+        that, because they are sent last (!).
         """
-        return not self._place.on_cpu and len(work.grads) > len(self._groups)
+        return work.scales if len(work.grads) > len(self._groups) else None
 
     def _floats(self, work: Work, bucket: int) -> Tensor:
         block: Tensor = self._place.tensor(work.grads[bucket])

@@ -12,6 +12,7 @@ import msgspec
 import torch.distributed as dist
 
 from ftruntime.driver import Work
+from ftruntime.driver.device.gradient_blocks import weighted
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
@@ -93,7 +94,7 @@ class RecordingProcess(RankProcess):
         )
 
     def _probe(self, work: Work) -> Probe:
-        shards = gradient_shards(self.trainee.groups, work.grads, self.trainee.place)
+        shards = gradient_shards(self.trainee.groups, weighted(work.grads, work.scales), self.trainee.place)
         ordered = [shards.get(param) for param in self._params.values()]
         return Probe(work.ranges, probed(ordered, self._shardings, self._layout))
 
