@@ -3,7 +3,6 @@ rules and its layout for later shrunk starts."""
 
 from __future__ import annotations
 
-import copy
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -34,10 +33,8 @@ class RecordingProcess(RankProcess):
         self._params = named_parameters(script.model)
 
     def _before_joining(self, until: int) -> Iterator[Work]:
-        warm_up = []
-        for work in super()._before_joining(until):
-            yield work
-            warm_up.append(copy.copy(work))  # the work itself gives up its gradients when this loop goes on
+        warm_up = list(super()._before_joining(until))
+        yield from warm_up
         if self._stateless:  # a layout holds digests of the initial state, and others have recorded it
             return
         rules = self._agreed_rules()
