@@ -32,9 +32,7 @@ class Accumulation:
         self._memory = memory
         self._dtype = dtype
         self._ready = ready
-        self._totals: dict[
-            int, tuple[Any, Any, Any]
-        ] = {}  # by bucket: its block, last event and scale
+        self._totals: dict[int, tuple[Any, Any, Any]] = {}  # by bucket: block, last event, scale
         self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
 
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
