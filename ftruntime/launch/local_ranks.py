@@ -49,7 +49,9 @@ class JobSpec(msgspec.Struct, frozen=True):
 
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
     """Start a Python script in a session of its own, so that Ctrl-C reaches only the launcher, which lets the
-    ranks save their state."""
+    ranks save their state. The script is stopped if it trains without joining the job (``copies.py``)."""
+    paths = filter(None, [str(Path(__file__).with_name("site")), environment.get("PYTHONPATH")])
+    environment = {**environment, "PYTHONPATH": os.pathsep.join(paths)}
     return subprocess.Popen(
         bound([sys.executable, *command]), env=environment, stderr=stderr, start_new_session=True
     )

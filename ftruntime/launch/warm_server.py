@@ -19,6 +19,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ftruntime.copies import refuse_copies
+
 from .forks import serve_forks
 from .program import home_of, library_of, run_main
 
@@ -67,6 +69,7 @@ def main() -> None:
     os.environ.update(environment)
     _show_in_proc(shown, environment)
     importlib.invalidate_caches()
+    refuse_copies()
     run_main(command)
 
 

@@ -16,6 +16,6 @@ def _run_shadowed_module() -> None:
 
 _run_shadowed_module()
 if importlib.util.find_spec("fthsdp") is not None:
-    from fthsdp.crashtest.probe.imports import when_imported
+    from ftruntime.after_import import when_imported
 
     when_imported("torch", lambda: importlib.import_module("fthsdp.crashtest.probe.install").install())
