@@ -39,6 +39,11 @@ def test_every_private_name_that_the_runtime_uses_is_listed():
     assert not {(name, file) for name, file in used if name not in known}, "add these to NAMES"
 
 
+def test_only_the_list_imports_private_modules_of_torch():
+    private = re.compile(r"^ *(from|import) torch(\S*\._|\S* import .*\b_)", re.M)
+    assert [file.name for file, text in SOURCES.items() if private.search(text)] == ["torch_internals.py"]
+
+
 def test_this_torch_has_all_names_and_one_that_lacks_a_name_is_refused(monkeypatch):
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
     torch_internals.check_torch()

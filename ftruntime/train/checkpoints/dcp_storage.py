@@ -19,7 +19,6 @@ import numpy as np
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
@@ -47,6 +46,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
+from ftruntime.train.torch_internals import FsspecWriter
 
 from .restore import first_line, read_state
 from .state_dicts import Names

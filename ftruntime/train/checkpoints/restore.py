@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 import numpy as np
 import torch
-from torch.distributed.checkpoint._fsspec_filesystem import FileSystem as FsspecFileSystem
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
@@ -28,6 +27,7 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
 from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.torch_internals import FsspecFileSystem
 
 from .state_dicts import Names, nested
 

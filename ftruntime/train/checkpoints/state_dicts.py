@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_leaves
 
 from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
@@ -21,6 +20,7 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import unpack_values
+from ftruntime.train.torch_internals import tree_leaves
 
 
 class Names:
