@@ -110,13 +110,11 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         """Apply mixed precision, FSDP2 and compilation, but no DistributedDataParallel and no wrapper of the
         optimizer."""
         *models, optimizer = objects
+        if not models:  # it was sharded when it was loaded
+            return optimizer
         if self.is_fsdp_enabled:
             return prepare(*objects)[0], optimizer
-        return (
-            (self.accelerator.prepare_model(*models, evaluation_mode=True), optimizer)
-            if models
-            else optimizer
-        )
+        return self.accelerator.prepare_model(*models, evaluation_mode=True), optimizer
 
     def _begin_step(self, step: Step) -> None:
         self._set_writes(step.main_replica)

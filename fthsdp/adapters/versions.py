@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from importlib import metadata
 from typing import Final
@@ -30,9 +31,10 @@ def require(package: str) -> tuple[int, ...]:
     except metadata.PackageNotFoundError:
         raise ConfigError(f"{package} is not installed: install fthsdp[{extra}]") from None
     series = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    if not oldest <= series <= newest:
+    if not oldest <= series <= newest and package not in os.environ.get("FTHSDP_UNTESTED", "").split(","):
         tested = " to ".join(dict.fromkeys(f"{major}.{minor}" for major, minor in (oldest, newest)))
         raise ConfigError(
-            f"{package} is {version}, and its adapter is tested with {tested}: install fthsdp[{extra}]"
+            f"{package} is {version}, and its adapter is tested with {tested}: install fthsdp[{extra}], or "
+            f"set FTHSDP_UNTESTED={package} and run the crash test"
         )
     return series

@@ -101,6 +101,8 @@ def test_an_untested_release_of_a_framework_is_refused_unless_it_is_allowed(monk
         ConfigError, match=r"^torchtitan is 0.10.0.dev3, and its adapter is tested with 0.3 to"
     ):
         versions.require("torchtitan")
+    monkeypatch.setenv("FTHSDP_UNTESTED", "trl,torchtitan")
+    assert versions.require("torchtitan") == (0, 10)
 
 
 def test_a_users_options_add_to_the_hooks_and_state_of_an_adapter():

@@ -1,0 +1,45 @@
+"""The adapter for Megatron-Core trains what Megatron's own step trains, on mock GPUs."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fthsdp import ConfigError
+from fthsdp.adapters.megatron_checks import check_setup
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.mark.slow
+def test_experts_under_the_distributed_optimizer_train_as_with_megatrons_own_step():
+    layouts = ["-m", "benchmarks.frameworks.megatron_layouts", "--experts 4 --ep 2 --overlap --steps 2"]
+    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu", "h100:2", "--", *layouts]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500, cwd=ROOT)
+    assert done.returncode == 0, done.stderr[-3000:]
+    error, norm = map(float, re.search(r"error (\S+), norm differs by (\S+)", done.stdout).groups())
+    assert error < 1e-3 and norm < 1e-5
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        {"fp16": True},
+        {"grad_norm_skip_threshold": 5.0},
+        {"fp8_recipe": "delayed", "fp8": "hybrid"},
+        {"moe_router_load_balancing_type": ["aux_loss", "global_aux_loss"]},
+    ],
+)
+def test_a_setting_that_cannot_work_is_refused_by_name(setting):
+    config = SimpleNamespace(fp8=None, moe_router_load_balancing_type="aux_loss")
+    chunk = SimpleNamespace(config=config, ddp_config=config, parameters=list)
+    optimizer = SimpleNamespace(chained_optimizers=[SimpleNamespace(config=config)])
+    check_setup([chunk], optimizer)
+    vars(config).update(setting)
+    with pytest.raises(ConfigError, match=f"^{next(iter(setting))} "):
+        check_setup([chunk], optimizer)
