@@ -55,11 +55,8 @@ def log(metrics: Any, update: Update) -> bool:
 
     Returns whether it was. A replica that catches up is silent.
     """
-    due = (
-        metrics.should_log(update.step)
-        and metrics.data_loading_times
-        and update.step != metrics.step_last_log
-    )
+    again = update.step == getattr(metrics, "step_last_log", None)  # after a rollback, 0.4 would divide by 0
+    due = metrics.should_log(update.step) and metrics.data_loading_times and not again
     if due:
         extra = {"lr": update.lr, "replicas": update.replicas}
         metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
