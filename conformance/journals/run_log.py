@@ -21,6 +21,7 @@ from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
 from ftruntime.formats import refusal_of_json
 from ftruntime.log.clock_names import recorded_clocks
 from ftruntime.log.noted_config import CONFIG as CONFIG
+from ftruntime.log.rank_files import rank_files
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
@@ -135,7 +136,7 @@ def read_logs(folder: Path) -> Logs:
         recorded_clocks(journals, "rank"),
         recorded_clocks(journals, "launcher"),
     )
-    for path in sorted(journals.glob("*.log")):
+    for path in rank_files(journals, "*.log"):
         entries = _validated(path, list(LogReader(path, alone=True)))
         if path.name == LAUNCHER:
             logs.launcher = entries

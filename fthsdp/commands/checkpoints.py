@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from ftruntime.checkpoints.catalogue import RECORDED, damage
+from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, indexes_in
 from ftruntime.checkpoints.inventory import ELSEWHERE, Entry, checkpoints_of, inventory
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.observe.stderr import plain
@@ -27,8 +27,9 @@ COLUMNS = "{:>9}  {:<10}  {:>10}  {:<19}  {}"
 @click.command(epilog=EXAMPLES)
 @click.argument("where", metavar="RUN|FOLDER|URL")
 @click.option("--verify", is_flag=True, help="Read every file, and compare its checksum.")
+@click.option("--index", is_flag=True, help="Write the index that dcp.load needs, where one is missing.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
-def checkpoints(where: str, verify: bool, as_json: bool) -> None:
+def checkpoints(where: str, verify: bool, index: bool, as_json: bool) -> None:
     """List the checkpoints of a run, of a folder or of an object store. The job need not be running.
 
     A recorded checkpoint is deleted when newer ones replace it, and a milestone never is. A withdrawn one was
@@ -50,6 +51,8 @@ def checkpoints(where: str, verify: bool, as_json: bool) -> None:
     problems = []
     for entry in entries:
         problem = _verified(entry) if verify and entry.state != "unrecorded" else None
+        if index and not problem and entry.state != "unrecorded":
+            problem = _indexed(entry) or problem
         problems.append(problem)
         print(_json(entry, problem) if as_json else plain(_line(entry, problem)), flush=True)
     sys.exit(1 if any(problems) else 0)
@@ -63,6 +66,19 @@ def _place(where: str) -> Path:
         raise ConfigError(f"there is no folder {where}: name that of a run, or one that holds checkpoints")
     is_run = (place / ELSEWHERE).exists() or (place / "checkpoints").is_dir()
     return checkpoints_of(place) if is_run else place
+
+
+def _indexed(entry: Entry) -> str:
+    """Give the checkpoint an index of all ranks, unless it has one. Returns why that has failed, or ""."""
+    from ftruntime.train.checkpoints.indexes import write_index  # these import torch
+    from ftruntime.train.checkpoints.restore import whole_index
+
+    try:
+        if not ((folder := files_of(entry.path)) / METADATA).exists() and indexes_in(folder):
+            write_index(folder, whole_index(entry.path))
+    except (OSError, BadCheckpoint) as error:
+        return str(error)
+    return ""
 
 
 def _verified(entry: Entry) -> str | None:

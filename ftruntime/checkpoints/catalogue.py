@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 import re
 import secrets
@@ -49,7 +50,10 @@ SHARD_FORMAT = 1
 NUMBER = "format.json"
 # Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
 # 3 adds the optimizers' own numbers to the plain values.
-FORMAT = 3
+# 4 has an index for each rank, and may lack the one for all. Other checkpoints are still written as 3.
+FORMAT = 4
+ONE_INDEX_FORMAT = 3
+HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its readers compare the checksums
 
 
 class BadCheckpoint(ValueError):
@@ -70,6 +74,10 @@ class Pointer(msgspec.Struct, frozen=True):
 
     folder: str
     format: int = POINTER_FORMAT
+
+
+class _Format(msgspec.Struct):
+    indexes: int = 0
 
 
 def folder_of(checkpoints: Path, root: Lineage) -> Path:
@@ -201,12 +209,14 @@ def newest(path: Path) -> Path:
 
 
 def whole(path: Path) -> bool:
-    """Whether the checkpoint has all files that its ranks wrote, with matching checksums."""
-    return not damage(path)
+    """Whether the checkpoint has all files that its ranks wrote, with matching checksums. Of a large
+    one, only the first ``HASHED_BYTES`` are read."""
+    return not damage(path, HASHED_BYTES)
 
 
-def damage(path: Path) -> str:
-    """Read the whole checkpoint at ``path``, and return what is wrong with it, or "" if nothing is."""
+def damage(path: Path, hashed_bytes: float = math.inf) -> str:
+    """Read the checkpoint at ``path``, and return what is wrong with it, or "" if nothing is. After
+    ``hashed_bytes``, files only have to exist."""
     try:
         if (path / RECORDED).exists():
             manifest(path)
@@ -214,14 +224,14 @@ def damage(path: Path) -> str:
         shards = sorted(folder.glob("rank-*.shard"))
         for shard in shards:
             read_shard(shard)
-        return "" if shards else _torch_damage(folder)
+        return "" if shards else _torch_damage(folder, hashed_bytes)
     except FileNotFoundError as error:
         return f"{error.filename or error} is missing"
     except (OSError, BadCheckpoint) as error:
         return str(error)
 
 
-def _torch_damage(folder: Path) -> str:
+def _torch_damage(folder: Path, hashed_bytes: float) -> str:
     """The metadata is a pickle, so it is searched for the names of files and never loaded."""
     sums: dict[str, str] = {}
     for file in folder.glob("sums-*.json"):
@@ -229,11 +239,16 @@ def _torch_damage(folder: Path) -> str:
             sums |= msgspec.json.decode(file.read_bytes(), type=dict[str, str])
         except ValueError as error:
             return f"{file} is damaged: {error}"
-    named = {name.decode() for name in re.findall(rb"__\d+_\d+\.distcp", (folder / METADATA).read_bytes())}
-    for name in sorted({METADATA, *named, *(file.name for file in folder.glob("*.distcp"))} - sums.keys()):
+    named = {index_of(rank) for rank in range(indexes_in(folder))}
+    if not named:
+        found = re.findall(rb"__\d+_\d+\.distcp", (folder / METADATA).read_bytes())
+        named = {METADATA, *(name.decode() for name in found)}
+    for name in sorted({*named, *(file.name for file in folder.glob("*.distcp"))} - sums.keys()):
         return f"{folder / name} has no checksum: a file sums-*.json is missing"
     for name, expected in sums.items():
-        if checksum(folder / name) != expected:
+        size = (folder / name).stat().st_size
+        hashed_bytes -= size
+        if hashed_bytes >= 0 and checksum(folder / name) != expected:
             return f"{folder / name} is damaged: its checksum does not fit"
     return ""
 
@@ -255,9 +270,26 @@ def read_shard(path: Path) -> bytes:
     return state
 
 
-def write_format(path: Path) -> None:
-    """Write the format number into the checkpoint at ``path``. Raises OSError."""
-    durable(path / NUMBER, msgspec.json.encode({"format": FORMAT}))
+def write_format(path: Path, indexes: int = 0) -> None:
+    """Write the format number into the checkpoint at ``path``. ``indexes`` is the number of its ranks if each
+    has an index of its own. Raises OSError."""
+    content = {"format": FORMAT, "indexes": indexes} if indexes else {"format": ONE_INDEX_FORMAT}
+    durable(path / NUMBER, msgspec.json.encode(content))
+
+
+def indexes_in(folder: Path) -> int:
+    """Return the ``indexes`` that ``write_format`` got for ``folder``. Raises OSError, BadCheckpoint."""
+    try:
+        return msgspec.json.decode((folder / NUMBER).read_bytes(), type=_Format).indexes
+    except FileNotFoundError:  # the first release wrote none
+        return 0
+    except ValueError as error:
+        raise BadCheckpoint(f"{folder / NUMBER} is damaged: {error}") from None
+
+
+def index_of(rank: int) -> str:
+    """Return the name of the index that lists only what ``rank`` has written."""
+    return f"__{rank}{METADATA}"
 
 
 def check_format(path: Path) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import time
 import zlib
 from pathlib import Path
@@ -17,6 +16,7 @@ import msgspec
 
 from ftruntime.log.clock_names import record_clock
 from ftruntime.log.eventlog import Entry, whole_blocks
+from ftruntime.log.rank_files import top_folder
 from ftruntime.stores.wal import write_all
 from ftruntime.wire import closed_in_children
 
@@ -36,27 +36,29 @@ class Journal:
         record_clock(path, "launcher" if path.name == LAUNCHER else "rank")
         self._path = path
         self._limit_bytes = limit_bytes
+        path.parent.mkdir(exist_ok=True)
         self._file = closed_in_children(path.open("ab", buffering=0))
+        self._size_bytes = self._file.tell()  # counted here, because a shared file system is slow to ask
 
     def __call__(self, entry: Entry) -> None:
         """Append ``entry``. Raises OSError if the disk is full; then nothing of the entry is in the file."""
         payload = zlib.compress(_encode([entry]), 1)
-        size = os.fstat(self._file.fileno()).st_size
-        if size > self._limit_bytes:
+        if self._size_bytes > self._limit_bytes:
             self._rotate()
-            size = 0
         try:
             write_all(self._file.fileno(), len(payload).to_bytes(4, "little") + payload)
         except OSError:
-            self._file.truncate(size)
+            self._file.truncate(self._size_bytes)
             _mark_incomplete(self._path)
             raise
+        self._size_bytes += 4 + len(payload)
 
     def _rotate(self) -> None:
         _mark_incomplete(self._path)
         self._path.replace(f"{self._path}.1")
         full = self._file
         self._file = closed_in_children(self._path.open("ab", buffering=0))
+        self._size_bytes = 0
         full.close()
 
     @staticmethod
@@ -77,4 +79,4 @@ def delete_journal(path: Path) -> None:
 
 def _mark_incomplete(journal: Path) -> None:
     with contextlib.suppress(OSError):
-        journal.with_name(INCOMPLETE).touch()
+        (top_folder(journal) / INCOMPLETE).touch()

@@ -1,6 +1,7 @@
 """Forwards the standard error of child processes, and finds the last error of one that failed.
 
 Each child writes to a file, not to a pipe: it never waits for a busy launcher, and its output outlives both.
+The files are on a shared file system, so they are read only after a child has written.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from ftruntime.observe import plain, short
 from ftruntime.observe.stderr import ignoring_write_errors
 from ftruntime.wire import Loop
 
-POLL_S: Final = 0.1
+from .file_changes import FileChanges
+
+POLL_S: Final = 0.1  # the shortest interval between two reads of a file
 TAIL_CHARACTERS: Final = 16 << 10  # searched for the last error
 # The end of a traceback, or the message of a rank that exits by itself.
 ERROR_LINE: Final = re.compile(
@@ -34,8 +37,9 @@ CONTROL: Final = re.compile(r"(\x1b\[(?:[\d;]*m|A|2?K))|[\x00-\x08\x0b\x0c\x0e-\
 class _Output:
     """Reads the file to which one process writes its standard error."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, watch: int) -> None:
         self.path = path
+        self.watch = watch
         self.file = path.open("rb", buffering=0)
         self.tail = ""
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
@@ -68,6 +72,7 @@ class ErrorOutput:
         self._folder = folder
         self._limit_bytes = math.inf if keep_all else log_bytes()
         self._outputs: dict[str, _Output] = {}  # of the present lives
+        self._changes = FileChanges(loop, self._poll_soon)
         self._timer = loop.after(POLL_S, self._poll)
 
     def file(self, name: str, life: int) -> IO[bytes]:
@@ -75,11 +80,14 @@ class ErrorOutput:
         path, old = (self._folder / f"{name}-{number}.txt" for number in (life, life - LIVES_KEPT))
         if name in self._outputs:
             self._forward(self._outputs[name])
+            self._changes.forget(self._outputs[name].watch)
             self._outputs.pop(name).file.close()
         for stale in [path, *([old, Path(f"{old}.1")] if self._limit_bytes < math.inf else [])]:
             stale.unlink(missing_ok=True)
+        path.parent.mkdir(exist_ok=True)
         file = path.open("ab")
-        self._outputs[name] = _Output(path)
+        self._outputs[name] = _Output(path, self._changes.watch(path))
+        self._poll_soon()
         return file
 
     def last(self, name: str) -> str:
@@ -105,10 +113,20 @@ class ErrorOutput:
 
     def close(self) -> None:
         self._timer.cancel()
+        self._changes.disarm()
+        self._changes.close()
         self.forward()
         while self._outputs:
             self._outputs.popitem()[1].file.close()
 
     def _poll(self) -> None:
+        if self._changes.complete:
+            self._changes.arm()
+        else:
+            self._poll_soon()
         self.forward()
+
+    def _poll_soon(self) -> None:
+        self._timer.cancel()
+        self._changes.disarm()
         self._timer = self._loop.after(POLL_S, self._poll)

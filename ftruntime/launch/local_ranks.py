@@ -14,6 +14,7 @@ from typing import IO, Final
 import msgspec
 
 from ftruntime.failure_record import FailureRecord, take_failure
+from ftruntime.log.rank_files import rank_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
@@ -126,7 +127,7 @@ class LocalRanks:
         that get no process. ``failed_at`` is the Unix time at which the previous life failed, if it did.
         """
         folder = Path(job.folder)
-        failure_file = folder / "errors" / f"{replica}-{position}-{life}.json"
+        failure_file = folder / "errors" / f"{rank_name(replica, position)}-{life}.json"
         if (earlier := self._failure_files.get((replica, position))) is not None:
             earlier.unlink(missing_ok=True)
         self._failure_files[replica, position] = failure_file
@@ -148,11 +149,11 @@ class LocalRanks:
             "MASTER_ADDR": meeting.host,
             "MASTER_PORT": str(meeting.port),
         }
-        with self._errors.file(f"{replica}-{position}", life) as stderr:
+        with self._errors.file(rank_name(replica, position), life) as stderr:
             return self._start_rank(self._command, environment, stderr)
 
     def last_error(self, replica: Replica, position: Position) -> str:
-        return self._errors.last(f"{replica}-{position}")
+        return self._errors.last(rank_name(replica, position))
 
     def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
         """Return the record that a rank which has exited left of its failure, if any, and delete its file."""

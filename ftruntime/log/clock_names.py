@@ -7,6 +7,8 @@ import contextlib
 from pathlib import Path
 from typing import Final, Literal
 
+from .rank_files import top_folder
+
 FOLDER: Final = "clocks"
 UNKNOWN: Final = "unknown"
 Writer = Literal["rank", "launcher", "store"]
@@ -25,7 +27,7 @@ def clock_name() -> str:
 
 def record_clock(log: Path, writer: Writer) -> None:
     """Call it before ``log`` is opened for writing. Raises OSError."""
-    folder, names = log.with_name(FOLDER), [clock_name()]
+    folder, names = top_folder(log) / FOLDER, [clock_name()]
     if log.exists() and not folder.exists():  # begun by a release that recorded no clocks
         names.append(UNKNOWN)
     folder.mkdir(parents=True, exist_ok=True)

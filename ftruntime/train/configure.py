@@ -18,7 +18,7 @@ from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, most_chunk_bytes
 
 from .arguments import check_agrees
 from .membership.environment import Environment
-from .model.replica_collectives import gathered
+from .model.replica_collectives import gathered, largest
 from .state.trainee import TorchTrainee
 
 CHUNK_BYTES: Final = 1 << 20
@@ -79,7 +79,7 @@ def _sums(me: Environment, trainee: TorchTrainee) -> str:
 def catch_up(trainee: TorchTrainee, given: CatchUp) -> CatchUp:
     """Return ``given`` with enough ranges for the largest state of any rank. All replicas get the same
     number."""
-    size = max(gathered(sum(len(part) for part in trainee.state())))
+    size = largest(sum(len(part) for part in trainee.state()))
     return msgspec.structs.replace(given, ranges=max(given.ranges, -(-size // RANGE_BYTES)))
 
 

@@ -21,6 +21,7 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.log.noted_config import CONFIG
+from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.errors import ConfigError
@@ -243,7 +244,9 @@ class RankProcess:
 
     def _settings(self, config: JobConfig, position: int) -> Settings:
         me = self._me
-        journal = None if me.journals is None else me.journals / f"{me.replica}-{position}-{me.life}.log"
+        journal = (
+            None if me.journals is None else me.journals / f"{rank_name(me.replica, position)}-{me.life}.log"
+        )
         return Settings(
             config,
             me.replica,

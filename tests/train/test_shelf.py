@@ -18,6 +18,7 @@ from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest  # n
 from ftruntime.protocol.head import Checkpoint  # noqa: E402
 from ftruntime.train.checkpoints import dcp_storage as shelf_file  # noqa: E402
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
+from ftruntime.train.model.replica_collectives import Held  # noqa: E402
 from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
@@ -97,10 +98,7 @@ def test_a_write_that_fails_in_the_middle_leaves_nothing(kept):
 def test_a_rank_whose_disk_fails_tells_the_others_so(kept, monkeypatch):
     """It said nothing: they waited for it, and took its word on the next checkpoint for one on this."""
 
-    def gather(words, word, group):
-        words[:] = ["", word]
-
-    monkeypatch.setattr(shelf_file.dist, "all_gather_object", gather)
+    monkeypatch.setattr(shelf_file, "first_given", lambda word, group: Held(word, 1, 1))
     trainee, _, path = kept
     shelf = TorchShelf(path / ".metadata" / "job", trainee, 1, 1, "0-0")
     shelf._group, shelf._ranks = "of two", 2

@@ -2,7 +2,7 @@
 
 All ranks of a replica write one checkpoint together, into a temporary folder that is renamed once everything
 is on disk. Each rank adds a file with the checksums of the files that it wrote. ``dcp.load`` and torch's
-other tools ignore those.
+other tools ignore those. In a large replica each rank also writes an index of its own (``indexes.py``).
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from ftruntime.checkpoints.catalogue import (
     delete,
     durable,
     flush,
+    index_of,
     publish_upload,
     settle,
     sums_of,
@@ -44,14 +45,18 @@ from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
+from ftruntime.train.model.replica_collectives import first_given, largest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
 from ftruntime.train.torch_internals import FsspecWriter
 
-from .restore import first_line, read_state
+from .indexes import write_index
+from .restore import first_line, read_state, whole_index
 from .state_dicts import Names
 
 EXISTS = "exists"  # status of a checkpoint that needs no writing
+ONE_INDEX_RANKS = 16  # more ranks write an index each
+JOINED_ENTRIES = 250_000  # up to this size, rank 0 also joins those indexes, for torch's tools
 
 
 class TorchShelf:
@@ -82,6 +87,7 @@ class TorchShelf:
         self._ranks = ranks
         self._writer = writer
         self._creates = creates
+        self._indexes = ranks if ranks > ONE_INDEX_RANKS else 0
         self._names = Names(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0:
@@ -95,7 +101,9 @@ class TorchShelf:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
         OSError."""
         final = self.folder / name
-        if EXISTS in self._agree(self._status(final, state, why)):
+        status = self._status(final, state, why)
+        self._agree("" if status == EXISTS else status)
+        if status == EXISTS if self._group is None else largest(status == EXISTS, self._group):
             return  # equal names are equal states, whoever wrote them
         assert state is not None, "a rank without a copy refuses"
         if self._uploads:
@@ -154,16 +162,12 @@ class TorchShelf:
             return f"{self.folder} has {free >> 20} MiB left, and a checkpoint takes {needed >> 20}"
         return ""
 
-    def _agree(self, status: str) -> list[str]:
-        """Gather the status of every rank. Raises OSError at all ranks if any of them reports a failure."""
-        statuses: list[Any] = [status]
-        if self._group is not None:
-            statuses = [""] * self._ranks
-            dist.all_gather_object(statuses, status, self._group)
-        for rank, reported in enumerate(statuses):
-            if reported not in ("", EXISTS):
-                raise OSError(f"rank {rank}: {reported}" if rank else reported)
-        return statuses
+    def _agree(self, failure: str) -> None:
+        """Wait for all ranks, and raise OSError at all of them if any has a ``failure``."""
+        if self._group is None and failure:
+            raise OSError(failure)
+        if self._group is not None and (found := first_given(failure, self._group)) is not None:
+            raise OSError(f"rank {found.first}: {found.value}" if found.first else found.value)
 
     def _content(self, state: Bytes) -> dict[str, Any]:
         return content_of(self._names, state, self._position)
@@ -176,30 +180,48 @@ class TorchShelf:
             if self._uploads
             else FileSystemWriter(folder, per_thread_copy_ahead=0)
         )
+        if self._indexes:
+            self._save_alone(folder, content, writer)
+            return
         try:
-            dcp.save(
-                content,
-                storage_writer=writer,
-                process_group=self._group,
-                no_dist=self._group is None,
-            )
+            dcp.save(content, storage_writer=writer, process_group=self._group, no_dist=self._group is None)
         except CheckpointException as error:
             raise OSError(first_line(error)) from None
-        self._write_checksums(folder)
+        self._agree(self._write_checksums(folder, [METADATA] if self._position == 0 else []))
 
-    def _write_checksums(self, folder: Path) -> None:
-        """Write the checksums of this rank's files, and wait until every rank has written its own."""
-        reason = ""
+    def _save_alone(self, folder: Path, content: dict[str, Any], writer: FileSystemWriter) -> None:
+        """Write this rank's file and index. These are the steps of ``dcp.save(use_collectives=False)``, which
+        would leave the other ranks waiting if it failed."""
         try:
-            files = [folder / f"__{self._position}_0.distcp"]  # torch writes one file for each rank
+            planner = dcp.DefaultSavePlanner()
+            planner.set_up_planner(content, writer.storage_meta())
+            writer.set_up_storage_writer(False, rank=self._position, use_collectives=False)
+            (plan,), index = planner.create_global_plan(
+                [writer.prepare_local_plan(planner.create_local_plan())]
+            )
+            writer.finish(index, [writer.write_data(planner.finish_plan(plan), planner).wait()])
+            failure = self._write_checksums(folder, [index_of(self._position)])
+        except Exception as error:
+            failure = str(error).partition("\n")[0] or type(error).__name__
+        self._agree(failure)
+        if self._position == 0 and len(index.storage_data) * self._ranks <= JOINED_ENTRIES:
+            try:
+                write_index(folder, whole_index(folder))
+            except BadCheckpoint as error:
+                raise OSError(str(error)) from None
+
+    def _write_checksums(self, folder: Path, indexes: list[str]) -> str:
+        """Write the checksums of this rank's files. Returns why that has failed, or ""."""
+        try:
+            names = [f"__{self._position}_0.distcp", *indexes]  # torch writes one file for each rank
             if self._position == 0:
-                write_format(folder)
-                files += [folder / METADATA, folder / NUMBER]
-            sums = {file.name: checksum(file) for file in files}
+                write_format(folder, self._indexes)
+                names.append(NUMBER)
+            sums = {name: checksum(folder / name) for name in names}
             durable(folder / sums_of(self._position), msgspec.json.encode(sums))
         except OSError as error:
-            reason = str(error)
-        self._agree(reason)
+            return str(error)
+        return ""
 
     def read(self, name: str, size: int) -> Bytes:
         """Read this rank's part of checkpoint ``name``, which has ``size`` bytes. Raises BadCheckpoint."""

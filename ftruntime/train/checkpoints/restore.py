@@ -18,17 +18,27 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.catalogue import NUMBER, check_format, checksum, files_of, sums_of
+from ftruntime.checkpoints.catalogue import (
+    METADATA,
+    NUMBER,
+    check_format,
+    checksum,
+    files_of,
+    index_of,
+    indexes_in,
+    sums_of,
+)
 from ftruntime.checkpoints.object_path import OPTIONS, is_url
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import distinct, first_given
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.torch_internals import FsspecFileSystem
 
+from .indexes import joined
 from .state_dicts import Names, nested
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
@@ -57,9 +67,9 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
     """
     entries = trainee.model.state_dict().items()
     own = {WRAPPERS.sub("", name): list(value.shape) for name, value in entries if torch.is_tensor(value)}
-    shapes = {name: shape for of_rank in gathered(own) for name, shape in of_rank.items()}
+    shapes = {name: shape for held in distinct(own) for name, shape in held.value.items()}
     with _failing_together():
-        metadata = _VerifyingReader(path).read_metadata()
+        metadata = whole_index(path)
     stored = {
         key.removeprefix("model."): list(entry.size)
         for key, entry in metadata.state_dict_metadata.items()
@@ -79,8 +89,8 @@ def _failing_together() -> Iterator[None]:
         yield
     except BadCheckpoint as error:
         reason = str(error)
-    if reason := next(filter(None, gathered(reason)), ""):
-        raise BadCheckpoint(reason)
+    if (first := first_given(reason)) is not None:
+        raise BadCheckpoint(first.value)
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:
@@ -106,7 +116,7 @@ def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int
     The checkpoint may have been written by any number of ranks. Tensors under the key ``skip`` are left as
     they are. Raises BadCheckpoint.
     """
-    reader = _VerifyingReader(path)
+    reader = _VerifyingReader(path, position, ranks)
     extras = _value_buffers(reader.read_metadata(), position, ranks)
     (first, values), *others = extras.items()
     parts = [part for part in names.parts(state) if skip not in part.path[:-1]]
@@ -130,6 +140,11 @@ def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int
     return state
 
 
+def whole_index(path: Path) -> Metadata:
+    """Return the index of all ranks' files in the checkpoint at ``path``. Raises BadCheckpoint."""
+    return _VerifyingReader(path).read_metadata()
+
+
 def _load(content: dict[str, Any], reader: FileSystemReader) -> None:
     try:
         load(content, storage_reader=reader, no_dist=True)
@@ -138,9 +153,15 @@ def _load(content: dict[str, Any], reader: FileSystemReader) -> None:
 
 
 class _VerifyingReader(FileSystemReader):
-    """A checkpoint reader that verifies the checksum of each file before it reads the file."""
+    """A checkpoint reader that verifies the checksum of each file before it reads the file.
 
-    def __init__(self, folder: Path) -> None:
+    If the checkpoint has an index for each of ``ranks`` ranks, only that of ``position`` is read.
+    """
+
+    def __init__(self, folder: Path, position: int = 0, ranks: int = 0) -> None:
+        self._position = position
+        self._ranks = ranks
+        self._index: Metadata | None = None
         try:
             self._folder = files_of(folder)
         except OSError as error:
@@ -165,11 +186,23 @@ class _VerifyingReader(FileSystemReader):
             raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        """Verify the index and then read it. The order matters, because the index is a pickle."""
-        check_format(self._folder)
-        self._verify(".metadata", 0)
-        self._verify(NUMBER, 0, optional=True)  # the first release wrote none
-        return super().read_metadata(*args, **kwargs)
+        """Return the index, which is read only once."""
+        if self._index is None:
+            check_format(self._folder)
+            self._verify(NUMBER, 0, optional=True)  # the first release wrote none
+            count = indexes_in(self._folder)
+            if not count:
+                self._index = self._read_index(None)
+            elif count == self._ranks:
+                self._index = self._read_index(self._position)
+            else:
+                self._index = joined(map(self._read_index, range(count)))
+        return self._index
+
+    def _read_index(self, rank: int | None) -> Metadata:
+        """Verify an index and then read it. The order matters, because it is a pickle."""
+        self._verify(METADATA if rank is None else index_of(rank), rank or 0)
+        return super().read_metadata(rank=rank)
 
     def read_data(self, plan: Any, planner: Any) -> Any:
         """Verify and read the files that ``plan`` needs. The name of each file contains the rank that wrote

@@ -300,7 +300,7 @@ class Resumption:
         me = self._me
         script = self._script
         own = self._is_own(path)
-        if own:
+        if own and (run is None or run.model != self._model):
             refuse_other_model(self._trainee, path, NEW_JOB)
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
         all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
@@ -348,7 +348,8 @@ class Resumption:
         me = self._me
         path = self._folder(run.config) / INITIAL
         try:
-            refuse_other_model(self._trainee, path, NEW_JOB)
+            if run.model != self._model:
+                refuse_other_model(self._trainee, path, NEW_JOB)
             load_state(self._trainee, path, me.position, me.ranks, all_buffers=True)
         except BadCheckpoint as error:
             if not needed:

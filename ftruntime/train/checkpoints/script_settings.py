@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import distinct
 from ftruntime.train.state.optimizers import options, set_options
 from ftruntime.train.state.plain_values import unpack
 from ftruntime.train.state.trainee import TorchTrainee
@@ -169,6 +169,6 @@ def _rates(rates: Any) -> str:
 
 def _of_replica(own: dict[str, str]) -> dict[str, str]:
     """Merge the settings of all ranks, which differ between pipeline stages."""
-    every = gathered(own)
+    every = [held.value for held in distinct(own)]
     names = dict.fromkeys(name for one in every for name in one)
     return {name: _joined(dict.fromkeys(one[name] for one in every if name in one)) for name in names}

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import distinct
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import unpack_values
@@ -106,7 +106,7 @@ def _groups_key(params: list[str]) -> str:
     Pipeline stages have different groups, and a checkpoint keeps only one value for each key, so each stage
     needs its own.
     """
-    first = gathered(params[:1]).index(params[:1])
+    first = next(held.first for held in distinct(params[:1]) if held.value == params[:1])
     return f"param_groups_of_rank_{first}" if first else "param_groups"
 
 

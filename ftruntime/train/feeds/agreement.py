@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ftruntime.data import SampleId
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import gathered, largest
 
 from .content import fingerprint
 from .damage import SampleError
@@ -30,7 +30,7 @@ class Agreement:
     """Compares the batches of all ranks that train the same ``part`` of the replica's batch.
 
     It compares their content in the first step. If ranks ``may_skip`` unreadable samples, it also compares
-    the skipped samples in every step.
+    the skipped samples in every step in which a rank skips any.
     """
 
     def __init__(self, part: int, may_skip: bool) -> None:
@@ -41,7 +41,7 @@ class Agreement:
     def check(self, batches: Sequence[Batch]) -> None:
         """Verify that ranks which share samples have read the same batches. All ranks of the replica must
         call it; on a mismatch all raise the same SampleError or ConfigError."""
-        if not (self._first or self._may_skip):
+        if not (self._first or (self._may_skip and largest(any(batch.damaged for batch in batches)))):
             return
         content = fingerprint([batch.content for batch in batches if batch.samples]) if self._first else ""
         self._first = False

@@ -17,6 +17,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
+from ftruntime.train.model.replica_collectives import first_given, of_first_rank
 
 from .content import fingerprint
 from .ramp import Ramp
@@ -151,12 +152,10 @@ def with_identity(config: JobConfig, identity: str) -> JobConfig:
     """Add ``identity``, a description of the data and its order, to the digest that all replicas must share.
     Raises ConfigError if the ranks of this replica have different identities."""
     if config.ranks_per_replica > 1 and dist.is_initialized():
-        identities = [identity] * dist.get_world_size()
-        dist.all_gather_object(identities, identity)
-        for rank, other in enumerate(identities):
-            if other != identities[0]:
-                raise ConfigError(
-                    f"the data of rank 0 has {identities[0]}, that of rank {rank} has {other}: give every "
-                    "rank all of the data, with the same seed; the trainer splits it"
-                )
+        first = of_first_rank(identity)
+        if (other := first_given("" if identity == first else identity)) is not None:
+            raise ConfigError(
+                f"the data of rank 0 has {first}, that of rank {other.first} has {other.value}: give every "
+                "rank all of the data, with the same seed; the trainer splits it"
+            )
     return replace(config, initial_digest=fingerprint([config.initial_digest, identity]))

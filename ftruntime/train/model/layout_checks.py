@@ -22,6 +22,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .bucket_groups import WRAPPERS, Group
 from .layout import SAME_SAMPLES, ReplicaLayout, dims_of
+from .replica_collectives import distinct
 
 
 class _Summary(NamedTuple):
@@ -32,7 +33,7 @@ class _Summary(NamedTuple):
     stage: int
     shapes_digest: bytes
     names: list[str]
-    spanned: set[str]
+    spanned: list[str]
 
 
 def check_model(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> None:
@@ -40,9 +41,9 @@ def check_model(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout
     ConfigError."""
     if layout.ranks > 1 and not dist.is_initialized():
         raise ConfigError(f"the replica's {layout.ranks} ranks have no process group: call replica_mesh()")
-    summaries = [_summary(model, groups, layout)] * layout.ranks
+    summaries = [_summary(model, groups, layout)]
     if layout.ranks > 1:
-        dist.all_gather_object(summaries, summaries[0])
+        summaries = [held.value._replace(rank=held.first) for held in distinct(summaries[0]._replace(rank=0))]
     for problem in _replica_problems(summaries, layout):
         raise ConfigError(problem)
 
@@ -63,7 +64,9 @@ def _summary(model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -
     first = all(dim.coordinate == 0 for dim in layout.dims if dim.name != "pp")
     names = [name for name, _ in named] if first else []
     digest = hashlib.blake2b(shapes.encode(), digest_size=8).digest()
-    return _Summary(layout.position, problems[0] if problems else "", layout.stage, digest, names, spanned)
+    return _Summary(
+        layout.position, problems[0] if problems else "", layout.stage, digest, names, sorted(spanned)
+    )
 
 
 def _mesh_problems(mesh: DeviceMesh, layout: ReplicaLayout) -> Iterator[str]:

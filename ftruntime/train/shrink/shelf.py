@@ -85,6 +85,7 @@ class JointShelf(TorchShelf):
 
     def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
         super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
+        self._indexes = 0  # a process writes for several positions, so its file is of no single one
         self._positions = masters.whole.ranks
         self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
         self._barrier = threading.Barrier(len(masters.positions), self._write_all)

@@ -25,7 +25,7 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import distinct
 
 from .objects import same
 from .state_tensor import NOT_PERSISTENT, PER_RANK, Part, placed_like
@@ -249,14 +249,14 @@ def _agree(buffers: Sequence[_Buffer], sharded: bool) -> tuple[dict[str, int], T
     """
     if dist.is_initialized() and dist.get_world_size() > 1:
         _set_keys(buffers, sharded)
-    every = gathered({b.key: b.value.numel() for b in buffers if b.rule != "constant"})
+    every = distinct({b.key: b.value.numel() for b in buffers if b.rule != "constant"})
     starts = {}
     holders = [torch.zeros(0)]
     at = 0
-    for key, size in {key: size for sizes in every for key, size in sizes.items()}.items():
+    for key, size in {key: size for held in every for key, size in held.value.items()}.items():
         starts[key] = at
         at = at + size
-        holders.append(torch.full((size,), float(sum(key in sizes for sizes in every))))
+        holders.append(torch.full((size,), float(sum(held.ranks for held in every if key in held.value))))
     return starts, torch.cat(holders)
 
 
@@ -266,10 +266,10 @@ def _set_keys(buffers: Sequence[_Buffer], sharded: bool) -> None:
     A plain model takes those of rank 0, as under DDP. Each rank of a sharded model keeps its own, as under
     FSDP.
     """
-    every = gathered({b.name: _checksum(b.value) for b in buffers})
+    every = distinct({b.name: _checksum(b.value) for b in buffers})
     for buffer in buffers:
         tensor = buffer.tensor
-        found = [sums[buffer.name] for sums in every if buffer.name in sums]
+        found = [held.value[buffer.name] for held in every if buffer.name in held.value]
         if isinstance(tensor, DTensor):
             place = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=True)
             buffer.key += str([index for index, placement in place if not placement.is_replicate()])

@@ -1,0 +1,128 @@
+"""The training script of ``rank_costs.py``. Each rank counts what it uses, and writes that to FOLDER/counts.
+
+Its first life starts, takes a step, saves, and dies. The second restores the checkpoint, and takes a step.
+With ``--as-large``, a replica of a few ranks takes the code paths of a very large one.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+
+from fthsdp import Trainer, replica_mesh
+from ftruntime.driver.handlers.store_requests import StoreRequests
+from ftruntime.train.checkpoints import dcp_storage
+from ftruntime.train.model import replica_collectives
+from ftruntime.wire.descriptors import internet_sockets
+
+SAVED_STEP = 3
+FOLDER = Path(sys.argv[1])
+RUN = str(FOLDER / "run")
+counts = Counter[str]()
+
+
+def after(owner: Any, name: str, count: Callable[..., object]) -> None:
+    """Call ``count`` with the result and the arguments of each call of ``owner.name``."""
+    original = getattr(owner, name)
+
+    def counting(*arguments: Any, **keywords: Any) -> Any:
+        result = original(*arguments, **keywords)
+        count(result, *arguments)
+        return result
+
+    setattr(owner, name, counting)
+
+
+def add(name: str, amount: int = 1) -> None:
+    counts[name] += amount
+
+
+def audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open" and str(arguments[0]).startswith(RUN):
+        add("files opened")
+        if str(arguments[0]).endswith(".metadata") and os.path.exists(arguments[0]):
+            add("index bytes", os.stat(arguments[0]).st_size)
+
+
+def count_requests(client: Any, *_: object) -> None:
+    add("store requests")  # the connection
+    for name in ("ask", "announce", "publish"):
+        after(client, name, lambda *_: add("store requests"))
+
+
+def begin_counting() -> None:
+    sys.addaudithook(audit)
+    after(StoreRequests, "_dialled", count_requests)
+    after(StoreRequests, "_endpoints_changed", lambda _, __, found: add("addresses received", len(found)))
+    for name in ("all_gather_object", "broadcast_object_list"):
+        after(
+            dist, name, lambda _, values, *__: add("object bytes", sum(len(pickle.dumps(v)) for v in values))
+        )
+
+
+def note(phase: str) -> None:
+    """Write the counts since the last call, and what the process holds now."""
+    sockets = [os.get_inheritable(found.descriptor) for found in internet_sockets()]  # only gloo's are
+    memory = dict(line.split()[:2] for line in Path("/proc/self/smaps_rollup").read_text().splitlines())
+    held = {
+        "sockets": sockets.count(False),
+        "gloo's sockets": sockets.count(True),
+        "threads": len(os.listdir("/proc/self/task")),
+        "private MiB": int(memory["Private_Dirty:"]) >> 10,
+    }
+    line = json.dumps({"phase": phase, "rank": dist.get_rank(), **counts, **held})
+    counts.clear()
+    with (FOLDER / "counts").open("a") as file:
+        file.write(f"{line}\n")
+
+
+def die_once_saved() -> None:
+    while not any(Path(RUN).glob("checkpoints/*/step-*/recorded.json") if dist.get_rank() == 0 else [True]):
+        time.sleep(0.1)
+    dist.all_reduce(torch.zeros(1))
+    note("save")
+    dist.all_reduce(torch.zeros(1))
+    if dist.get_rank() == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    time.sleep(1000)
+
+
+def main() -> None:
+    if "--as-large" in sys.argv:
+        vars(replica_collectives)["FEW_RANKS"] = 1
+        vars(dcp_storage).update(ONE_INDEX_RANKS=1, JOINED_ENTRIES=0)
+    begin_counting()
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 256), torch.nn.Linear(256, 2))
+    fully_shard(model, mesh=replica_mesh())
+    data = DataLoader(torch.randn(8192, 4), 1)  # type: ignore[arg-type, var-annotated]
+    patient = {"chunk": 100.0, "round": 400.0, "seal": 100.0, "close": 500.0, "lease": 500.0}
+    optimizer = torch.optim.AdamW(model.parameters())
+    config = {"timeouts": patient, "stragglers": "ignore"}
+    job = Trainer(model, optimizer, data=data, save_every=SAVED_STEP, save_last=False, config=config)
+    for step in job.steps(until=SAVED_STEP + 1):
+        if job.me.life == 0 and not step.warm_up and step.number in (1, 2):
+            note("start" if step.number == 1 else "step")
+        if job.me.life == 0 and step.number == SAVED_STEP:
+            die_once_saved()
+        for inputs in step:
+            step.backward(model(inputs).square().mean())
+    note("restart")
+    os._exit(0)  # hundreds of interpreters need not clean up
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,120 @@
+"""Counts what one rank uses at its start, in a step, in a save and in a restart, as its replica grows.
+
+    python -m benchmarks.scale.rank_costs --out FOLDER                 writes rank_costs.md and rank_costs.svg
+    python -m benchmarks.scale.rank_costs --out FOLDER --ranks 16 64   writes no page
+
+Sizes that FOLDER has already are not run again. 256 ranks need 12 GiB.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from benchmarks.pages import write_measured
+
+SIZES = [16, 64, 256]
+PHASES = ("start", "step", "save", "restart")
+USED = ("store requests", "addresses received", "files opened", "index bytes", "object bytes")
+HELD = ("sockets", "gloo's sockets", "threads", "private MiB")
+Costs = dict[tuple[str, str], tuple[int, int]]  # by phase and count: rank 0, and the largest of the others
+
+
+def run(folder: Path, ranks: int, *options: str) -> None:
+    """Run the job of ``counted_rank.py`` in ``folder``, with one replica of ``ranks``."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    launch = [
+        "launch",
+        "--replicas",
+        "1",
+        "--ranks",
+        str(ranks),
+        "--tries",
+        "2",
+        "--folder",
+        str(folder / "run"),
+    ]
+    script = [str(Path(__file__).with_name("counted_rank.py")), str(folder), *options]
+    with (folder / "output").open("wb") as output:
+        subprocess.run([sys.executable, "-m", "fthsdp", *launch, "--", *script], stderr=output, check=False)
+
+
+def costs(folder: Path, ranks: int) -> Costs | None:
+    """Return the counts in ``folder``: of rank 0, and the largest of any other. None if it lacks some."""
+    file = folder / "counts"
+    lines = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    found: Costs = {}
+    for phase in PHASES:
+        of_rank = {line["rank"]: line for line in lines if line["phase"] == phase}
+        if len(of_rank) < ranks:
+            return None
+        for name in (*USED, *HELD):
+            first, *others = (of_rank[rank].get(name, 0) for rank in range(ranks))
+            found[phase, name] = first, max(others)
+    return found
+
+
+def table(by_size: dict[int, Costs]) -> str:
+    """Return a table of everything that is used at all. What a rank holds is shown after its save."""
+    rows = [(phase, name) for name in USED for phase in PHASES] + [("save", name) for name in HELD]
+    sizes = [f"{who} of {ranks}" for who in ("any other", "rank 0") for ranks in by_size]
+    lines = [f"| count | in | {' | '.join(sizes)} |", "|---|---|" + "--:|" * len(sizes)]
+    for phase, name in rows:
+        cells = [found[phase, name][who] for who in (1, 0) for found in by_size.values()]
+        if any(cells):
+            lines.append(
+                f"| {name} | {phase if name in USED else ''} | {' | '.join(f'{c:,}' for c in cells)} |"
+            )
+    return "\n".join(lines)
+
+
+def plot(by_size: dict[int, Costs], file: Path) -> None:
+    """Draw each count, summed over the phases, relative to its value at the smallest size."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(9, 3.6), layout="constrained")
+    sizes = list(by_size)
+    for axes, who, title in zip(
+        figure.subplots(1, 2, sharey=True), (1, 0), ("any other rank", "rank 0"), strict=True
+    ):
+        for name in (*USED, *HELD):
+            phases = PHASES if name in USED else ("save",)
+            totals = [sum(found[phase, name][who] for phase in phases) for found in by_size.values()]
+            axes.plot(sizes, [total / max(1, totals[0]) for total in totals], marker="o", label=name)
+        axes.plot(sizes, [size / sizes[0] for size in sizes], "k:", label="in proportion")
+        axes.set(xscale="log", yscale="log", title=title, xlabel="ranks in the replica")
+        axes.set_xticks(sizes, map(str, sizes))
+        axes.minorticks_off()
+    figure.axes[0].set_ylabel(f"times the count at {sizes[0]} ranks")
+    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside right center")
+    figure.savefig(file, metadata={"Date": None})
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--out", type=Path, required=True, help="the folder for the jobs")
+    parser.add_argument("--ranks", type=int, nargs="+", default=SIZES)
+    options = parser.parse_args()
+    by_size = {}
+    for ranks in options.ranks:
+        folder = options.out.absolute() / str(ranks)
+        if costs(folder, ranks) is None:
+            run(folder, ranks)
+        if (found := costs(folder, ranks)) is None:
+            sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output'}")
+        by_size[ranks] = found
+    print(table(by_size))
+    if options.ranks == SIZES:
+        write_measured(Path(__file__).with_suffix(".md"), table(by_size))
+        plot(by_size, Path(__file__).with_suffix(".svg"))
+
+
+if __name__ == "__main__":
+    main()

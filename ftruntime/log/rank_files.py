@@ -1,0 +1,32 @@
+"""Spreads the files of ranks over subfolders, so that no folder grows with the size of a replica.
+
+journals/2-0-5.log                  replica 2, position 0, life 5
+journals/ranks-2-64/2-100-5.log     positions 64 to 127 of replica 2
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from ftruntime.protocol.ids import Position, Replica
+
+POSITIONS: Final = 64  # of one replica in one folder
+PREFIX: Final = "ranks-"
+
+
+def rank_name(replica: Replica, position: Position) -> str:
+    """Return the path, within the folder of all ranks, with which the names of a rank's files begin."""
+    first = position - position % POSITIONS
+    return f"{PREFIX}{replica}-{first}/{replica}-{position}" if first else f"{replica}-{position}"
+
+
+def top_folder(file: Path) -> Path:
+    """Return the folder of all ranks to which ``file`` belongs."""
+    is_nested = file.parent.name.startswith(f"{PREFIX}{file.name.partition('-')[0]}-")
+    return file.parent.parent if is_nested else file.parent
+
+
+def rank_files(folder: Path, pattern: str) -> list[Path]:
+    """Return the files in ``folder`` and its subfolders of ranks that match ``pattern``."""
+    return sorted([*folder.glob(pattern), *folder.glob(f"{PREFIX}*/{pattern}")])

@@ -1,0 +1,52 @@
+"""Joins the indexes that the ranks of a large replica write into the one that torch's tools read.
+
+An index has an entry for each shard of each tensor. One for all ranks therefore grows with their number, and
+torch gathers it at one rank and reads it at all. So each rank of a large replica indexes only its own file,
+and needs no other to restore it.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable
+from pathlib import Path
+
+from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
+
+from ftruntime.checkpoints.catalogue import METADATA, durable
+
+
+def joined(indexes: Iterable[Metadata]) -> Metadata:
+    """Return one index for all ``indexes``. Of equal shards, the first is listed."""
+    whole = Metadata({}, planner_data={}, storage_data={})
+    for index in indexes:
+        whole.storage_meta = whole.storage_meta or index.storage_meta
+        whole.version = index.version
+        whole.planner_data |= index.planner_data or {}
+        for key, entry in index.state_dict_metadata.items():
+            if not isinstance(entry, TensorStorageMetadata):
+                whole.state_dict_metadata.setdefault(key, entry)
+                continue
+            empty = TensorStorageMetadata(entry.properties, entry.size, [])
+            known = whole.state_dict_metadata.setdefault(key, empty)
+            assert isinstance(known, TensorStorageMetadata), f"{key} is a tensor at only some ranks"
+            known.chunks += [
+                chunk
+                for chunk in entry.chunks
+                if 0 not in chunk.sizes and MetadataIndex(key, chunk.offsets) not in whole.storage_data
+            ]
+        for place, stored in index.storage_data.items():
+            if not _is_empty(index, place):  # it would hide a shard that begins at the same offset
+                whole.storage_data.setdefault(place, stored)
+    return whole
+
+
+def _is_empty(index: Metadata, place: MetadataIndex) -> bool:
+    entry = index.state_dict_metadata[place.fqn]
+    chunks = entry.chunks if isinstance(entry, TensorStorageMetadata) else []
+    return any(chunk.offsets == place.offset and 0 in chunk.sizes for chunk in chunks)
+
+
+def write_index(folder: Path, index: Metadata) -> None:
+    """Store ``index`` as the one of the whole checkpoint in ``folder``. Raises OSError."""
+    durable(folder / METADATA, pickle.dumps(index))
