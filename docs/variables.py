@@ -46,6 +46,10 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             f"`{limits.HANG_S:g}`",
             "A rank that is stuck, or cannot join, for this long exits. With 0 it waits for ever.",
         ),
+        "FTHSDP_MOCK_GPU": (
+            "",
+            "A launcher and its nodes [rehearse](rehearse-hosts.md) on these mock GPUs, such as `h100:8`.",
+        ),
         "FTHSDP_PRELOAD": (
             "",
             "Further packages that a [warm process](launch.md#quick-restarts) may import. `off` uses none.",

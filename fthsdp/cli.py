@@ -54,10 +54,8 @@ COMMANDS: dict[str, Command] = {
         "fthsdp.commands.conformance:conformance", "Compare reports of suites, and drivers."
     ),
     "run": Command("fthsdp.commands.run:run", "Rehearse a CUDA training program on mock GPUs."),
-    "launch": Command("ftruntime.launch.command:launch", "Run a training job, and restart what fails."),
-    "node": Command(
-        "ftruntime.launch.command:node", "Offer this host to a launcher, for ranks or as a spare."
-    ),
+    "launch": Command("fthsdp.commands.hosts:launch", "Run a training job, and restart what fails."),
+    "node": Command("fthsdp.commands.hosts:node", "Offer this host to a launcher, for ranks or as a spare."),
     "doctor": Command("fthsdp.doctor.command:doctor", "Check the GPUs and the network of one or two hosts."),
     "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
     "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),

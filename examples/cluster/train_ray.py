@@ -20,10 +20,10 @@ from ftruntime.launch.parent_death import bound
 
 
 @ray.remote(max_retries=-1, scheduling_strategy="SPREAD")
-def node(launcher: str, token: str, script: list[str]) -> int:
+def node(launcher: str, variables: dict[str, str], script: list[str]) -> int:
     """When its host dies, Ray runs it again on another, which becomes a spare."""
     command = bound(["fthsdp", "node", launcher, "--", *script])
-    return subprocess.call(command, env={**os.environ, "FTHSDP_TOKEN": token})
+    return subprocess.call(command, env={**os.environ, **variables})
 
 
 def main() -> int:
@@ -49,7 +49,9 @@ def main() -> int:
 
     task = node.options(num_cpus=each, num_gpus=0 if options.cpu else each)
     count = options.replicas * options.ranks // each + options.spares
-    nodes = [task.remote(f"{address}:29650", token, options.script) for _ in range(count)]
+    variables = {name: value for name, value in os.environ.items() if name.startswith("FTHSDP_")}
+    variables["FTHSDP_TOKEN"] = token
+    nodes = [task.remote(f"{address}:29650", variables, options.script) for _ in range(count)]
     status = launcher.wait()
     ray.wait(nodes, num_returns=count, timeout=5)
     return status

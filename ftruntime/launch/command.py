@@ -115,15 +115,26 @@ def node(launcher: str, job: str, interface: str, command: tuple[str, ...]) -> i
     Examples:
       fthsdp node head:29650 -- examples/train_lm.py --steps 200
     """
+    return run_node(*launcher_and_token(launcher), job, interface, command)
+
+
+def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:
+    """Return the address in a node's argument, and its token. Raises click.UsageError."""
     host, _, port = launcher.rpartition(":")
     if not (host and port.isdecimal() and 0 < int(port) < 65536):
         raise click.UsageError(f"{launcher!r} is no HOST:PORT: name the launcher, as head:{Options.port}")
     if not (token := os.environ.get("FTHSDP_TOKEN")):
         raise click.UsageError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")
+    return Endpoint(host.strip("[]"), int(port)), token
+
+
+def run_node(
+    at: Endpoint, token: str, job: str, interface: str, command: tuple[str, ...], **more: Any
+) -> int:
+    """Run a node of the launcher ``at``, and return the command's exit status. ``more`` goes to ``Node``."""
     loop = Loop()
-    at = Endpoint(host.strip("[]"), int(port))
     try:
-        with contextlib.closing(Node(loop, at, token, job, command, interface)) as this:
+        with contextlib.closing(Node(loop, at, token, job, command, interface, **more)) as this:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, lambda *_: loop.call(this.give_notice))
             loop.run()

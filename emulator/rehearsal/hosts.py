@@ -1,0 +1,99 @@
+"""Describes a rehearsal that spans hosts: a real launcher, and nodes whose ranks have mock GPUs.
+
+The launcher writes the description into the job's folder, where the nodes read it. A node refuses a job that
+has none, so that placeholders never enter a real job. This file imports no torch, as a launcher needs none.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import psutil
+
+from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.launch.job import Options
+from ftruntime.protocol.errors import ConfigError
+
+from ..gpu.models import COMPUTE_BYTES, parse_gpus
+from .settings import Rehearsal
+
+FILE: Final = "rehearsed-hosts.json"
+SUFFIX: Final = "-rehearsal"  # of the job's folder
+RANK_MIB: Final = 45  # private memory of a small rank (benchmarks/scale/rank_costs.md)
+NODE_MIB: Final = 600  # of a node, with the libraries that its ranks share
+
+
+class Hosts(msgspec.Struct, frozen=True):
+    """What all hosts of a rehearsal must agree on. ``slowdown`` stretches the job's timeouts."""
+
+    gpus: str
+    replicas: int
+    ranks: int
+    slowdown: float
+
+    def rehearsal(self, command: tuple[str, ...], folder: Path) -> Rehearsal:
+        return Rehearsal(
+            command=command,
+            gpus=self.gpus,
+            memory_bytes=None,
+            compute_bytes=COMPUTE_BYTES,
+            order_seed=None,
+            replicas=self.replicas,
+            ranks=self.ranks,
+            real_ranks=tuple(range(self.ranks)),
+            faults=(),
+            folder=folder,
+            slowdown=self.slowdown,
+        )
+
+
+def set_up(options: Options, gpus: str, slowdown: float | None) -> tuple[Options, Rehearsal]:
+    """Describe a rehearsal of the job of ``options``, and return the options with which to launch it.
+
+    It gets its own folder, checkpoints and store, as it writes placeholders. Raises ConfigError, OSError.
+    """
+    on_host = parse_gpus(gpus)[1]
+    if not options.ranks_per_node:
+        raise ConfigError("mock GPUs need --ranks-per-node here: on one machine, use fthsdp run --replicas")
+    if options.ranks_per_node != on_host:
+        model = gpus.partition(":")[0]
+        raise ConfigError(
+            f"a node has {options.ranks_per_node} ranks: write {model}:{options.ranks_per_node}"
+        )
+    if options.on_gpu_loss == "shrink":
+        raise ConfigError("--on-gpu-loss shrink does not run on mock GPUs: leave it out")
+    folder = Path(f"{options.folder.absolute()}{SUFFIX}")
+    factor = slowdown or max(1.0, on_host / len(os.sched_getaffinity(0)))
+    hosts = Hosts(gpus, options.replicas, options.ranks, factor)
+    earlier = read_note(folder / FILE, Hosts)
+    if earlier != hosts and folder.exists() and any(folder.iterdir()):
+        raise ConfigError(
+            f"{folder} holds something other than this rehearsal: delete it, or change --folder"
+        )
+    write_note(folder / FILE, hosts)
+    own = dataclasses.replace(options, folder=folder, checkpoints="", begin_with=None, store="", history=True)
+    return own, hosts.rehearsal((), folder)
+
+
+def described(folder: Path, gpus: str) -> Hosts:
+    """Return the description in a job's ``folder``, for a node that has ``gpus``. Raises ConfigError."""
+    hosts = read_note(folder / FILE, Hosts)
+    if hosts is None or parse_gpus(hosts.gpus) != parse_gpus(gpus):
+        theirs = "real GPUs" if hosts is None else f"mock GPUs {hosts.gpus}"
+        raise ConfigError(f"this node has mock GPUs {gpus}, and the job has {theirs}: give both the same")
+    return hosts
+
+
+def check_memory(ranks: int, nodes: int = 1) -> None:
+    """Raise ConfigError, with the estimate, if so many ranks and nodes cannot fit into this machine."""
+    needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB) / 1024
+    free_gib = psutil.virtual_memory().available / 2**30
+    if needed_gib > free_gib:
+        raise ConfigError(
+            f"{ranks:,} ranks need about {needed_gib:.1f} GiB ({RANK_MIB} MiB each, and {NODE_MIB} MiB for a "
+            f"node), and {free_gib:.1f} GiB are free: use more hosts, or fewer ranks"
+        )

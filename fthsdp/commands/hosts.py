@@ -1,0 +1,86 @@
+"""``fthsdp launch`` and ``fthsdp node``: the runtime's commands, with the option to rehearse on mock GPUs."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from ftruntime.launch import command as real
+from ftruntime.launch.job import Options
+from ftruntime.native import BuildError
+from ftruntime.protocol.errors import ConfigError
+
+from ..cli import OK, WRONG, UserError, one_line
+
+MOCK_GPU = click.Option(
+    ["--mock-gpu"],
+    metavar="MODEL:N",
+    envvar="FTHSDP_MOCK_GPU",
+    show_envvar=True,
+    help="Rehearse the job with N such mock GPUs on each node. The launcher and all nodes need it.",
+)
+SLOWDOWN = click.Option(
+    ["--slowdown"],
+    type=click.FloatRange(1, 1e6),
+    help="With --mock-gpu: factor for the job's timeouts. By default the ranks of a node for each core.",
+)
+
+
+def _extended(command: click.Command, rehearse: Callable[..., int], *options: click.Option) -> click.Command:
+    """Return ``command`` with further ``options``. With --mock-gpu it calls ``rehearse`` instead."""
+
+    def run(mock_gpu: str | None, **given: Any) -> Any:
+        if mock_gpu:
+            try:
+                return rehearse(mock_gpu, **given)
+            except (ConfigError, BuildError, OSError) as error:
+                raise UserError(str(error)) from None
+        if given.pop("slowdown", None):
+            raise UserError("--slowdown is for a rehearsal: give --mock-gpu too")
+        assert command.callback is not None
+        return command.callback(**given)
+
+    extended = copy.copy(command)
+    extended.params = [*command.params, *options]
+    extended.callback = run
+    return extended
+
+
+def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
+    from emulator.rehearsal import summary
+    from emulator.rehearsal.hosts import set_up
+    from emulator.rehearsal.report import take_reports
+
+    from .check import check_run
+
+    options, rehearsal = set_up(Options(**given), gpus, slowdown)
+    click.echo(f"rehearsal: the job has its own store and checkpoints, in {options.folder}", err=True)
+    status = real.run_job(options)
+    reports = take_reports(options.folder)
+    problems = list(summary.problems(rehearsal, reports, failed=status != OK))
+    for line in (*summary.parts(rehearsal, reports), *summary.figures(rehearsal, reports), *problems):
+        click.echo(f"rehearsal: {one_line(line)}", err=True)
+    if status == OK:
+        status = click.get_current_context().invoke(check_run, folder=options.folder)
+    return status or (WRONG if problems else OK)
+
+
+def _node_rehearsal(gpus: str, launcher: str, job: str, interface: str, command: tuple[str, ...]) -> int:
+    from emulator.gpu.models import parse_gpus
+    from emulator.rehearsal.hosts import check_memory
+    from ftruntime.launch.local_ranks import check_script
+
+    at, token = real.launcher_and_token(launcher)
+    check_script(command)
+    check_memory(parse_gpus(gpus)[1])
+    from emulator.rehearsal.mock_node import mock_ranks  # imports torch
+
+    with mock_ranks(gpus, command) as start:
+        return real.run_node(at, token, job, interface, command, start_rank=start)
+
+
+launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN)
+node = _extended(real.node, _node_rehearsal, MOCK_GPU)
