@@ -14,6 +14,7 @@ from .notes import read_note, write_note
 from .object_path import is_url, location
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
+OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
 
 
 class Entry(NamedTuple):
@@ -45,7 +46,9 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
     """
     if not given:
         place = checkpoints_of(folder)
-        if not (folder / ELSEWHERE).exists():
+        if (folder / ELSEWHERE).exists():
+            _claim_place(folder, place)
+        else:
             place.mkdir(parents=True, exist_ok=True)
         return place.resolve() if is_url(place) else place.absolute()
     place = location(given).resolve()
@@ -53,8 +56,21 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
         durable(place / "written-by-fthsdp")
     except OSError as error:
         raise ConfigError(f"--checkpoints {given} cannot be written: {error}") from None
+    _claim_place(folder, place)
     write_note(folder / ELSEWHERE, str(place))
     return place
+
+
+def _claim_place(folder: Path, place: Path) -> None:
+    """Refuse a copy of a run's folder whose original also has its checkpoints at ``place``, because each job
+    would delete those of the other."""
+    original = Path(read_note(folder / OWNER, str) or folder)
+    if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
+        raise ConfigError(
+            f"{folder} is a copy of {original}, and both would delete each other's checkpoints in {place}: "
+            f"delete one of them, or branch in a new folder with --begin-with {place}"
+        )
+    write_note(folder / OWNER, str(folder.resolve()))
 
 
 def inventory(place: Path) -> list[Entry]:

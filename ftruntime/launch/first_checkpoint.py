@@ -7,13 +7,13 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.notes import read_note, write_note
-from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL, last_saved
 from ftruntime.log.noted_config import has_config
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 
-CHOSEN: Final = "begins-with"  # the path of the checkpoint
+CHOSEN: Final = "begins-with"  # the path of the checkpoint; within the job's checkpoints if it is one of them
 GIVEN: Final = "begins-with-option"  # the value of --begin-with, as it was typed
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", CHOSEN, GIVEN)
@@ -27,6 +27,8 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     it only until the job has stored its own initial state. Raises ConfigError and OSError.
     """
     chosen = _text(folder / CHOSEN)
+    if chosen and not (is_url(chosen) or Path(chosen).is_absolute()):
+        chosen = str(checkpoints.resolve() / chosen)
     repeated = given is None or _is_repeated(given, _text(folder / GIVEN), location(chosen))
     has_begun = has_config(folder / "journals")
     if has_begun and not repeated:
@@ -53,7 +55,8 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
         (folder / CHOSEN).unlink(missing_ok=True)
         return ""
     write_note(folder / GIVEN, str(given or ""))
-    write_note(folder / CHOSEN, str(path.resolve()))
+    is_own = path.resolve().parent.parent == checkpoints.resolve()  # it then moves with the folder
+    write_note(folder / CHOSEN, f"{path.parent.name}/{path.name}" if is_own else str(path.resolve()))
     return str(path.resolve())
 
 
@@ -67,12 +70,17 @@ def loses_nothing(checkpoints: Path, begin_with: str) -> bool:
     return last is None or last.name in (INITIAL, Path(begin_with).name)
 
 
-def forget_lost_store(folder: Path) -> None:
+def forget_lost_store(folder: Path, checkpoints: Path) -> None:
     """If the store's folder is gone, move aside what belonged to it, so that the job continues from its
-    checkpoints instead of waiting for the store's content. Raises OSError."""
+    checkpoints instead of waiting for the store's content. Raises OSError and ConfigError."""
     has_run = has_config(folder / "journals") and any(folder.glob("journals/*.log"))
     if (folder / "store").exists() or not has_run:
         return
+    if not any(checkpoints.glob("*/*")):  # a job stores at least its initial state
+        raise ConfigError(
+            f"the job in {folder} has lost its store, and {checkpoints} is empty: mount or restore either, "
+            f"or delete {folder / 'journals'} and {folder / 'lives'} to begin at step 0"
+        )
     aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
     aside.mkdir()
     for name in OF_THE_STORE:

@@ -151,10 +151,10 @@ class Job:
         self._claim = Claim(folder)
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
-            if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
-                forget_lost_store(folder)
-            (folder / "journals").mkdir(exist_ok=True)
             self._checkpoints = choose_checkpoints(folder, options.checkpoints)
+            if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
+                forget_lost_store(folder, self._checkpoints)
+            (folder / "journals").mkdir(exist_ok=True)
             given = None if options.begin_with is None else location(options.begin_with)
             begin_with = first_checkpoint(folder, self._checkpoints, given)
             on_error.pop_all()
@@ -364,6 +364,8 @@ class Job:
         line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"
         if self.loses_steps and not head.finished:
             line += f"; a step and a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
+        elif unsaved and self._succeeded() and not head.finished:
+            line += "; the script has left its loop, which saves nothing: end the job with job.stop()"
         return [line]
 
 

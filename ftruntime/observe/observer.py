@@ -44,6 +44,7 @@ NOTICES: Final = {
     "unsaved": True,
     "unreadable": True,
     "rollback": False,
+    "until": False,
     "outrun": True,
     "lagging": True,
     "not-finite": True,

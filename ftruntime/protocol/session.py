@@ -37,7 +37,7 @@ from .plan import beginning
 from .planner import Members
 from .record import Record, Stance, held_at
 from .recovery import newest_of, rebuild, suspend
-from .registry import genesis, register, superseded, take_over
+from .registry import genesis, identity, register, superseded, take_over
 
 
 class Phase(enum.IntEnum):
@@ -317,13 +317,27 @@ class Session:
             self._leave("a later process of this replica has registered", out, restart=True)
             return
         if changed is not head:
-            self._cas(changed, out)
+            self._cas(self._with_own_end(changed, out), out)
             return
+        if self.description and 0 < self._until < head.goal:
+            remedy = "stop the job and start it again, or give `fthsdp tell FOLDER stop STEP`"
+            out.append(
+                Note("until", head.round, f"the job ends at step {head.goal}, not {self._until}: {remedy}")
+            )
         self.me = MemberId(self._replica, incarnation)
         self._job = head.job
         self.said = None
         self._move(Phase.ACTIVE)
         self.renew(out)
+
+    def _with_own_end(self, head: Head, out: list[Effect]) -> Head:
+        """Lower the job's last step to this process's, if that may change the settings of a stopped job."""
+        is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
+        may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
+        if not (may_change and head.end.step < self._until < head.until):
+            return head
+        out.append(Note("until", head.round, f"the job changes until from {head.until} to {self._until}"))
+        return msgspec.structs.replace(head, until=self._until)
 
     def _take_over(self, head: Head, out: list[Effect]) -> None:
         """Continue a stopped job with this process's configuration, or exit so that the next one looks

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from ftruntime.protocol import events, store
@@ -10,6 +11,7 @@ from ftruntime.protocol.effects import Exit, StoreCall
 from ftruntime.protocol.plan import NO_STATE
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.record import Record, Stance
+from ftruntime.protocol.registry import identity
 
 from .builders import head_at, held, job, life, nonce
 
@@ -61,3 +63,13 @@ def test_the_settings_of_scripts_are_compared_if_both_have_them():
 def test_a_stateless_replica_does_not_claim_the_initial_state():
     calls = [e.request for e in shown(*started(JOB, stateless=True), RECORD) if isinstance(e, StoreCall)]
     assert [call.record.held.lineage for call in calls if isinstance(call, store.Put)] == [NO_STATE]
+
+
+@pytest.mark.parametrize(("others", "until", "expected"), [((), 5, 5), ((life(1),), 5, 9), ((), 2, 9)])
+def test_a_lower_until_applies_if_the_job_is_stopped_and_not_past_it(others, until, expected):
+    head = replace(HEAD, until=9)
+    rank = Rank(replace(JOB, replaces=identity(head)), 0, 0, "new", attempt=1)
+    (read,) = (e for e in rank.step(events.Started(until), 0.0) if isinstance(e, StoreCall))
+    effects = rank.step(events.StoreAnswer(read.call, store.View(head, (), others)), 0.0)
+    (write,) = (e.request for e in effects if isinstance(e, StoreCall))
+    assert write.head.until == expected

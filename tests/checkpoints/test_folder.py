@@ -1,0 +1,51 @@
+"""What a launcher does with a folder that was moved, copied or has lost a part."""
+
+from __future__ import annotations
+
+import shutil
+
+import msgspec
+import pytest
+
+from ftruntime.checkpoints import Manifest
+from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints
+from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
+from ftruntime.protocol.errors import ConfigError
+
+
+def has_run(folder):
+    for name in ("journals/job.json", "journals/0-0-0.log", "lives/replica-0.lives"):
+        durable(folder / name)
+
+
+def test_a_job_that_continued_from_its_checkpoints_alone_can_be_moved(tmp_path):
+    first, moved = tmp_path / "first", tmp_path / "moved"
+    durable(first / "checkpoints/root/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    assert first_checkpoint(first, first / "checkpoints", None) == f"{first}/checkpoints/root/step-4-a"
+    has_run(first)
+    first.rename(moved)
+    assert first_checkpoint(moved, moved / "checkpoints", None) == f"{moved}/checkpoints/root/step-4-a"
+
+
+def test_a_job_without_store_and_checkpoints_does_not_begin_anew(tmp_path):
+    has_run(tmp_path)
+    with pytest.raises(ConfigError, match=r"has lost its store, and .* is empty"):
+        forget_lost_store(tmp_path, tmp_path / "checkpoints")
+    assert (tmp_path / "journals").exists()
+
+
+@pytest.mark.parametrize("repeats_the_option", [False, True])
+def test_a_copy_may_not_share_the_checkpoints_of_its_original(tmp_path, repeats_the_option):
+    place = choose_checkpoints(tmp_path / "run", str(tmp_path / "volume"))
+    given = str(place) if repeats_the_option else ""
+    shutil.copytree(tmp_path / "run", tmp_path / "copy")
+    with pytest.raises(ConfigError, match="is a copy of"):
+        choose_checkpoints(tmp_path / "copy", given)
+    shutil.rmtree(tmp_path / "run")
+    assert choose_checkpoints(tmp_path / "copy", given) == place
+
+
+def test_a_note_without_a_number_is_a_plain_path(tmp_path):
+    (tmp_path / "checkpoints-at").write_text("/volume\n")
+    assert str(checkpoints_of(tmp_path)) == "/volume"
