@@ -132,6 +132,11 @@ def _age(checkpoint: Path) -> tuple[int, int, int]:
     """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
     that a damaged file in an old checkpoint is no obstacle."""
     run = read_run(checkpoint.parent)
-    named = re.match(r"step-(\d+)", checkpoint.name)
     phase = len(earlier_ends(checkpoint.parent))
-    return phase, (0 if run is None else run.number), (int(named[1]) if named else 0)
+    return phase, (0 if run is None else run.number), step_in(checkpoint)
+
+
+def step_in(checkpoint: Path) -> int:
+    """Return the step in the name of ``checkpoint``, or 0 if it has none."""
+    named = re.match(r"step-(\d+)", checkpoint.name)
+    return int(named[1]) if named else 0

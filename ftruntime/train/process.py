@@ -207,11 +207,10 @@ class RankProcess:
         resumption = self._resumption
 
         def named() -> TorchShelf | None:
-            if resumption.stateless:
-                digest = resumption.initial_digest
-            else:
-                digest = ("" if "initial_digest" in settings else state_digest(self.trainee)) + of_data
-            self.config = msgspec.structs.replace(self.config, initial_digest=digest)
+            is_named = resumption.stateless or "initial_digest" in settings
+            self.config = resumption.named(
+                self.config, ("" if is_named else state_digest(self.trainee)) + of_data
+            )
             if me.checkpoints is None:
                 return None
             return TorchShelf(

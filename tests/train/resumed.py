@@ -39,7 +39,7 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
         if update.is_main:
             note(committed=update.samples)
 
-    torch.seed()
+    torch.manual_seed(arguments.pop("seed", secrets.randbits(32)))
     model = torch.nn.Linear(1, width)
     optimizer = torch.optim.AdamW(model.parameters(), lr, weight_decay=decay)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
@@ -57,11 +57,13 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
     note(ended=job.step)
 
 
-def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, unmounted=False, **settings):
+def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, unmounted=False, shared="", **settings):
     def main():
         atexit._clear()
         if unmounted and os.environ["FTHSDP_REPLICA"] == "1":
             os.environ["FTHSDP_CHECKPOINTS"] = "mount-point"
+        if shared:  # as under torchrun, the launcher knows nothing of this folder
+            os.environ["FTHSDP_CHECKPOINTS"] = shared
         try:
             train(name, **settings)
         except Exception:
@@ -93,6 +95,14 @@ def history():
         tell.main(["spike", *order], standalone_mode=False)
     shutil.copytree("spike/checkpoints", "healed/checkpoints")
     launch("healed", "healed", replicas=2, until=12, **both)
+    launch("young", "restored", until=1)
+    shutil.copytree("restored/store", "copy-of-store")
+    launch("older", "restored", until=2)
+    shutil.rmtree("restored/store")
+    shutil.copytree("copy-of-store", "restored/store")
+    launch("restored", "restored", until=3)
+    for name in ("twin", "other-twin"):
+        launch(name, name, shared="shared", until=1, seed=0, max_norm=1e-3 * len(name))
     shutil.copytree("moved/checkpoints", "copy/checkpoints")
     launch("copied", "copy", until=10, **lower)
     launch("other-model", "copy", until=12, width=2, **lower)

@@ -111,6 +111,15 @@ def test_skipped_samples_stay_skipped_if_only_the_checkpoints_are_left(history):
     assert result.ok and result.steps_committed == 3, result.failures
 
 
+def test_a_store_that_is_older_than_the_checkpoints_is_refused(history):
+    assert "the store is older than the checkpoint" in history.said("restored", 1)
+
+
+def test_two_jobs_with_one_initial_state_and_one_folder_both_save(history):
+    assert history.said("twin") and history.said("other-twin")
+    assert len(list(history.folder.glob("shared/*/step-1-*/recorded.json"))) == 2
+
+
 def test_another_model_and_other_data_are_refused_by_name(history):
     assert "bias was [1] and is [2]" in history.said("other-model", 1)
     assert "the data (its size, content, order or seed) is not the job's" in history.said("other-data", 1)

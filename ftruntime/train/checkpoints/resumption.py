@@ -18,6 +18,7 @@ process replace it only if it is still the head that the process has seen here (
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 import zlib
 from collections.abc import Iterable
@@ -28,8 +29,17 @@ import msgspec
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
-from ftruntime.checkpoints.catalogue import RECORDED
-from ftruntime.checkpoints.runs import INITIAL, Run, last_saved, origin_at, origin_of, read_run, write_run
+from ftruntime.checkpoints.catalogue import RECORDED, recorded
+from ftruntime.checkpoints.runs import (
+    INITIAL,
+    Run,
+    last_saved,
+    origin_at,
+    origin_of,
+    read_run,
+    step_in,
+    write_run,
+)
 from ftruntime.launch.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
@@ -37,6 +47,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.description import packed, unpacked
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.record import Record
@@ -92,6 +103,7 @@ class Resumption:
     ) -> None:
         self._me = me
         self._phase = phase
+        self._looks = looks
         self._trainee = trainee
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
@@ -165,6 +177,8 @@ class Resumption:
             head = newest_of(heads)
             live = (r for r in view.records if r.member in view.leased and head.current(r.member))
             run = _published(head, live) or self._described(head, noted, view.records)
+            if not running and (run is None or run.config.on_unreadable == "wait"):
+                self._refuse_older_store(head)
             return Found(head, run, running, running and self._has_stored_state(head))
         if noted is None or not me.life:
             return Found()
@@ -209,6 +223,17 @@ class Resumption:
         if damage is not None:
             raise damage
         return None
+
+    def _refuse_older_store(self, head: Head) -> None:
+        """Refuse a ``head`` that knows nothing of a newer checkpoint, which the job would go on to delete."""
+        known = max(saved_step(head), 0 if head.rollback is None else head.rollback.from_step)
+        with contextlib.suppress(OSError):
+            for path in recorded(self._folder_of(head)):
+                if step_in(path) > known:
+                    raise ConfigError(
+                        f"the store is older than the checkpoint {path}, so it was damaged or restored from "
+                        "a copy: delete the store to continue from the checkpoints, or else that checkpoint"
+                    )
 
     def _has_stored_state(self, head: Head) -> bool:
         try:
@@ -371,8 +396,9 @@ class Resumption:
         """Refuse data on which the job in this folder was not trained."""
         if self._previous is not None and not self._previous.config.initial_digest.endswith(data_digest):
             raise ConfigError(
-                "the data (its size, content, order or seed) is not the job's, and cannot change: to train "
-                "on other data, begin a job in another folder with a checkpoint of this one (--begin-with)"
+                "the data (its size, content, order or seed) is not the job's, and cannot change; with a "
+                "ramp or Repeated, the order also depends on their settings, the replicas and the batch. To "
+                "train on other data, begin a job in another folder with a checkpoint of this (--begin-with)"
             )
 
     def take_initial_state(self, config: JobConfig) -> bool:
@@ -385,11 +411,31 @@ class Resumption:
             return False
         return self._load_initial_state(run) or self.stateless
 
-    @property
-    def initial_digest(self) -> str:
-        """The ``initial_digest`` of the joined run."""
-        assert self._previous is not None and self.joins
-        return self._previous.config.initial_digest
+    def named(self, config: JobConfig, digest: str) -> JobConfig:
+        """Return ``config`` with its ``initial_digest``, given the ``digest`` of the own state and data.
+
+        A new job gets a prefix if an earlier one with that digest has left checkpoints in the same folder.
+        The two may differ in what no digest covers, such as the loss, and still name checkpoints alike.
+        """
+        run = self._previous
+        if self.joins and run is not None and (self.stateless or run.config.initial_digest.endswith(digest)):
+            digest = run.config.initial_digest
+        config = replace(config, initial_digest=digest, random_key=self.config.random_key)
+        if self.joins or not self._looks or self._found.head is not None or self._me.checkpoints is None:
+            return config
+        prefix = at_first_rank(self._me.position, lambda: self._unused_prefix(config))
+        random_key = config.random_key or (digest if prefix else "")
+        return replace(config, initial_digest=prefix + digest, random_key=random_key)
+
+    def _unused_prefix(self, config: JobConfig) -> str:
+        prefix = ""
+        with contextlib.suppress(OSError):  # then no checkpoint can be written either
+            for number in itertools.count(2):
+                folder = self._folder(replace(config, initial_digest=prefix + config.initial_digest))
+                if not any(folder.glob("step-*")):
+                    break
+                prefix = f"job-{number}:"
+        return prefix
 
     def record(self, config: JobConfig, feed: dict[str, int]) -> None:
         """Check the final ``config`` against the joined run, and store the description of the run. ``feed``
