@@ -40,7 +40,7 @@ def after(owner: Any, name: str, count: Callable[..., object]) -> None:
 
     def counting(*arguments: Any, **keywords: Any) -> Any:
         result = original(*arguments, **keywords)
-        count(result, *arguments)
+        count(result, *arguments, *keywords.values())
         return result
 
     setattr(owner, name, counting)
@@ -63,14 +63,16 @@ def count_requests(client: Any, *_: object) -> None:
         after(client, name, lambda *_: add("store requests"))
 
 
+def count_objects(result: None, values: list[object], *_: object) -> None:
+    add("object bytes", sum(len(pickle.dumps(value)) for value in values))
+
+
 def begin_counting() -> None:
     sys.addaudithook(audit)
     after(StoreRequests, "_dialled", count_requests)
     after(StoreRequests, "_endpoints_changed", lambda _, __, found: add("addresses received", len(found)))
-    for name in ("all_gather_object", "broadcast_object_list"):
-        after(
-            dist, name, lambda _, values, *__: add("object bytes", sum(len(pickle.dumps(v)) for v in values))
-        )
+    after(dist, "all_gather_object", count_objects)
+    after(dist, "broadcast_object_list", count_objects)
 
 
 def note(phase: str) -> None:

@@ -60,6 +60,7 @@ def second_batches(monkeypatch):
             return [ranks.submit(read, rank, dataset, max_damaged) for rank, dataset in enumerate(datasets)]
 
     monkeypatch.setattr(agreement, "gathered", gathered)
+    monkeypatch.setattr(agreement, "largest", lambda value: max(gathered(value)))
     return run
 
 

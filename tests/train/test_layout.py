@@ -21,6 +21,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
 from benchmarks.training.layout_model import Model, parallelize  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train import replica_mesh  # noqa: E402
+from ftruntime.train.model import replica_collectives  # noqa: E402
 from ftruntime.train.model.bucket_groups import groups_of, one_module  # noqa: E402
 from ftruntime.train.model.layout import ReplicaLayout  # noqa: E402
 from ftruntime.train.model.layout_checks import check_model, check_schedules  # noqa: E402
@@ -31,7 +32,10 @@ from .test_trainee import norm_of, plan, sums_of  # noqa: E402
 
 
 @pytest.fixture
-def join():
+def join(monkeypatch):
+    monkeypatch.setattr(
+        replica_collectives, "FEW_RANKS", 1000
+    )  # the fake group can gather, but not broadcast
     yield lambda rank, ranks: dist.init_process_group("fake", rank=rank, world_size=ranks, store=FakeStore())
     dist.destroy_process_group()
     _clear_sharding_prop_cache()  # it holds meshes with the coordinates of this rank
