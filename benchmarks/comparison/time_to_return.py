@@ -66,7 +66,7 @@ class Launched(Job):
             process.wait()
 
     def start(self, replica: int) -> None:
-        raise NotImplementedError("the launcher starts all replicas")
+        """Do nothing, because the launcher starts all replicas."""
 
     def pid(self, replica: int) -> int:
         return int(self.entries(replica)[-1][4])

@@ -36,6 +36,7 @@ class Hosts(msgspec.Struct, frozen=True):
     slowdown: float
 
     def rehearsal(self, command: tuple[str, ...], folder: Path) -> Rehearsal:
+        """Return the settings for ranks that run ``command`` and report to ``folder``."""
         return Rehearsal(
             command=command,
             gpus=self.gpus,

@@ -50,6 +50,7 @@ class Refusal(NamedTuple):
 
 
 def main() -> None:
+    """Serve the client at the descriptor in the first argument. Only forks return, when their script ends."""
     connection = Connection(int(sys.argv[1]))
     client = os.getppid()
     command, statements = connection.recv()
