@@ -79,7 +79,11 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
         if why := refusal_of_json(content, FORMAT):
             raise ConfigError(f"{file}: {why}")
-        return msgspec.json.decode(content, type=Run)
+        run = msgspec.json.decode(content, type=Run)
+        named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
+        if named and named[1] not in run.config.digests():
+            raise msgspec.ValidationError("its settings do not have the digest in its name")
+        return run
     except (OSError, msgspec.MsgspecError) as error:
         raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
 

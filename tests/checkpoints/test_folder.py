@@ -7,10 +7,12 @@ import shutil
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import Manifest
+from ftruntime.checkpoints import BadCheckpoint, Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints
+from ftruntime.checkpoints.runs import Run, read_run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 
 
@@ -49,3 +51,9 @@ def test_a_copy_may_not_share_the_checkpoints_of_its_original(tmp_path, repeats_
 def test_a_note_without_a_number_is_a_plain_path(tmp_path):
     (tmp_path / "checkpoints-at").write_text("/volume\n")
     assert str(checkpoints_of(tmp_path)) == "/volume"
+
+
+def test_a_description_whose_settings_were_edited_counts_as_damaged(tmp_path):
+    write_run(tmp_path, JobConfig().digest(), Run(JobConfig(replicas=2)))
+    with pytest.raises(BadCheckpoint, match="do not have the digest in its name"):
+        read_run(tmp_path)
