@@ -35,6 +35,12 @@ class Accumulation:
         self._totals: dict[int, tuple[Any, Any, Any]] = {}  # by bucket: block, last event, scale
         self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
 
+    def move_earlier_to_host(self) -> None:
+        """Free the GPU memory of the earlier part, for which a job that just fits has no room."""
+        assert self._earlier is not None, "there is an earlier part"
+        for bucket, (block, event, scale) in self._earlier.items():
+            self._earlier[bucket] = self._memory.fetch(block, event), None, scale
+
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
         if bucket in self._totals:
             return

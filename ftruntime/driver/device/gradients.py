@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ftruntime.driver.ring_bytes import as_lists
-from ftruntime.driver.worker import Work
+from ftruntime.driver.worker import Order, Work
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.task import Task
 from ftruntime.seams import Ranges
@@ -91,6 +91,8 @@ class Gradients:
         finished = partial(self._bucket_finished, callbacks, set())
         dtype = self._state.trainee.dtype
         self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation)
+        if kept and not self._memory.on_cpu:
+            self._state.worker.put(Order(self._accumulation.move_earlier_to_host, lambda: None))
         self.blocks = GradientBlocks(self._memory, self.bucket_bytes)
         report = self._accumulation.__call__
         if (differs := callbacks.differs) is not None:
