@@ -177,7 +177,7 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
         platform.report(me, device)
     loop = _native_loop(me, engine)
     tier = Tier[ftar.tier.upper()]
-    direct = device == "cpu" or os.environ.get(DIRECT_VARIABLE) == "1"
+    direct = os.environ.get(DIRECT_VARIABLE) == "1"
     return Communicator(
         engine, wire, me, loop=loop, patience=patience, tier_of=lambda peer: tier, direct=direct
     )

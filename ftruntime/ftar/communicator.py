@@ -52,7 +52,7 @@ class Communicator:
     me:       this rank's replica and its incarnation
     loop:     moves the chunks of rounds in which every member has one; otherwise Python does, over ``wire``
     tier_of:  gives the network distance of a peer, which sets the first congestion window
-    direct:   whether to offer ``sum_buffers``, which saves a copy and costs two more buffers of sums
+    direct:   whether a GPU offers ``sum_buffers``, which saves a copy and costs two more buffers of sums
     quiet:    seconds to wait for the writes of an earlier round to end, before its slots are replaced
 
     Only one thread may call it. Raises WireError if ``loop`` cannot register the slots.
@@ -80,7 +80,6 @@ class Communicator:
         self.me = me
         self._patience = patience or Patience()
         self._tier_of = tier_of
-        self._direct = direct and loop is not None and engine.dtypes[0] == engine.dtypes[1]
         self._quiet = quiet
         self._clock = clock
         self.grants = Grants(engine, clock)
@@ -90,7 +89,7 @@ class Communicator:
             raise WireError(f"nixl cannot register slots of {engine.sent.nbytes} bytes on {engine.device}")
         engine.flags.set_deadline(self._patience.kernel)
         self._kernel_launcher = KernelLauncher(engine, self._patience.kernel)
-        self._buffers = SumBuffers(engine.device)
+        self._buffers = SumBuffers(engine.device, on_gpu_too=direct)
         self._cards: dict[MemberId, MemberCard] = {}
         self._windows: dict[MemberId, Window] = {}
         self._early: deque[Heard] = deque(maxlen=MAX_EARLY_MESSAGES)
@@ -140,7 +139,8 @@ class Communicator:
     def sum_buffers(self, sizes: Sequence[int]) -> list[torch.Tensor] | None:
         """Return registered buffers into which the left neighbour can write sums directly, or None if there
         are none (see ``OffersSumBuffers``). Any thread may call it."""
-        return self._buffers.take(sizes) if self._direct else None
+        compressed = self.engine.dtypes[0] != self.engine.dtypes[1]
+        return None if self.loop is None or compressed else self._buffers.take(sizes)
 
     def all_reduce(self, wanted: Summing) -> None:
         """Sum the gradients of one round (see ``AllReduce``). It returns when this rank and its right

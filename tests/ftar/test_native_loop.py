@@ -129,7 +129,7 @@ def test_a_late_write_lands_in_reserved_memory(writes):
 
 
 def test_a_device_allocates_no_buffer_after_the_first_round(monkeypatch):
-    buffers = SumBuffers(torch.device("meta"))
+    buffers = SumBuffers(torch.device("meta"), on_gpu_too=True)
     held = [buffers.take(SIZES)]
     monkeypatch.delattr("ftruntime.ftar.device.sum_buffers.allocate")
     held += [buffers.take(SIZES) for _ in range(MAX_BUFFERS)]

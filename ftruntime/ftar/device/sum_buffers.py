@@ -37,12 +37,13 @@ def allocate(size: int, device: torch.device) -> torch.Tensor:
 class SumBuffers:
     """A thread-safe pool of at most ``MAX_BUFFERS`` sum buffers on ``device``.
 
-    A GPU gets all of them in the first round. Allocated after a failure, one might not fit, and then every
-    survivor would run out of memory at once.
+    A GPU gets none unless ``on_gpu_too`` is set, and then all of them in the first round. Allocated after a
+    failure, one might not fit, and then every survivor would run out of memory at once.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, on_gpu_too: bool = False) -> None:
         self._device = device
+        self._most = MAX_BUFFERS if on_gpu_too or device.type == "cpu" else 0
         self._buffers: list[tuple[torch.Tensor, int]] = []  # each with its reference count when it is free
         self._lock = threading.Lock()
 
@@ -54,7 +55,7 @@ class SumBuffers:
             free = (b for b, count in self._buffers if len(b) >= total and _references(b) == count)
             buffer = next(free, None)
             if buffer is None:
-                if len(self._buffers) == MAX_BUFFERS or not total:
+                if len(self._buffers) == self._most or not total:
                     return None
                 for _ in range(1 if self._device.type == "cpu" else MAX_BUFFERS - len(self._buffers)):
                     made = allocate(total, self._device)
