@@ -49,6 +49,7 @@ def pretend():
     """From now on models are on a device."""
     torch.Stream = torch.accelerator.current_stream = Stream
     torch.accelerator.set_device_index = torch.accelerator.set_stream = lambda given: None
+    torch.accelerator.empty_cache = lambda: None
     accelerator.pinned = Pool()._fresh
     trainee.place_of = accelerator.OnDevice
 
