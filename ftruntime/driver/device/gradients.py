@@ -165,10 +165,11 @@ class Gradients:
         self._events[bucket] = event
         first = self.reported
         while self.reported in self._events:
-            work.events.append(self._events[self.reported])
             self.reported += 1
         if self.reported > first:
             callbacks.ready(work, range(first, self.reported))
+            # An external all-reduce sends a bucket as soon as it is listed here, so the journal comes first.
+            work.events += [self._events[bucket] for bucket in range(first, self.reported)]
 
     def is_finite(self, bucket: int) -> bool:
         """Return False if a check found an infinity or a NaN in this bucket of the current work."""
@@ -185,7 +186,7 @@ class Gradients:
 
     def as_lists(self, blocks: Sequence[Any]) -> list[list[float]]:
         """Return gradients or sums as lists of numbers, for an audit's journal."""
-        for event in self.work.events if self.work else ():  # their streams may still write
+        for event in self._events.values() if self.work else ():  # their streams may still write
             _wait_for(event)
         return as_lists([self._memory.fetch(block) for block in blocks], self._state.trainee.dtype)
 
