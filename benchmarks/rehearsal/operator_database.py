@@ -1,11 +1,11 @@
 """Compares mock GPUs with torch's operator database (``OpInfo``), which torch tests on real GPUs.
 
-    python benchmarks/rehearsal/operator_database.py --write   # renews emulator/gpu/missing_dtypes.json
-    python benchmarks/rehearsal/operator_database.py [NAME...]
+    python -m benchmarks.rehearsal.operator_database --write   # renews emulator/gpu/missing_dtypes.json
+    python -m benchmarks.rehearsal.operator_database RESULTS.json [OPERATOR ...]
 
-The comparison treats every floating-point tensor as too large to compute. It counts the calls that the
-database expects CUDA to refuse and the mock accepts, and the valid calls that the mock's rules refuse.
-It needs ``pip install expecttest``.
+The comparison treats every floating-point tensor as too large to compute. It lists the calls that the
+database expects CUDA to refuse and the mock accepts, and the valid calls that fail on the mock. Without
+names, it compares the operators that ``RESULTS.json`` lacks. It needs ``pip install expecttest``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ import traceback
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -28,7 +30,8 @@ from emulator.gpu import install, refusals
 DTYPES = "bool uint8 int8 int16 int32 int64 float16 bfloat16 float32 float64 complex64 complex128".split()
 # Their kernels take more types than the database tests, as ``mask.bernoulli_(0.5)`` does.
 TESTED_IN_PART = {"bernoulli", "hardtanh", "nan_to_num"}
-SAMPLES = 6  # for each operator and type
+SAMPLES = 3  # for each operator and type
+OUT_OF_SCOPE = ("jiterator", "sparse", "to_sparse")  # these need CUDA's compiler, or sparse tensors
 
 
 def missing_dtypes(database: list[Any]) -> dict[str, str]:
@@ -60,38 +63,27 @@ def error_of(entry: Any, sample: Any) -> Exception | None:
     return None
 
 
-def compare(entry: Any, counts: Counter[str]) -> None:
-    """Run the invalid and the valid calls of one operator, and print each that ends wrongly."""
-    if entry.error_inputs_func is not None:
-        for wrong in until_failure(lambda: entry.error_inputs("cuda")):
-            counts["invalid calls"] += 1
-            if error_of(entry, wrong.sample_input) is None:
-                counts["invalid calls accepted"] += 1
-                print(f"accepted: {entry.name}: {str(wrong.error_regex)[:90]}", flush=True)
-    for dtype in {torch.float32, torch.int64} & set(entry.supported_dtypes("cuda")):
-        samples = until_failure(lambda dtype=dtype: entry.sample_inputs("cuda", dtype))
-        for sample in itertools.islice(samples, SAMPLES):
-            counts["valid calls"] += 1
-            if error := error_of(entry, sample):
-                frames = traceback.extract_tb(error.__traceback__)
-                by_rule = frames[-1].filename == refusals.__file__
-                counts["valid calls refused by a rule" if by_rule else "valid calls failed otherwise"] += 1
-                kind = "refused" if by_rule else "failed"
-                print(f"{kind}: {entry.name} {dtype}: {str(error)[:90]!r}", flush=True)
+def compare(entry: Any) -> list[tuple[str, str]]:
+    """Run the invalid and the valid calls of one operator, and return the outcome and a detail of each."""
+    outcomes = []
+    for wrong in until_failure(lambda: entry.error_inputs("cuda") if entry.error_inputs_func else ()):
+        accepted = error_of(entry, wrong.sample_input) is None
+        outcomes.append(
+            ("invalid, accepted", str(wrong.error_regex)) if accepted else ("invalid, refused", "")
+        )
+    for dtype in sorted({torch.bfloat16, torch.int64} & set(entry.supported_dtypes("cuda")), key=str) or [
+        torch.float32
+    ]:
+        for sample in itertools.islice(until_failure(partial(entry.sample_inputs, "cuda", dtype)), SAMPLES):
+            if (error := error_of(entry, sample)) is None:
+                outcomes.append(("valid, accepted", ""))
+                continue
+            by_rule = traceback.extract_tb(error.__traceback__)[-1].filename == refusals.__file__
+            outcomes.append(("valid, refused by a rule" if by_rule else "valid, failed", f"{dtype}: {error}"))
+    return outcomes
 
 
-def main() -> None:
-    """Write the table of missing types, or compare the named operators, or all."""
-    warnings.simplefilter("ignore")
-    machine = install("h100")  # first, because the database asks the GPU for its capability
-    database = import_module("torch.testing._internal.common_methods_invocations").op_db
-    if "--write" in sys.argv:
-        source = f"OpInfo.supported_dtypes('cuda') of PyTorch {torch.__version__} (BSD-3-Clause)"
-        content = {"source": source, "missing": missing_dtypes(database)}
-        refusals.MISSING_DTYPES_FILE.write_text(json.dumps(content, indent=1) + "\n")
-        return
-    machine.compute_bytes = 4096
-    counts = Counter[str]()
+def drop_floating_values(machine: Any) -> None:
     access = machine.access
 
     def without_values(tensor: torch.Tensor, writes: bool = False) -> Any:
@@ -100,12 +92,35 @@ def main() -> None:
             found.block.has_values = False
         return found
 
-    machine.access = without_values  # type: ignore[method-assign]
+    machine.access = without_values
+
+
+def main() -> None:
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
+    warnings.simplefilter("ignore")
+    torch.manual_seed(0)
+    machine = install("h100")  # first, because the database asks the GPU for its capability
+    database = import_module("torch.testing._internal.common_methods_invocations").op_db
+    if sys.argv[1] == "--write":
+        source = f"OpInfo.supported_dtypes('cuda') of PyTorch {torch.__version__} (BSD-3-Clause)"
+        content = {"source": source, "missing": missing_dtypes(database)}
+        refusals.MISSING_DTYPES_FILE.write_text(json.dumps(content, indent=1) + "\n")
+        return
+    machine.recorder.active = False
+    drop_floating_values(machine)
+    file = Path(sys.argv[1])
+    results = json.loads(file.read_bytes()) if file.exists() else {}
     for entry in database:
-        if not sys.argv[1:] or entry.name in sys.argv[1:]:
-            compare(entry, counts)
-    for name, count in sorted(counts.items()):
-        print(f"{name}: {count:,}")
+        wanted = entry.name in sys.argv[2:] if sys.argv[2:] else entry.full_name not in results
+        if wanted and not entry.name.startswith(OUT_OF_SCOPE):
+            results[entry.full_name] = compare(entry)
+            file.write_text(json.dumps(results))
+    for name, outcomes in results.items():
+        for outcome, detail in dict.fromkeys(map(tuple, outcomes)):
+            if outcome not in ("valid, accepted", "invalid, refused"):
+                print(f"{outcome}: {name}: {detail[:110]!r}")
+    print(len(results), "operators:", dict(Counter(each[0] for found in results.values() for each in found)))
 
 
 if __name__ == "__main__":

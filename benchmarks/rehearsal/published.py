@@ -175,7 +175,7 @@ def main() -> None:
         print(text, end="\n\n")
         if options.write:
             between = re.compile(rf"(?<=<!-- {marker} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-            PAGE.write_text(between.sub(f"{text}\n", PAGE.read_text()))
+            PAGE.write_text(between.sub(f"{text}\n", PAGE.read_text(), count=1))
 
 
 if __name__ == "__main__":

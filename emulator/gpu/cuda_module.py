@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import torch
 import torch._dynamo.device_interface
+from torch.distributed.utils import _to_kwargs
 
 from .allocator import Allocator, Statistic
 from .machine import Machine, PlainTorch, Unsupported, stream_key
@@ -121,7 +122,7 @@ def patch_cuda(machine: Machine) -> None:
     replace(
         torch.backends.cudnn, is_available=lambda: False, is_acceptable=lambda _: False, version=lambda: None
     )
-    replace(torch.nn.DataParallel, scatter=refused("nn.DataParallel"))
+    replace(torch.nn.DataParallel, scatter=_scatter_to_one_gpu)
     replace(torch.backends.cuda, is_built=lambda: True)
     interface = torch._dynamo.device_interface.CudaInterface  # it has bound these when it was imported
     replace(interface, get_raw_stream=staticmethod(_C._cuda_getCurrentRawStream))
@@ -131,6 +132,13 @@ def patch_cuda(machine: Machine) -> None:
     _patch_profiler()
     _patch_memory(machine)
     _patch_storage(machine)
+
+
+def _scatter_to_one_gpu(module: Any, inputs: Any, kwargs: Any, device_ids: Sequence[int]) -> Any:
+    """Move the arguments of an ``nn.DataParallel``. With more GPUs it would need CUDA's own bindings."""
+    if len(device_ids) > 1:
+        raise Unsupported("nn.DataParallel on several GPUs", "give --mock-gpu one GPU, or use DDP")
+    return _to_kwargs(inputs, kwargs, torch.device("cuda", device_ids[0]), False)
 
 
 def _patch_initialization(machine: Machine) -> None:

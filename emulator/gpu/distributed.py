@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+import zlib
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import torch
 import torch.distributed as dist
 
 from .calls import leaves
+from .collectives import encode
 from .cuda_module import refused, replace
 from .exchange import Exchange
 from .machine import Machine, Unsupported
@@ -60,6 +63,7 @@ def patch_distributed(machine: Machine) -> None:
         default_pg_nccl_timeout=NCCL_TIMEOUT, _set_pg_timeout=_set_timeout,
     )  # fmt: skip
     replace(dist, ProcessGroupNCCL=nccl, split_group=refused("dist.split_group"))
+    replace(torch._C._distributed_c10d, _hash_tensors=_hash_tensors)
     _keep_work_of_join()
     _refuse_cuda_in_plain_gloo()
 
@@ -131,6 +135,11 @@ def _nccl_class(machine: Machine) -> type:
             return MockGroup(machine, Exchange(store, range(size), rank, timeout), rank, size)
 
     return ProcessGroupNCCL
+
+
+def _hash_tensors(tensors: list[torch.Tensor]) -> int:
+    """Return the hash that torch logs for objects with TORCH_DISTRIBUTED_DEBUG=DETAIL. CPU builds lack it."""
+    return zlib.crc32(b"".join(encode(tensor.cpu()) or b"" for tensor in tensors))
 
 
 def _set_timeout(timeout: timedelta, group: Any = None) -> None:

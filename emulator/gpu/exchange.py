@@ -7,6 +7,7 @@ which would hang NCCL or corrupt data, are an error that names both ranks and th
 from __future__ import annotations
 
 import os
+import queue
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -60,6 +61,7 @@ class Exchange:
         self.process_of = [max(0, bisect_right(members, member) - 1) for member in range(len(ranks))]
         self.weights = list(Counter(self.process_of).values())
         self._own = self.process_of[own]
+        self._to_itself = queue.SimpleQueue[Message]()
         gloo: Any = dist.ProcessGroupGloo
         self._gloo = gloo(store, self._own, len(members), timeout) if len(members) > 1 else None
 
@@ -112,12 +114,22 @@ class Exchange:
         return self.process_of[member]
 
     def send(self, process: int, message: Message, tag: int) -> None:
+        if process == self._own:
+            self._to_itself.put(message)
+            return
         content = msgspec.msgpack.encode(message)
         framed = bytearray(len(content).to_bytes(8, "little") + content).ljust(FRAME_BYTES)
         for part in (framed[:FRAME_BYTES], framed[FRAME_BYTES:]):
             self._transfer("send", part, process, message, tag)
 
     def receive(self, process: int, own: Message, tag: int) -> Message:
+        if process == self._own:
+            try:
+                return self._to_itself.get(timeout=self.timeout.total_seconds())
+            except queue.Empty:
+                raise dist.DistBackendError(
+                    f"{own.call} at {own.place}: the rank has sent itself nothing"
+                ) from None
         first = self._transfer("recv", bytearray(FRAME_BYTES), process, own, tag)
         end = 8 + int.from_bytes(first[:8], "little")
         rest = self._transfer("recv", bytearray(max(0, end - FRAME_BYTES)), process, own, tag)

@@ -79,6 +79,7 @@ class Kernel:
         read, written = self._tensors(named)
         device = self._device(read + written, named)
         stream = machine.backend.current_stream(device.index)
+        refusals.check_numbers(self._name, named)
         shapes = self._cached_shapes(call, named, read + written)
         if shapes is None:
             return self._run_at_once(call, named, device, stream)

@@ -16,7 +16,7 @@ SMALL = "tensors below 1 MiB"
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 _LIBRARIES = {
     "distributed/fsdp/": "FSDP's buffers",
-    "nn/parallel/": "DDP's buffers",
+    "nn/parallel/distributed.py": "DDP's buffers",
     "optim/": "temporaries of the optimizer",
 }
 _CALL = torch.nn.Module._wrapped_call_impl

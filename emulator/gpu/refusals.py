@@ -7,6 +7,7 @@ The types that an operator lacks on CUDA come from torch's operator database, th
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -34,9 +35,11 @@ _ONE_DTYPE = {
     "self end": "lerp",
     "input grid": "grid_sampler_2d grid_sampler_3d",
     "x1 x2": "_cdist_forward",
+    "real imag": "complex",
 }
 ONE_DTYPE = {name: group.split() for group, names in _ONE_DTYPE.items() for name in names.split()}
 ALONG_DIM = set("gather scatter scatter_add scatter_reduce index_select index_add index_copy".split())
+CHECKED_FLOATS = (torch.float16, torch.bfloat16, torch.float32)
 NCCL_LACKS = (torch.int16, torch.uint16)
 
 
@@ -67,8 +70,27 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
             raise RuntimeError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
     if name.startswith("nll_loss") and named["target"].dtype not in (torch.int64, torch.uint8):
         raise RuntimeError(f"{name}: expected a target of type int64, but found {named['target'].dtype}")
+    if name in ("masked_fill", "masked_scatter") and named["mask"].dtype != torch.bool:
+        raise RuntimeError(f"{name} only supports boolean masks, but got {named['mask'].dtype}")
+    if name == "convolution" and (
+        min(named["dilation"], default=1) < 1 or min(named["padding"], default=0) < 0
+    ):
+        found = f"dilation {named['dilation']} and padding {named['padding']}"
+        raise RuntimeError(
+            f"convolution: dilation must be positive and padding not negative, but got {found}"
+        )
     if torch.Tag.pointwise in op.tags and op._schema.is_mutable and name not in ("fill", "masked_fill"):
         check_writable(named.get("out", named.get("self")))
+
+
+def check_numbers(name: str, named: dict[str, Any]) -> None:
+    """Raise RuntimeError if a call has a number that its kernel refuses, such as -1e9 for float16."""
+    if name in ("fill_", "masked_fill_", "index_fill_") and isinstance(value := named["value"], int | float):
+        dtype = named["self"].dtype
+        if dtype in CHECKED_FLOATS and torch.finfo(dtype).max < abs(value) < math.inf:
+            raise RuntimeError(f"value cannot be converted to type {_short(dtype)} without overflow: {value}")
+    elif name == "uniform_" and (low := named.get("from", 0)) > (high := named.get("to", 1)):
+        raise RuntimeError(f"uniform_ expects to return a [from, to) range, but found from={low} > to={high}")
 
 
 def check_writable(target: Tensor | None) -> None:

@@ -159,6 +159,19 @@ def case_types_and_strides_that_cuda_refuses_are_refused_at_any_size():
         refused_at_any_size(lambda x: F.scaled_dot_product_attention(x, x, x), "No available kernel")
 
 
+def case_numbers_that_a_kernel_cannot_take_are_refused_on_large_tensors():
+    scores = torch.empty(1, 1, 2048, 2048, dtype=torch.float16, device="cuda")
+    mask = torch.zeros(2048, dtype=torch.bool, device="cuda")
+    scores.masked_fill(mask, -torch.inf).masked_fill(mask, torch.finfo(torch.float16).min)
+    for call, message in (
+        (lambda: scores.masked_fill(mask, -1e9), "without overflow"),
+        (lambda: scores.uniform_(3, -1), "from=3"),
+        (lambda: F.conv2d(scores, scores[..., :3, :3], dilation=0), "dilation"),
+    ):
+        with pytest.raises(RuntimeError, match=message):
+            call()
+
+
 def case_mixed_types_that_cuda_takes_are_accepted():
     for width in (8, 2048):
         x = torch.ones(width, width, device="cuda", requires_grad=True)
@@ -228,6 +241,21 @@ def case_a_group_that_the_program_assembles_from_an_nccl_back_end_runs_collectiv
     gathered = torch.zeros(2, device="cuda")
     group.allgather([[gathered]], [torch.ones(2, device="cuda")]).wait()
     assert gathered.tolist() == [1, 1] and group.size() == 1
+
+
+def case_a_rank_can_send_to_itself():
+    group = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1)
+    received = torch.zeros(2, device="cuda")
+    for work in (group.recv([received], 0), group.send([torch.ones(2, device="cuda")], 0)):
+        work.wait()
+    assert received.tolist() == [1, 1]
+
+
+def case_data_parallel_runs_on_one_gpu_and_is_refused_on_two():
+    layer = nn.Linear(2, 3).cuda()
+    assert nn.DataParallel(layer, [0])(torch.ones(4, 2)).shape == (4, 3)
+    with pytest.raises(Unsupported, match="several GPUs"):
+        nn.DataParallel(layer)(torch.ones(4, 2))
 
 
 def case_compiled_code_has_the_memory_of_fused_kernels():
