@@ -37,7 +37,7 @@ CLUSTERS: Final = (*["local"] * 4, "gpu", "nodes", "spare", "tcp", "etcd", "etcd
 CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
 HABITS: Final = ("none", "average", "swap", "metrics", "early_stop", *SIMPLE, *CHANGES, "edited_rate")
-SUMS: Final = (*["ring"] * 5, "nccl", "ftar", "ftar_in_python", "ftar_interpreted")
+SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar_in_python")
 SCHEDULES: Final = ("constant", "function", "scheduler")
 CHOICES: Final = {
     "model": MODELS,
