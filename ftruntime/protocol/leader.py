@@ -292,6 +292,7 @@ class Leader(Orders):
             self._saved, self._saving = self._saving[1], None
         elif number == self._roll:
             self._note_stall(number, stalled)
+            self._limit_stall(out)
             self._roll = 0
         elif self._order is not None and self._order.number == number:
             self._note_stall(number, stalled)

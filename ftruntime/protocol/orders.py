@@ -69,6 +69,7 @@ class Orders:
         "_saving",
         "_spoilt",
         "_stalled",
+        "_stalled_rolls",
         "_unreadable",
         "down",
         "held",
@@ -93,6 +94,7 @@ class Orders:
         self._broken: Round = 0  # the newest round in which the catch-up path had a gap
         self._lagging: Round = 0  # the newest round for which the ``late`` timer was set
         self._stalled: Round = 0  # see ``Record.stalled``
+        self._stalled_rolls = 0  # roll calls in a row that have found it stalled and behind
         self._next_order = 0
         self._order: Order | None = None
         self._outrun = 0  # times the catch-up window was exceeded since this replica last trained
@@ -291,6 +293,20 @@ class Orders:
             self._stalled = 0
         elif order is not None and run is not None and (order.number, order.round) == (number, run.round):
             self._stalled = run.round
+
+    def _limit_stall(self, out: list[Effect]) -> None:
+        """After a roll call, restart a replica that has computed a dropped round for ``timeouts.round`` while
+        the others went on. With a tap the timeout of its next order does that, but in ``zeros`` mode it waits
+        outside the ring and gets no order."""
+        head = self.session.client.head
+        timeouts = self._config.timeouts
+        behind = head is not None and self.held.step < head.end.step
+        if self._config.catch_up.mode != "zeros" or self._paused or not (self._stalled and behind):
+            self._stalled_rolls = 0
+            return
+        if self._stalled_rolls * timeouts.lease / 3 >= timeouts.round:  # a roll is called at each renewal
+            out.append(Exit(f"a rank still computes round {self._stalled}", restart=True, overdue=True))
+        self._stalled_rolls += 1
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
         """All ranks have completed ``order``. Only now may the record show the new state (!)."""

@@ -330,6 +330,20 @@ def test_a_catcher_with_a_later_state_that_was_cut_off_keeps_its_held_rounds():
     assert c.asked(m.Outcome) == [] and head.round in c.leader.way.rounds
 
 
+@pytest.mark.parametrize(("step", "exits"), [(1, [False, False, True]), (2, [False] * 3)])
+def test_a_replica_that_stays_stalled_outside_a_ring_of_zeros_restarts_if_it_is_behind(step, exits):
+    config = job(catch_up={"window": 4, "mode": "zeros"}, timeouts={"round": 60, "lease": 90})
+    plan = train_plan(config, 2, PAIR, (Catcher(life(2)),), zeros=False)
+    c = Chair(config, head_of(config, plan), step=step, replica=2)
+    c.leader._stalled = 3
+    found = []
+    for _ in exits:
+        c.timer("renew", 0)
+        c._happens(lambda out: c.leader.done(c.leader._roll, "", out, stalled=True))
+        found.append(bool(c.exits()))
+    assert found == exits
+
+
 def test_a_catcher_fetches_again_when_it_holds_more_rounds_than_its_window():
     c, head = catcher()
     while c.leader.way.target is not None:
