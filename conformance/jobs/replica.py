@@ -62,7 +62,7 @@ class Replica:
         with closing(self._job._make_guards()) as guards:
             for attempt in self._job._attempt(work, guards):
                 self._body(attempt)
-        return work.grads
+        return list(work.grads)
 
     def gradient(self, buckets: list[Any]) -> Tensor:
         """Return the gradient in ``buckets`` as one vector on the host."""
