@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import time
 from functools import partial
-from statistics import fmean
 from typing import Any, ClassVar, TypeVar, cast
 from unittest.mock import patch
 
@@ -89,8 +88,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         with patch.object(self.accelerator, "prepare", partial(self._prepare, self.accelerator.prepare)):
             model, _ = self._prepare_for_training(steps, loader, None)
         self._train_mode()
-        self._loss = {"total": 0.0}
-        self._unlogged: list[float] = []
+        self._loss = {"total": 0.0, "logged": 0.0, "logged_step": 0}
         every = {"no": 0, "steps": self.state.save_steps}.get(args.save_strategy, size.steps_per_epoch)
         own = {
             "epochs": int(args.num_train_epochs) if whole_epochs and not args.dataloader_drop_last else None,
@@ -146,18 +144,27 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         epoch = int(self.state.epoch)
         self._at_step(update.step)
         self._event("on_step_end")
-        if math.isfinite(update.loss):
-            self._loss["total"] += update.loss
-            self._unlogged.append(update.loss)
         last = update.step == self.state.max_steps
         if ends_epoch := last or int(self.state.epoch) > epoch:
             self._event("on_epoch_end")
-        if self.control.should_log:
-            loss = fmean(self._unlogged or [math.nan])
-            self._unlogged.clear()
-            self.log({"loss": loss, "grad_norm": update.grad_norm, "learning_rate": update.lr})
+        self._log_update(update, ends_epoch)
         if ends_epoch and not last:
             self._event("on_epoch_begin")
+
+    def _log_update(self, update: Update, ends_epoch: bool) -> None:
+        """Log the mean loss since the last scheduled entry. The sums are state, for the next main rank."""
+        loss = self._loss
+        steps = update.step - loss["logged_step"]
+        before = (loss["total"] - loss["logged"]) / max(steps - 1, 1)
+        loss["total"] += update.loss if math.isfinite(update.loss) else before
+        if self.control.should_log:
+            mean = (loss["total"] - loss["logged"]) / steps
+            self.log({"loss": mean, "grad_norm": update.grad_norm, "learning_rate": update.lr})
+        # Not by should_log, which a callback may set at one replica only.
+        by_steps = self.args.logging_strategy == "steps"
+        due = update.step % self.state.logging_steps == 0 if by_steps else ends_epoch
+        if due or (update.step == 1 and self.args.logging_first_step):
+            loss.update(logged=loss["total"], logged_step=update.step)
 
     def _evaluate_and_save(self) -> None:
         read_evaluations(self)
