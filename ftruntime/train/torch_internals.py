@@ -36,6 +36,7 @@ NAMES: Final = {
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
     "torch.distributed.checkpoint._fsspec_filesystem": "FileSystem FsspecWriter",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh",
+    "torch.distributed.distributed_c10d": "_get_object_coll_device",
     "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
     f"{FSDP}._fsdp_common:TrainingState": "PRE_BACKWARD",
     f"{FSDP}._fsdp_param:FSDPParam": (
