@@ -146,7 +146,8 @@ def run_observed(program: Sequence[str]) -> int:
     stdout: Any = sys.stdout
     stdout.reconfigure(line_buffering=True)
     sys.path.insert(0, os.getcwd() if program[0] == "-m" else str(Path(program[0]).absolute().parent))
-    importlib.import_module("fthsdp.crashtest.probe.install").install()
+    if injector := importlib.import_module("fthsdp.crashtest.probe.install").install():
+        injector.start()
     return run_program(program, lambda error: None)
 
 

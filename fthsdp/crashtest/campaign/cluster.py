@@ -100,6 +100,8 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         os.environ["FTHSDP_CHECKPOINTS"] = str(folder / "checkpoints")
     if recipe.cluster == "none":
         return run_observed(program)
+    if recipe.cluster == "warm":
+        return int(launch_command.main(arguments, "fthsdp launch", standalone_mode=False))
     cluster = Cluster()
     port = _free_port()
     if recipe.cluster == TORCHRUN:

@@ -101,6 +101,17 @@ class _Counting(nn.Module):
         return hidden
 
 
+class _Unused(nn.Module):
+    """Has a layer that no loss reaches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.idle = nn.Linear(WIDTH, 2)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        return hidden
+
+
 def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     """Return a small language model. All its functions are smooth, so that rounding errors stay small."""
     torch.manual_seed(seed)
@@ -108,6 +119,7 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
         "balanced": _Balanced,
         "clamped": _Clamped,
         "counting": _Counting,
+        "unused": _Unused,
         "batch_norm": lambda: nn.BatchNorm1d(LENGTH),
     }
     layers = OrderedDict[str, Any](

@@ -30,7 +30,9 @@ def train(recipe: Recipe, steps: list[ObservedStep]) -> None:
         sums = [torch.zeros_like(param) for param in optimization.params]
         for batch, weight in zip(batches, weights, strict=True):
             loss = parts.summed_loss(model(inputs[batch]), targets[batch]) / weight
-            gradients = torch.autograd.grad(loss / recipe.accumulation, optimization.params)
+            gradients = torch.autograd.grad(
+                loss / recipe.accumulation, optimization.params, materialize_grads=True
+            )
             for total, gradient in zip(sums, gradients, strict=True):
                 total += gradient * (recipe.accumulation * weight / sum(weights))
         for param, total in zip(optimization.params, sums, strict=True):

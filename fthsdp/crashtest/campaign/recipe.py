@@ -13,7 +13,7 @@ BATCH: Final = 2  # samples in a microbatch
 EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
 
-MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "counting", "tied", "frozen")
+MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "counting", "tied", "frozen", "unused")
 # Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.
 NOT_LINEAR: Final = ("balanced", "clamped")
 OPTIMIZERS: Final = ("adamw", "sgd", "from_one", "from_gradient", "counting", "masters", "two")
@@ -33,7 +33,7 @@ MAP_DATA: Final = (
 DATA: Final = (*MAP_DATA, "drawn", "sharded", "iterable", "bookmarked", "source")
 REPEATING_DATA: Final = ("epochs", "drawn", "weighted")
 LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
-CLUSTERS: Final = (*["local"] * 4, "gpu", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
+CLUSTERS: Final = (*["local"] * 4, "gpu", "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
 CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
 HABITS: Final = ("none", "average", "swap", "metrics", "early_stop", *SIMPLE, *CHANGES, "edited_rate")
@@ -71,7 +71,8 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     layout:  of a replica; all but ``single`` have two ranks
     cluster: ``local`` is a plain launch, and ``gpu`` one on mock GPUs. ``nodes`` has a node for each rank,
              and ``spare`` one more. ``tcp`` and ``etcd`` are other stores, ``torchrun`` is another launcher,
-             and with ``none`` the script runs alone
+             and with ``none`` the script runs alone. With ``warm`` the launcher starts ranks in its own way,
+             which costs an import of torch; otherwise they are forks of the test's server
     habit:   ``average`` keeps averaged weights, and ``swap`` also evaluates with them in ``job.pause()``;
              ``unseeded`` initialises differently after a restart; ``new_settings`` and ``new_rate`` are
              changed for the second submission; ``edited_rate`` for one replica's restart; ``metrics``
@@ -155,7 +156,12 @@ def draw_recipes(count: int, seed: int, clusters: Sequence[str] = CLUSTERS) -> l
 def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     draw = decks.draw
     cluster = draw("cluster", clusters)
-    layouts = {"none": ["single"], "gpu": ["single", "fsdp"], "torchrun": ["single", "fsdp", "copies"]}
+    layouts = {
+        "none": ["single"],
+        "warm": ["single"],
+        "gpu": ["single", "fsdp"],
+        "torchrun": ["single", "fsdp", "copies"],
+    }
     layout = draw("layout", LAYOUTS, layouts.get(cluster, ()))
     shrinks = layout.startswith("shrink")
     split = shrinks or layout in ("tp", "pp")
@@ -165,12 +171,15 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     plain = split or data == "source"
     counts = (1,) if cluster == "none" else (2,) if shrinks or cluster not in ("local", "gpu") else ()
     replicas = draw("replicas", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
-    never = [*(CHANGES + HABITS[-1:]) * (cluster in ("none", "torchrun")), *HABITS[-1:] * (replicas == 1)]
+    never = [
+        *(CHANGES + HABITS[-1:]) * (cluster in ("none", "torchrun", "warm")),
+        *HABITS[-1:] * (replicas == 1),
+    ]
     never += ["own_gradients"] * (layout != "single" or data in ("epochs", "list", "damaged"))
     habit = "none" if plain else draw("habit", HABITS, but=never)
     is_even = layout == "single" and data not in ("ramp", "list")
     model = "mlp" if plain or habit in SIMPLE else draw("model", MODELS, but=NOT_LINEAR * (not is_even))
-    optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE))
+    optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu"))
     usual = shrinks or cluster == "gpu"
     sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
     config = {} if usual else draw("config", CONFIGS if sums == "ring" else CONFIGS[:2])
@@ -189,7 +198,7 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         save_every=draw("save_every", (3, 4, 7)),
         sums=sums,
         hasty=replicas > 1 and cluster == "local" and not shrinks and draw("hasty", (False, True)),
-        offload=optimizer == "adamw" and not shrinks and draw("offload", (False, True)),
+        offload=optimizer == "adamw" and not shrinks and (cluster == "gpu" or draw("offload", (False, True))),
         audit=draw("audit", (False, False, True)),
         config=config | ({"lr_scaling": "none"} if shrinks else {}),
     )

@@ -38,6 +38,7 @@ IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
     "nodes": ("second_submission",),
     "spare": ("second_submission",),
     "torchrun": (*ENDING[1:], "store_empty", "second_submission", "bad_node", "drain"),
+    "warm": (*ENDING, "bad_node", "second_submission"),  # each launcher imports torch anew
     "none": tuple(SUPPORTED),
 }
 TELLING: Final[dict[str, tuple[str, ...]]] = {
@@ -46,6 +47,7 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
     "nodes": ("bad_node", "launcher_killed", "node_lost"),
     "spare": ("node_lost", "drain", "launcher_killed"),
     "torchrun": ("crash",),
+    "warm": ("crash",),
 }
 
 

@@ -19,10 +19,10 @@ ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
 
 
 @functools.cache
-def install() -> None:
-    """Observe this process and those that it forks, if it belongs to a crash test."""
+def install() -> Injector | None:
+    """Observe this process and those that it forks, if it belongs to a crash test. Returns its injector."""
     if (settings := probe_settings()) is None:
-        return
+        return None
     if settings.mock_gpu:
         from emulator import gpu
 
@@ -49,7 +49,7 @@ def install() -> None:
     when_imported("ftruntime.train.job", observe_trainer)
     torchft = TorchftProbe(recorder, training)
     when_imported("torchft.manager", lambda: torchft.install(sys.modules["torchft.manager"].Manager))
-    injector.start()
+    return injector
 
 
 def _sum_on_mock_gpus() -> None:

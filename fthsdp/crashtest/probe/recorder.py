@@ -24,7 +24,7 @@ class Recorder:
         self.settings = settings
         self.folder = Path(settings.folder)
         self._log = os.open(self.folder / LOG, os.O_WRONLY | os.O_APPEND)
-        self._position = int(os.environ.get("RANK", "0")) if "FTHSDP_REPLICA" in os.environ else 0
+        self._position = 0
         self._world = 1
         self.replica = 0
         self.whole_ranks = 0
@@ -36,6 +36,8 @@ class Recorder:
         if dist.is_initialized():
             self._position = dist.get_rank()
             self._world = dist.get_world_size()
+        elif "FTHSDP_REPLICA" in os.environ:
+            self._position = int(os.environ.get("RANK", "0"))
         return int(replica), self._position
 
     def write(self, record: Record) -> None:
