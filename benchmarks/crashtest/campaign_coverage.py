@@ -18,6 +18,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import zipfile
 from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
@@ -93,8 +94,10 @@ def run_campaign(arguments: list[str], site: Path, statements: list[Statement]) 
     """Run the campaign on the marked code. Returns its exit status, and the lines that it has executed."""
     with tempfile.NamedTemporaryFile(dir="/dev/shm") as marks:  # a tested job may write to little else
         marks.truncate(len(statements))
-        (site / "sitecustomize.py").write_text(SITE.format(marks=marks.name, site=str(site)))
-        path = os.pathsep.join(filter(None, [str(site), os.environ.get("PYTHONPATH")]))
+        # In an archive, because a launcher that sees this file on the path starts no warm process.
+        with zipfile.ZipFile(site / "site.zip", "w") as archive:
+            archive.writestr("sitecustomize.py", SITE.format(marks=marks.name, site=str(site)))
+        path = os.pathsep.join(filter(None, [str(site / "site.zip"), os.environ.get("PYTHONPATH")]))
         command = [sys.executable, "-m", "fthsdp.crashtest.campaign", *arguments]
         with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": path}) as campaign:
             for number in (signal.SIGINT, signal.SIGTERM):  # the campaign ends, and the table follows

@@ -20,6 +20,7 @@ from ftruntime.launch.command import launch as launch_command
 
 from .. import services
 from ..records import REPAIRED, probe_settings
+from ..scheduler import SITE
 from ..submission import run_observed, run_with_forked_ranks
 from .recipe import CLUSTERS, Recipe
 
@@ -100,7 +101,11 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         os.environ["FTHSDP_CHECKPOINTS"] = str(folder / "checkpoints")
     if recipe.cluster == "none":
         return run_observed(program)
-    if recipe.cluster == "warm":
+    if (
+        recipe.cluster == "warm"
+    ):  # a launcher has no warm process while the probe's sitecustomize is on the path
+        path = os.environ["PYTHONPATH"].split(os.pathsep)
+        os.environ["PYTHONPATH"] = os.pathsep.join(entry for entry in path if entry != str(SITE))
         return int(launch_command.main(arguments, "fthsdp launch", standalone_mode=False))
     cluster = Cluster()
     port = _free_port()

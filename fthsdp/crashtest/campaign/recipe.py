@@ -171,10 +171,8 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     plain = split or data == "source"
     counts = (1,) if cluster == "none" else (2,) if shrinks or cluster not in ("local", "gpu") else ()
     replicas = draw("replicas", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
-    never = [
-        *(CHANGES + HABITS[-1:]) * (cluster in ("none", "torchrun", "warm")),
-        *HABITS[-1:] * (replicas == 1),
-    ]
+    never = [*CHANGES, "edited_rate"] * (cluster in ("none", "torchrun", "warm"))
+    never += ["edited_rate"] * (replicas == 1)
     never += ["own_gradients"] * (layout != "single" or data in ("epochs", "list", "damaged"))
     habit = "none" if plain else draw("habit", HABITS, but=never)
     is_even = layout == "single" and data not in ("ramp", "list")
