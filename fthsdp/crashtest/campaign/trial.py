@@ -27,7 +27,8 @@ from . import cluster
 from .recipe import CHANGES, EPOCH_SAMPLES, EPOCHS, REPEATING_DATA, ObservedStep, Recipe
 
 PACKAGE: Final = "fthsdp.crashtest.campaign"
-PATIENCE_S: Final = 45.0
+PATIENCE_S: Final = 30.0
+LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step on a full disk
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
@@ -61,7 +62,7 @@ class Trial(CrashTest):
         shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
         job = Job(
             command=("fthsdp", "launch", *shape, "--", "-m", f"{PACKAGE}.train", recipe.as_json()),
-            patience_s=PATIENCE_S,
+            patience_s=PATIENCE_S + LAST_SAVE_S * recipe.replicas,
             folder=folder,
             mock_gpu="h100:8" if recipe.cluster == "gpu" else "",
             launcher=None if recipe.cluster in ("local", "gpu") else partial(cluster.launch, recipe),
