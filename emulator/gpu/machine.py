@@ -259,8 +259,8 @@ class Machine:
 
     def count_flops(self, flops: int) -> None:
         """Count operations of the model, for MFU."""
-        if flops:
-            self.recorder.count_flops(flops, in_backward())
+        if (backward := in_backward()) or flops:
+            self.recorder.count_flops(flops, backward)
 
     def _report(self, race: Race) -> None:
         places = frozenset((race.first.place, race.second.place))

@@ -31,7 +31,7 @@ def watch_optimizers(machine: Machine) -> None:
         with machine.lock, PlainTorch():
             for purpose, tensor in owned:
                 machine.name_memory(tensor, purpose)
-            machine.recorder.end_step(machine.backend.current_stream(-1), numbers[optimizer])
+            machine.recorder.optimizer_stepped(machine.backend.current_stream(-1), numbers[optimizer])
 
     disable: Any = torch.compiler.disable
     register_optimizer_step_post_hook(disable(stepped))

@@ -78,6 +78,8 @@ class Recorder:
         self._tokens = Counter[int]()  # by the rows of the embedding table
         self.forward_flops = 0
         self.backward_flops = 0
+        self._backward_kernels = 0
+        self._work_at_step: dict[int, int] = {}  # by optimizer
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
         if self.captured is not None:
@@ -126,6 +128,7 @@ class Recorder:
             self.captured.append(lambda: self.count_flops(flops, backward))
         elif backward:
             self.backward_flops += flops
+            self._backward_kernels += 1
         else:
             self.forward_flops += flops
 
@@ -135,11 +138,19 @@ class Recorder:
         else:
             self._tokens[vocabulary] += tokens
 
+    def optimizer_stepped(self, stream: int, optimizer: int) -> None:
+        """End a step if the model has run since this optimizer's last one. The ``Trainer`` also calls an
+        optimizer on trial, and for a part of the parameters at a time."""
+        if self.captured is not None:
+            self.captured.append(lambda: self.optimizer_stepped(stream, optimizer))
+            return
+        work = self.forward_flops + self._backward_kernels
+        if work != self._work_at_step.get(optimizer, 0):
+            self._work_at_step[optimizer] = work
+            self.end_step(stream, optimizer)
+
     def end_step(self, stream: int, optimizer: int) -> None:
         """Mark the end of a step of the optimizer with this number."""
-        if self.captured is not None:
-            self.captured.append(lambda: self.end_step(stream, optimizer))
-            return
         self._steps_of[optimizer] += 1
         if self.active:
             tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types

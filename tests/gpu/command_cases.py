@@ -76,6 +76,7 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     step = json.loads(Path("job/rehearsal.json").read_text())["step"]
     job = read_job(Path("job"))
     assert step["low_seconds"] < job.model.step_seconds == step["seconds"] < step["high_seconds"]
+    assert step["busy_seconds"]["products"] > 0, "a whole step is timed, not one call of the optimizer"
     assert (job.cluster.gpus, sizes(job).gradients >> 20) == (512, 32)
     assert abs(sizes(job).state / 2**30 - settings.state_gib) < 1e-6 and job.model.activations_gib > 0
 

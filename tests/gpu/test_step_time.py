@@ -121,6 +121,18 @@ def test_a_pipeline_has_its_bubble():
     assert step_seconds(representatives([stage(0), stage(1)]), PLAIN) == (4 + 1) * (1 + 2)
 
 
+def test_an_optimizer_that_is_called_in_parts_makes_one_step():
+    recorder = r.Recorder()
+    for trains in (False, True, True, True):
+        if trains:
+            launching(kernel(100))(recorder)
+            recorder.count_flops(0, backward=True)
+        for _ in range(16):
+            launching(kernel(1))(recorder)
+            recorder.optimizer_stepped(0, 0)
+    assert step_seconds([recorder.take("", 0)], PLAIN) == 116
+
+
 def test_the_typical_step_is_no_evaluation_and_spans_all_optimizers():
     recorder = r.Recorder()
     for extra in (50, 0, 20, 0, 0, 0, 0, 0):
