@@ -190,6 +190,16 @@ def test_the_buffer_of_the_hook_lives_until_backward_has_ended(monkeypatch):
         reduced(self, bucket, flat)
 
     monkeypatch.setattr(Gradients, "_reduced", watched)
-    Rank(mp_policy=MixedPrecisionPolicy(torch.bfloat16)).step(once, tolerance=0.2)
+    Rank(mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)).step(once, tolerance=0.2)
     assert freed == [False] * 6
     assert all(buffer.expired() for buffer in buffers)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="FSDP follows grad_dtype from torch 2.16 on")
+def test_gradients_that_fsdp_packs_by_type_reach_their_own_places():
+    rank = Rank(sharded=False)
+    rank.model.second.weight.grad_dtype = torch.float64
+    fully_shard(rank.model, mesh=replica_mesh(), mp_policy=MixedPrecisionPolicy(torch.float32, torch.float32))
+    rank.groups = groups_of(rank.model)
+    rank.gradients = Gradients(rank.model, rank.groups, OnHost(), ReplicaLayout(rank.model, None, 0, 1))
+    rank.step(once)

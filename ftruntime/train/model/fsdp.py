@@ -41,6 +41,12 @@ class FsdpGroup:
         self._group = group
         self.mesh: DeviceMesh = group.mesh_info.mesh
         trained = [param for param in group.fsdp_params if param.sharded_param.requires_grad]
+        for param in trained:  # torch 2.16 allows this, and pads such a gradient between its elements (!)
+            if getattr(param, "needs_nonzero_dim_padding", False):
+                raise ConfigError(
+                    f"a parameter of shape {list(param.sharded_param.shape)} is sharded unevenly along a "
+                    "later dimension: have shard_placement_fn choose the first, or one that the ranks divide"
+                )
         self.params: list[nn.Parameter] = [param.sharded_param for param in trained]
         *self.starts, self.elements = accumulate(map(_padded, trained), initial=0)
         self.marked: set[Tensor] = set()
