@@ -20,9 +20,9 @@ from typing import Any, Final
 import torch
 
 from faultinject import vocabulary as v
+from ftruntime.after_import import when_imported
 
 from ..records import Read, Refused, Wrote
-from .imports import when_imported
 from .injector import Injector
 from .recorder import Recorder
 from .training import TrainingProbe, wrap

@@ -6,10 +6,11 @@ import functools
 import os
 import sys
 
+from ftruntime.after_import import when_imported
+
 from ..records import probe_settings
 from .alignment import align_loaders, align_trainer
 from .files import FileProbe
-from .imports import when_imported
 from .injector import Injector
 from .recorder import Recorder
 from .torchft import TorchftProbe
