@@ -14,6 +14,7 @@ the end of its phase and restarts. Every later life runs the script from the top
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.phase_ends import PhaseEnd, earlier_ends, own_end, write_earlier_ends, write_end
 from ftruntime.driver.process import AGAIN
+from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
@@ -32,6 +34,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 from .restore import load_state, refuse_other_model
 
+POLL_S: Final = 0.5
 STOPPED: Final = "stopped-by-script.json"  # the step after which the script has stopped the run
 MAIN_IS_THROUGH: Final = "main-rank-is-through"  # an empty file: the main rank has reached the next Trainer
 KEEP_PHASE: Final = "keep the Trainers of ended phases in the script as they were, and their last checkpoints"
@@ -53,6 +56,7 @@ class Phase:
         self.end: PhaseEnd | None = None
         self.is_new = False
         self.is_main = False
+        self._has_just_ended = False  # the next phase has not begun
 
     @property
     def number(self) -> int:
@@ -70,6 +74,7 @@ class Phase:
             raise SystemExit(AGAIN)
         if len(ends) > len(self.earlier):
             self.end = ends[len(self.earlier)]
+            self._has_just_ended = folder is not None and self.end.run == folder.name
         elif ends and folder is not None:
             self.is_new = ends[-1].run == folder.name
 
@@ -96,9 +101,26 @@ class Phase:
             raise ConfigError(
                 f"the end of phase {self.number} cannot be loaded ({error}): {KEEP_PHASE}"
             ) from None
+        through = self._folder(end) / MAIN_IS_THROUGH
+        in_main_replica = me.replica == end.main % me.replicas
         if me.position == 0:
-            self.is_main = me.replica == end.main and not (self._folder(end) / MAIN_IS_THROUGH).exists()
+            self.is_main = in_main_replica and not through.exists()
             say(f"replica {me.replica} passes over phase {self.number}, which has ended at step {end.step}")
+        if self._has_just_ended and not in_main_replica:
+            self._await_main(through)
+
+    def _await_main(self, through: Path) -> None:
+        """Wait for the file ``through``, since the next phase may read what the main rank exports (!)."""
+        tell = say if self._me.position == 0 else lambda line: None
+        who = f"replica {self._me.replica}"
+        deadline_s = time.monotonic() + hang_seconds()
+        if not through.exists():
+            tell(f"{who} waits until the main rank of phase {self.number} has reached the next Trainer")
+        while not through.exists():
+            if time.monotonic() > deadline_s:
+                tell(f"{who} goes on, although that rank may not have exported yet (FTHSDP_HANG_SECONDS)")
+                return
+            time.sleep(POLL_S)
 
     def note_stop(self, head: Head) -> None:
         """Note that the script has stopped this phase, and not an operator the job. Only rank 0 calls it."""
