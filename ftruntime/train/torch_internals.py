@@ -58,6 +58,7 @@ NAMES: Final = {
     "torch.nn:Module": "_buffers _non_persistent_buffers_set",
     "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
     "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
+    "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
     "torch.utils._pytree": "tree_leaves tree_map",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_shutdown_workers",
 }

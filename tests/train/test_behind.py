@@ -10,10 +10,13 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from torch.optim.optimizer import register_optimizer_step_post_hook  # noqa: E402
+
 from ftruntime.driver.compute_memory import OnHost  # noqa: E402
 from ftruntime.driver.device.state_copy import StateCopy  # noqa: E402
 from ftruntime.memory import Pool  # noqa: E402
 from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
+from ftruntime.train.state.optimizers import by_parameter  # noqa: E402
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
 
@@ -65,6 +68,16 @@ def test_optimizer_step_hooks_run_once_for_each_step():
     sums = sums_of(trainee)
     trainee.apply_in_turn(sums, plan(), norm_of(sums), lambda view: None)
     assert len(seen) == 1
+
+
+def test_a_global_hook_or_a_wrapped_step_rules_out_stepping_by_buckets():
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    torch.optim.lr_scheduler.ConstantLR(optimizer)
+    assert by_parameter(optimizer)
+    with register_optimizer_step_post_hook(lambda *unused: None):
+        assert not by_parameter(optimizer)
+    optimizer.step = lambda step=optimizer.step: step()
+    assert not by_parameter(optimizer)
 
 
 def test_each_view_is_updated_only_after_it_was_released_by_the_copy():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -121,9 +122,17 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
     """Return whether the optimizer is known to treat each parameter independently, so that stepping buckets
     one by one gives the same bits.
 
-    Step hooks rule that out: they would run once for each bucket, and only at ranks that are copying (!).
+    Step hooks and wrappers of ``step`` rule that out, because they would run once for each bucket (!). A
+    scheduler's wrapper and the crash test's hooks only observe.
     """
     if not is_torch_optimizer(optimizer):
+        return False
+    step = vars(optimizer).get("step")
+    if step is not None and getattr(step, "__wrapped__", None) is not type(optimizer).step:
+        return False
+    module = sys.modules[optim.Optimizer.__module__]
+    everywhere = (*module._global_optimizer_pre_hooks.values(), *module._global_optimizer_post_hooks.values())
+    if any(not str(getattr(hook, "__module__", "")).startswith("fthsdp.") for hook in everywhere):
         return False
     return not (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
