@@ -89,7 +89,6 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             model, _ = self._prepare_for_training(steps, loader, None)
         self._train_mode()
         self._loss = {"total": 0.0, "logged": 0.0, "logged_step": 0}
-        every = {"no": 0, "steps": self.state.save_steps}.get(args.save_strategy, size.steps_per_epoch)
         own = {
             "epochs": int(args.num_train_epochs) if whole_epochs and not args.dataloader_drop_last else None,
             "accumulation": args.gradient_accumulation_steps,
@@ -98,11 +97,21 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             "max_norm": args.max_grad_norm or 0.0,
             "before_update": self._before_update,
             "after_update": self._after_update,
-            "save_every": every,
+            "save_every": self._save_every(size.steps_per_epoch),
             "state": {"train_loss": self._loss},
         }
         self.job = Trainer(model, self.optimizer, data=loader, **with_options(own, self.job_options))
         return model
+
+    def _save_every(self, epoch_steps: int) -> int:
+        """Return the steps between fthsdp's checkpoints, which are as frequent as those of transformers."""
+        args = self.args
+        if args.save_strategy == "no":
+            return 0
+        best = args.save_strategy == "best"
+        by_epoch = (args.eval_strategy if best else args.save_strategy) == "epoch"
+        every: int = epoch_steps if by_epoch else self.state.eval_steps if best else 0
+        return every or int(self.state.save_steps)
 
     def _prepare(self, prepare: Any, *objects: Any) -> Any:
         """Apply mixed precision, FSDP2 and compilation, but no DistributedDataParallel and no wrapper of the

@@ -10,7 +10,7 @@ the master weights, of which each rank of the distributed optimizer has only its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -114,9 +114,9 @@ class MegatronJob(Job):
         step.submit({name: shard.grad for name, shard in self._shards.items()}, scale=weight)
         return results
 
-    def steps(self, until: int | None = None) -> Iterator[Step]:
-        """See ``Job.steps``. Afterwards the model has its newest parameters."""
-        yield from super().steps(until)
+    def _attempts(self, until: int | None) -> Generator[Step, None, None]:
+        """Leave the model with its newest parameters when the loop ends."""
+        yield from super()._attempts(until)
         self._gather_parameters()
 
     def pause(self) -> AbstractContextManager[None]:  # type: ignore[override]

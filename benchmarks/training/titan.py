@@ -4,7 +4,7 @@
     python -m benchmarks.training.titan llama3 --kills 20 --steps 100 --layers 1 --undisturbed
 
 What is compared is the loss and gradient norm that torchtitan logs. Other flags are passed on to torchtitan
-0.3, whose pipeline parallelism needs torch 2.14. torchtitan 0.4 needs torch 2.15.
+0.3, whose pipeline parallelism needs torch 2.14. torchtitan 0.4 has run with torch 2.16.
 """
 
 from __future__ import annotations

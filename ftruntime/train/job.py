@@ -84,7 +84,8 @@ class Job:
     refresh:     Recomputes what follows from the shards, after the job has overwritten its state.
     duplicates:  The names of shards that another rank counts in the norm of the gradient.
     data_rank:   Which share of the replica's samples this rank reads. By default each rank has its own.
-    model:       A module whose buffers and frozen parameters also belong to the state.
+    model:       A module whose buffers and frozen parameters also belong to the state, and whose ``eval()``
+                 a pause undoes.
     batch:       The global batch stays ``constant`` by default.
     """
 
@@ -422,7 +423,9 @@ class Job:
         self._guards.check_state()
         self._body.gradients.reshard()
         buffers = self._buffers.snapshot()
-        modes = {module: module.training for module in self._body.model.modules()}
+        model = self._body.model
+        modules = model.script_modules if isinstance(model, Shards) else model.modules()
+        modes = {module: module.training for module in modules}
         frozen = self._process.freeze_state()
         try:
             yield

@@ -114,6 +114,13 @@ def test_early_stopping_ends_the_job_and_the_best_model_is_loaded(tmp_path):
     assert_equal_weights(trainer.model, type(trainer.model).from_pretrained(tmp_path / "checkpoint-2"))
 
 
+def test_a_job_that_saves_the_best_model_has_a_checkpoint_for_each_evaluation(tmp_path):
+    settings = {"save_strategy": "best", "metric_for_best_model": "loss", "eval_strategy": "steps"}
+    trainer = trainer_of(TolerantTrainer, tmp_path, eval_steps=3, max_steps=1, **settings)
+    trainer.train()
+    assert trainer.job.config.checkpoint_every == 3
+
+
 def test_the_next_replica_to_evaluate_gets_the_results_from_before_its_step(tmp_path):
     def replica(step, best=None, counter=0):
         stopping = transformers.EarlyStoppingCallback()

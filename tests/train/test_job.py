@@ -50,6 +50,16 @@ def test_submitted_gradients_give_the_updates_of_a_trainer():
     assert job.in_main_replica
 
 
+def test_a_pause_undoes_eval_of_the_scripts_model():
+    dropout = torch.nn.Dropout()
+    job, model = new_job(model=dropout)
+    for step in job.steps(until=1):
+        with job.pause():
+            dropout.eval()
+        assert dropout.training
+        step.submit(gradients_of(model, step), scale=step.weight)
+
+
 def test_a_duplicate_is_left_out_of_the_norm():
     job, model = new_job(duplicates=["0.weight", "0.bias", "2.weight"])
     for step in job.steps(until=1):

@@ -35,6 +35,7 @@ class Shards(nn.Module):
         self.trained: dict[str, Any] = dict(trained)
         self.duplicates = {trained[name] for name in duplicates}
         model = model or nn.Module()
+        self.script_modules = list(model.modules())  # no submodules, whose parameters would be state
         frozen = {f"frozen.{name}": p for name, p in model.named_parameters() if not p.requires_grad}
         rank = os.environ.get("RANK", "0")
         self._parameters |= {f"rank{rank}.{name}": tensor for name, tensor in (self.trained | frozen).items()}
