@@ -20,7 +20,6 @@ from importlib import import_module
 from pathlib import Path
 
 import numpy as np
-import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 LLAMA3_TOKENS = 128_000  # without the special ones
@@ -94,6 +93,7 @@ def _nanochat(folder: Path) -> None:
         "", pat_str=r"\s?\S+", mergeable_ranks=words, special_tokens=special
     )
     _write(folder / "base/tokenizer/tokenizer.pkl", pickle.dumps(encoding))
+    torch = import_module("torch")
     torch.save(torch.ones(65536, dtype=torch.int32), folder / "base/tokenizer/token_bytes.pt")
     (folder / "base/base_data").mkdir()
     for shard in range(2):

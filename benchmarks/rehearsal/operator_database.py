@@ -71,9 +71,9 @@ def compare(entry: Any) -> list[tuple[str, str]]:
         outcomes.append(
             ("invalid, accepted", str(wrong.error_regex)) if accepted else ("invalid, refused", "")
         )
-    for dtype in sorted({torch.bfloat16, torch.int64} & set(entry.supported_dtypes("cuda")), key=str) or [
-        torch.float32
-    ]:
+    supported = entry.supported_dtypes("cuda")
+    floating = [dtype for dtype in (torch.bfloat16, torch.float32, torch.complex64) if dtype in supported]
+    for dtype in floating[:1] + [torch.int64] * (torch.int64 in supported):
         for sample in itertools.islice(until_failure(partial(entry.sample_inputs, "cuda", dtype)), SAMPLES):
             if (error := error_of(entry, sample)) is None:
                 outcomes.append(("valid, accepted", ""))
