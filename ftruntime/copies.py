@@ -7,9 +7,11 @@ This module imports no torch, because a script may set variables before it does.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from typing import Any, Final
+from weakref import WeakSet
 
 from .after_import import when_imported
 
@@ -26,6 +28,7 @@ REMEDIES: Final = {
     "pytorch_lightning": "Lightning's Trainer is not supported, so convert the loop (docs/frameworks.md)",
     "torch": "import fthsdp's Trainer first, and train through it (docs/train.md)",
 }
+_drivers = WeakSet[Any]()
 
 
 def refuse_copies() -> None:
@@ -43,6 +46,8 @@ def _refuse_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     packages = [sys.modules[name] for name in PACKAGES if name in sys.modules]
     if any(value is package for value in vars(sys.modules["__main__"]).values() for package in packages):
         return
+    if _has_driver():
+        return
     gradients = (param.grad for group in optimizer.param_groups for param in group["params"])
     has_closure = any(map(callable, (*args[1:], *kwargs.values())))
     if has_closure or any(gradient is not None and _has_values(gradient) for gradient in gradients):
@@ -54,6 +59,13 @@ def _refuse_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
             flush=True,
         )
         raise SystemExit(BAD_INPUT)
+
+
+def _has_driver() -> bool:
+    """Return whether the script has joined through a ``Driver`` of its own, without a ``Job``."""
+    if not _drivers and (module := sys.modules.get("ftruntime.driver.process")) is not None:
+        _drivers.update(one for one in gc.get_objects() if issubclass(type(one), module.Driver))
+    return bool(_drivers)
 
 
 def _has_values(gradient: Any) -> bool:

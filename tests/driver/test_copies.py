@@ -47,7 +47,9 @@ def test_a_new_process_is_watched_and_keeps_its_own_path_and_sitecustomize(tmp_p
     assert (rank.wait(60), (tmp_path / "errors").read_text()) == (0, "")
 
 
-def test_a_step_on_zeros_and_a_script_that_holds_the_package_are_let_through(monkeypatch):
+def test_a_step_on_zeros_and_a_script_with_a_driver_or_the_package_are_let_through(monkeypatch):
+    own_driver = type("Driver", (), {})
+    monkeypatch.setattr("ftruntime.driver.process.Driver", own_driver)  # other tests leave real ones
     weight = torch.ones(2, requires_grad=True)
     optimizer = torch.optim.SGD([weight])
     optimizer.register_step_pre_hook(copies._refuse_step)
@@ -58,5 +60,8 @@ def test_a_step_on_zeros_and_a_script_that_holds_the_package_are_let_through(mon
     weight.grad = torch.ones(2)
     with pytest.raises(SystemExit):
         optimizer.step()
+    driver = own_driver()
+    optimizer.step()
+    del driver
     monkeypatch.setattr(sys.modules["__main__"], "fthsdp", fthsdp, raising=False)
     optimizer.step()
