@@ -7,6 +7,7 @@ differs between ranks.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import gc
@@ -66,6 +67,7 @@ def main() -> None:
     connection.send(True)
     shown, environment = serve_forks(connection, client, lambda: _versions(files) == versions)
     gc.enable()
+    atexit.register(gc.unfreeze)  # libraries expect their objects to be collected at the end
     del os.environ[ROOM]
     os.environ.update(environment)
     _show_in_proc(shown, environment)
