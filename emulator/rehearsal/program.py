@@ -85,7 +85,7 @@ def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> in
     if status == 0:
         threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    sys.modules["__main__"] = earlier_main
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = earlier_main
     gc.collect()  # closes the files that the program has left open
     sys.stdout.flush()
     sys.stderr.flush()

@@ -7,10 +7,13 @@ they are imported, so the search ends where the program changes its environment 
 from __future__ import annotations
 
 import ast
+import functools
+import os
 import re
 import runpy
 import sys
 import types
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
@@ -23,8 +26,9 @@ LIBRARIES: Final = frozenset(
         *"transformers datasets accelerate peft lightning pytorch_lightning diffusers timm".split(),
     )
 )
-OWN_PACKAGES: Final = ("fthsdp", "ftruntime")
+ALWAYS_LIBRARIES: Final = ("fthsdp", "ftruntime", "torch", "numpy")  # wherever they are installed
 MOST_FILES: Final = 500  # of the program's own that are searched
+MOST_INSTALLED_FILES: Final = 20  # of each installed package
 # These variables are read when they are needed, and not by an import.
 LATE_VARIABLES: Final = re.compile(r"(MASTER|NCCL|GLOO|WANDB|TOKENIZERS|CUBLAS)_\w+")
 _CHANGING_CALL: Final = re.compile(
@@ -40,6 +44,7 @@ def home_of(command: Sequence[str]) -> Path:
 def run_main(command: Sequence[str]) -> None:
     """Run ``command`` as a new module ``__main__``. Its exceptions, also SystemExit, reach the caller."""
     main = sys.modules["__main__"] = types.ModuleType("__main__")
+    sys.modules["__mp_main__"] = main  # spawned workers pickle the script's classes under this name
     if command[0] == "-m":
         sys.argv[:] = ["-m", *command[2:]]
         runpy._run_module_as_main(command[1])  # type: ignore[attr-defined]
@@ -57,7 +62,8 @@ def library_of(statement: str) -> str:
 
 
 class LibraryImports:
-    """Searches ``command`` and the modules of its own that it imports, without running any of them.
+    """Searches ``command`` and the modules of its own that it imports, without running any of them. Installed
+    packages are searched only for changes of the environment, outside their functions.
 
     statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
     complete:    whether the program was searched to its end, so that later imports may be run ahead too
@@ -69,6 +75,8 @@ class LibraryImports:
         self._home = home_of(command)
         self._program = command[1].partition(".")[0] if command[0] == "-m" else ""
         self._seen: set[str] = set()
+        self._own_files = 0
+        self._installed_files = Counter[str]()
         self._at_top: list[str] = []
         self._in_functions: list[str] = []  # these run at a time that the source does not show
         self.complete = True
@@ -79,24 +87,29 @@ class LibraryImports:
             self._search_file(command[0], "", self._at_top)
         self.statements = list(dict.fromkeys(self._at_top + (self._in_functions if self.complete else [])))
 
-    def _search_file(self, file: str, package: str, found: list[str]) -> None:
-        self.complete &= len(self._seen) < MOST_FILES
+    def _search_file(self, file: str, package: str, found: list[str] | None) -> None:
+        """Add the imports of libraries in ``file`` to ``found``, which is None for an installed package."""
         if file in self._seen or not self.complete:
             return
         self._seen.add(file)
+        self._own_files += found is not None
         try:
-            tree = ast.parse(Path(file).read_bytes())
+            stat = os.stat(file)
+            nodes = _imports_and_changes(file, (stat.st_mtime_ns, stat.st_size))
         except (OSError, SyntaxError, ValueError, RecursionError):  # the program will report it
             self.complete = False
             return
-        for node, in_function in _in_source_order(tree):
-            if self.complete and _changes_environment(node):
+        self.complete = self._own_files <= MOST_FILES
+        for node, in_function in nodes:
+            if not self.complete or (in_function and found is None):
+                continue
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                self._follow(node, package, self._in_functions if in_function else found)
+            else:
                 self.complete = False
                 self.obstacle = f"{file}, line {getattr(node, 'lineno', 0)}"
-            if self.complete and isinstance(node, ast.Import | ast.ImportFrom):
-                self._follow(node, package, self._in_functions if in_function else found)
 
-    def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str]) -> None:
+    def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str] | None) -> None:
         for alias in node.names:
             if isinstance(node, ast.Import):
                 name = alias.name
@@ -106,24 +119,46 @@ class LibraryImports:
                 module = ".".join(filter(None, [*base, node.module]))
                 name = f"{module}.{alias.name}"
                 statement = f"from {module} import {alias.name}"
-            if not self._is_library(name.partition(".")[0]):
+            top = name.partition(".")[0]
+            if found is None:
+                if top == package.partition(".")[0]:
+                    self._search_module(name, None)
+            elif not self._is_library(top):
                 self._search_module(name, found)
             elif self.complete:
                 found.append(statement)
 
     def _is_library(self, name: str) -> bool:
-        """A module of the program's own may have a library's name."""
-        beside = (self._home / name / "__init__.py").exists() or (self._home / f"{name}.py").exists()
-        return name in self._libraries and (name in OWN_PACKAGES or not beside)
+        """A module of the program's own, beside it or on PYTHONPATH, may have a library's name."""
+        if name in ALWAYS_LIBRARIES or name not in LIBRARIES or name not in self._libraries:
+            return name in self._libraries
+        listed = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        folders = [self._home, *(Path(path) for path in listed if path and not path.endswith("-packages"))]
+        return not any((f / name / "__init__.py").exists() or (f / f"{name}.py").exists() for f in folders)
 
-    def _search_module(self, name: str, found: list[str], is_program: bool = False) -> None:
-        """Search the module ``name`` and the packages that contain it, unless they are installed ones."""
+    def _search_module(self, name: str, found: list[str] | None, is_program: bool = False) -> None:
+        """Search the module ``name`` and the packages that contain it."""
         top = name.partition(".")[0]
         for spec in () if top in sys.stdlib_module_names else _specs(name, [str(self._home), *sys.path]):
             file = spec.origin or ""
-            installed = "-packages/" in file and not (is_program or top == self._program)
-            if file.endswith(".py") and not installed:
+            if not file.endswith(".py") or file in self._seen:
+                continue
+            if "-packages/" not in file or is_program or top == self._program:
                 self._search_file(file, spec.parent or "", found)
+            elif self._installed_files[top] < MOST_INSTALLED_FILES or found is not None:
+                self._installed_files[top] += 1
+                self._search_file(file, spec.parent or "", None)
+
+
+@functools.lru_cache(maxsize=2 * MOST_FILES)
+def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool]]:
+    """Return the imports and the changes of the environment in ``file``, as ``_in_source_order`` does."""
+    nodes = _in_source_order(ast.parse(Path(file).read_bytes()))
+    return [
+        (n, inside)
+        for n, inside in nodes
+        if isinstance(n, ast.Import | ast.ImportFrom) or _changes_environment(n)
+    ]
 
 
 def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:

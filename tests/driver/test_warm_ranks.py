@@ -26,6 +26,13 @@ seen |= {"shown": me.cmdline(), "shown_rank": me.environ().get("RANK"), "main": 
 output = open(sys.argv[1], "w")  # only the interpreter's exit flushes it
 output.write(json.dumps(seen))
 """
+SPAWNS = """
+import json, multiprocessing, sys, slow
+class Batch: pass
+if __name__ == "__main__":
+    with multiprocessing.get_context("spawn").Pool(1) as pool, open(sys.argv[1], "w") as output:
+        json.dump(type(pool.apply_async(Batch).get(30)).__name__, output)
+"""
 LIBRARY = "import os\nPID = os.getpid()\nVALUE = {}\n"
 
 
@@ -62,6 +69,21 @@ def found(folder, **files):
 )
 def test_libraries_are_imported_ahead_only_if_the_script_cannot_tell(tmp_path, files, statements):
     assert found(tmp_path, **files) == statements
+
+
+def test_installed_packages_and_those_on_pythonpath_are_searched_too(tmp_path, monkeypatch):
+    changes = "import os\nos.environ['HF_HOME'] = ''"
+    (site := tmp_path / "site-packages").mkdir()
+    found(
+        site, mine____init__="from . import env", mine__env=changes, calm="def f():\n    os.environ.pop('A')"
+    )
+    found(tmp_path, repo__datasets=changes)
+    for path in (site, tmp_path / "repo"):
+        monkeypatch.syspath_prepend(path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "repo"))
+    assert found(tmp_path, train="import calm, torch") == ["import torch"]
+    assert found(tmp_path, train="import mine, torch") == []
+    assert found(tmp_path, train="import datasets, torch") == []
 
 
 class Host:
@@ -140,6 +162,11 @@ def test_a_library_that_a_fork_must_not_inherit_is_imported_by_the_rank(host, ca
     host.library.write_text(LIBRARY.format(value))
     process, seen = host.run()
     assert seen["imported_by"] == process.pid and said in capsys.readouterr().err
+
+
+def test_a_spawned_worker_can_return_an_object_of_the_scripts_own_class(host):
+    host.script.write_text(SPAWNS)
+    assert host.run()[1] == "Batch"
 
 
 def test_an_error_of_the_script_gives_its_traceback_and_status(host):
