@@ -15,6 +15,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 import torch
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
@@ -26,6 +27,7 @@ from fthsdp import Trainer, replica_mesh
 from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
 from ftruntime.ftar.device import kernel_launcher as launcher
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.train.model import fsdp
@@ -119,6 +121,16 @@ def case_fsdp_gradients_accumulate_in_their_buckets_and_train_like_the_cpu():
 
 def case_an_offloaded_optimizer_trains_like_the_cpu():
     train_like_the_cpu(offload=True, weight=7)
+
+
+def case_gradients_that_are_zeroed_between_microbatches_are_refused():
+    model = fully_shard(scripts.network().cuda(), mesh=replica_mesh())
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
+    with pytest.raises(ConfigError, match="changed between the backward passes"):
+        for step in Trainer(model, optimizer, data=scripts.loader(), accumulation=2).steps(2):
+            for x, y in step:
+                optimizer.zero_grad(set_to_none=False)
+                step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
 
 
 def train_in_bfloat16(seed):

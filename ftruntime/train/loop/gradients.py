@@ -83,6 +83,8 @@ class Gradients:
         self._reductions = Counter[int]()  # of each bucket, in the last backward pass
         self._expected = Counter[int]()
         self._being_read: dict[int, Tensor] = {}  # FSDP's newest buffer of each bucket that has had one
+        self._norms: dict[int, Tensor] = {}  # of the unsent buckets in which ``param.grad`` lies
+        self._changes: list[Tensor] = []  # whether such a norm had changed by the next pass
         self._sent: set[int] = set()
         self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
         for bucket, group in enumerate(groups):
@@ -120,6 +122,8 @@ class Gradients:
         self._last = True
         self._reductions = Counter()
         self._being_read = {}
+        self._norms = {}
+        self._changes = []
         self._sent = set()
         self._unit = 1.0
         self._weight = 0.0
@@ -246,6 +250,7 @@ class Gradients:
             factor = self._unit / scales.setdefault(bucket, self._unit * divisor)
             if isinstance(sharded := self._groups[bucket].module, FsdpGroup):
                 sharded.use_as_gradient(self._floats(work, bucket))
+        self._compare_norm(work, bucket)
         if bucket in self._being_read:
             add_scaled(self._floats(work, bucket), flat, factor)
         else:
@@ -257,7 +262,28 @@ class Gradients:
             self._reductions[bucket] += 1
             if self._reductions[bucket] == self._expected[bucket]:
                 self._send(work, bucket)
+        if scales is not None and bucket not in self._sent:
+            self._norms[bucket] = self._norm(work, bucket)
         return divisor
+
+    def _norm(self, work: Work, bucket: int) -> Tensor:
+        norm: Tensor = torch.linalg.vector_norm(self._floats(work, bucket))
+        return norm.nan_to_num()
+
+    def _compare_norm(self, work: Work, bucket: int) -> None:
+        """Note, without waiting for the device, whether the script has changed a bucket through
+        ``param.grad`` since its last pass. Versions do not show that for DTensors."""
+        if bucket in self._norms:
+            self._changes.append(self._norms.pop(bucket) != self._norm(work, bucket))
+
+    def _check_norms(self, work: Work) -> None:
+        for bucket in list(self._norms):
+            self._compare_norm(work, bucket)
+        if self._changes and torch.stack(self._changes).any():
+            raise ConfigError(
+                "gradients were changed between the backward passes of a step: remove zero_grad() from the "
+                "loop, replace clipping by max_norm=, and do the rest in before_update="
+            )
 
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
         """Return ``work.scales`` if ``param.grad`` may lie in the buckets, which saves a GPU a copy of all
@@ -279,6 +305,7 @@ class Gradients:
     def complete(self, work: Work) -> None:
         """Fill and send the buckets that are left. Raises ConfigError."""
         self._check()
+        self._check_norms(work)
         if self._first_step:
             check_schedules(self._model, self._layout)  # the body may have made one
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
