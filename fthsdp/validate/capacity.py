@@ -51,6 +51,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 def capacity(job: Job) -> list[Check]:
     """All checks, in the order of the report."""
     found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, storage, timeouts)]
+    if not (tapped := tap(job)).ok:
+        found.append(tapped)
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
@@ -94,15 +96,19 @@ def network(job: Job, suggest: bool = True) -> Check:
 
 def catch_up(job: Job, suggest: bool = True) -> Check:
     """A fetch must end within the steps that may be held, or it begins again for ever."""
-    if (tap_s := tap_seconds(job)) > (step_s := job.model.step_seconds):
-        why = f"the sums of a step of {step_s:g} s need {tap_s:,.1f} s on a host's link, so all replicas wait"
-        mend = "set runtime.catch_up to zeros"
-        return Check(name="catch-up", ok=False, used=tap_s, limit=step_s, unit="s", why=why, mend=mend)
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"
     mend = "" if used <= limit or not suggest else _catch_up_remedy(job)
     return Check(name="catch-up", ok=used <= limit, used=used, limit=limit, unit="steps", why=why, mend=mend)
+
+
+def tap(job: Job) -> Check:
+    """Check that the sums reach a returning replica as fast as they are made. Otherwise all replicas wait."""
+    used, limit = tap_seconds(job), job.model.step_seconds
+    why = f"the sums of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
+    mend = "" if used <= limit else "set runtime.catch_up to zeros"
+    return Check(name="tap", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 
 
 def _catch_up_remedy(job: Job) -> str:

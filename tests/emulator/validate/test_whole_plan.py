@@ -10,7 +10,7 @@ import pytest
 from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate.answer import answer
 from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spares_needed, waiting_share
-from fthsdp.validate.capacity import capacity, catch_up, spare_hosts, storage
+from fthsdp.validate.capacity import capacity, spare_hosts, storage
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import parse_job, read_job
@@ -263,5 +263,5 @@ def test_seconds_that_look_like_a_date_stay_seconds(tmp_path):
 
 def test_a_tap_that_is_slower_than_the_gradients_is_refused():
     slow = changed(changed(PAPER, "cluster.host_gbps", 3.0), "runtime.window", 1000)
-    assert catch_up(slow).ok
-    assert catch_up(changed(slow, "runtime.catch_up", "tap")).mend == "set runtime.catch_up to zeros"
+    assert all(check.ok for check in capacity(changed(slow, "runtime.catch_up", "zeros")))
+    assert [check.mend for check in capacity(slow) if not check.ok] == ["set runtime.catch_up to zeros"]
