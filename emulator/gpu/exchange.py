@@ -123,6 +123,7 @@ class Exchange:
             self._transfer("send", part, process, message, tag)
 
     def receive(self, process: int, own: Message, tag: int) -> Message:
+        """Wait for the next message of a process. Raises DistBackendError, which names the call ``own``."""
         if process == self._own:
             try:
                 return self._to_itself.get(timeout=self.timeout.total_seconds())
