@@ -24,7 +24,7 @@ from faultinject.recorded import gap_seconds, period_seconds, replayed
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
 from faultinject.spares import broken_gpus, with_repairs
-from faultinject.vocabulary import Crash, GpuBroken, Hang, Pause
+from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Pause
 from ftruntime.protocol.config import JobConfig
 
 from .job import GIB, Job
@@ -147,15 +147,21 @@ def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     else:
         found = _interruptions(job, seed, _begin_seconds(job, seed), None)
     if job.recorded:
-        found = _silent_first(found, 2 * settings_of(job, seed).job_config().timeouts.chunk)
-        found = (tuple(map(_hang_in_training, faults)) for faults in found)
+        patience_s = 2 * settings_of(job, seed).job_config().timeouts.chunk
+        found = (_hung_in_training(faults, patience_s) for faults in _silent_first(found, patience_s))
     return (tuple(moved(fault, RANKS) for fault in faults) for faults in found)
 
 
-def _hang_in_training(fault: AnyFault) -> AnyFault:
-    """Keep a logged hang away from the leader. An emulated hang freezes a whole process, but a real rank that
-    hangs in training still runs the protocol on another thread, and so ends its replica."""
-    return replace(fault, rank=(fault.rank[0], 1)) if isinstance(fault, Hang) else fault
+def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
+    """Make a logged hang end as a real one does. An emulated hang freezes a whole process, but a real rank
+    still runs the protocol on another thread. So it is never the leader that freezes, and ``timeouts.round``
+    only begins when the others have gone on, after ``patience_s``."""
+    *before, last = faults
+    if not isinstance(last, Hang):
+        return faults
+    replica = last.rank[0]
+    delay = LauncherDelay(replica=replica, seconds=patience_s, at=last.at)
+    return (*before, delay, replace(last, rank=(replica, 1)))
 
 
 def _silent_first(

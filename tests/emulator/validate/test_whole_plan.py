@@ -265,3 +265,8 @@ def test_a_tap_that_is_slower_than_the_gradients_is_refused():
     slow = changed(changed(PAPER, "cluster.host_gbps", 3.0), "runtime.window", 1000)
     assert all(check.ok for check in capacity(changed(slow, "runtime.catch_up", "zeros")))
     assert [check.mend for check in capacity(slow) if not check.ok] == ["set runtime.catch_up to zeros"]
+
+
+def test_a_logged_hang_is_ended_only_after_the_others_have_gone_on(tmp_path):
+    delay, hang = next(faults_of(_logged(tmp_path, [(time, host, "hang") for time, host, _ in HOURLY]), 0))
+    assert (delay.replica, hang.rank[1]) == (hang.rank[0], 1) and delay.seconds >= 20
