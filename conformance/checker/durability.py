@@ -21,6 +21,8 @@ from .lives import Life
 from .readable import short
 from .world import HeadView, World
 
+NO_STATE = "no state"  # the lineage in the record of a replica that has joined without the initial state
+
 
 class Durability(Invariant):
     name = "durability"
@@ -106,7 +108,8 @@ class Durability(Invariant):
                 continue
             self.checked += 1
             # A rank that has not said yet where it begins has begun where every process does.
-            if {state or self._beginning for state in life.states()} != {(step, lineage)}:
+            is_stateless = lineage == NO_STATE and not any(life.states())
+            if not is_stateless and {s or self._beginning for s in life.states()} != {(step, lineage)}:
                 said = f"step {step} {short(lineage)}"
                 self._bad(f"the record of {life} says {said}, which its ranks do not hold", e, head, life)
             link = self.world.chain.find(lineage)
