@@ -45,6 +45,7 @@ def versions(device: str) -> Finding:
 
 
 def gpu(device: str) -> Finding:
+    """Describe the GPU, or warn that there is none."""
     if device == "cpu":
         reason = "torch finds none" if torch.version.cuda else "this torch is built without CUDA"
         return Finding("GPU", "warning", f"{reason}, so the other checks run on the CPU")
