@@ -57,7 +57,7 @@ def reference(steps: int) -> dict[str, Tensor]:
         x, y = tensors(
             Source().tokens(r, step * SAMPLES + i) for r in range(REPLICAS) for i in range(SAMPLES)
         )
-        optimizer.zero_grad(set_to_none=False)
+        optimizer.zero_grad()
         (loss_of(model(x), y) / y.numel()).backward()
         clipped.add(bool(torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM) > MAX_NORM))
         optimizer.step()
