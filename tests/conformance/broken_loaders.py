@@ -115,7 +115,9 @@ class TestShardsShareAnIndex(Base):
 
 
 class TestReusesItsBuffer(Base):
-    fails = frozenset({"test_g5_a_batch_is_not_overwritten_by_later_ones"})
+    """It passes, because the trainer copies each batch."""
+
+    fails = frozenset()
 
     class loader(Loader):
         def __iter__(self):
