@@ -107,6 +107,7 @@ def test_an_upload_is_kept_when_only_the_answer_to_its_publication_is_lost(serve
     assert np.array_equal(store.read("step-1-a", len(state)), state)
 
 
+@pytest.mark.real_time  # A busy SeaweedFS may answer simultaneous writes of one key with an internal error.
 def test_replicas_that_write_one_checkpoint_at_once_leave_an_intact_one(place):
     writers = [storage(place, replica) for replica in range(3)]
     with ThreadPoolExecutor(3) as pool:
