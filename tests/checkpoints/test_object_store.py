@@ -107,11 +107,22 @@ def test_an_upload_is_kept_when_only_the_answer_to_its_publication_is_lost(serve
     assert np.array_equal(store.read("step-1-a", len(state)), state)
 
 
-@pytest.mark.real_time  # A busy SeaweedFS may answer simultaneous writes of one key with an internal error.
+def write_until_accepted(writer):
+    """SeaweedFS answers some simultaneous writes with an internal error, which asks for another try."""
+    store, state = writer
+    for tries_left in (3, 2, 1, 0):
+        try:
+            return store.write("step-1-a", state)
+        except OSError as error:
+            if not tries_left or "internal error" not in str(error):
+                raise
+
+
+@pytest.mark.real_time
 def test_replicas_that_write_one_checkpoint_at_once_leave_an_intact_one(place):
     writers = [storage(place, replica) for replica in range(3)]
     with ThreadPoolExecutor(3) as pool:
-        list(pool.map(lambda writer: writer[0].write("step-1-a", writer[1]), writers))
+        list(pool.map(write_until_accepted, writers))
     assert not damage(place / "job" / "step-1-a")
     assert len(inventory(place)) == 1
 
