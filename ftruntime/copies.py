@@ -1,73 +1,134 @@
 """Stops a launched script that trains without joining the job, since each replica would train its own copy.
 
-A script may step an optimizer before it joins, for example to fit a probe. So only one that has imported
-neither the ``Trainer`` nor an adapter is stopped, and not by a step on zeros that only creates state.
+A script may step an optimizer before it joins, for example to fit a probe. So at the first step the source of
+the loaded modules is read, and the script goes on, with a warning, only if some line of it can make a job.
+A step on zeros, which only creates the optimizer's state, does not count.
 This module imports no torch, because a script may set variables before it does.
 """
 
 from __future__ import annotations
 
-import gc
+import ast
+import inspect
 import os
 import sys
+from collections.abc import Iterator
+from types import ModuleType
 from typing import Any, Final
-from weakref import WeakSet
 
 from .after_import import when_imported
 
 BAD_INPUT: Final = 2
-JOB: Final = "ftruntime.train.job"
-PACKAGES: Final = ("fthsdp", "ftruntime", "ftruntime.train")  # which import the Trainer only on its first use
+PACKAGES: Final = ("fthsdp", "ftruntime")
+NOT_THE_SCRIPTS: Final = frozenset(
+    (*PACKAGES, *sys.stdlib_module_names, "conformance", "emulator", "faultinject", "sitecustomize", "torch")
+)
+JOINERS: Final = ("Trainer", "Job", "Driver", "MegatronJob", "FaultTolerantTrainer", "fault_tolerant")
+NO_LIGHTNING: Final = "Lightning's Trainer is not supported, so convert the loop (docs/frameworks.md)"
 # By a module that the script has imported; the first one counts.
 REMEDIES: Final = {
     "deepspeed.runtime": "DeepSpeed is not supported (docs/frameworks.md)",
     "torchtitan.trainer": "launch -m fthsdp.titan in place of -m torchtitan.train (docs/frameworks.md)",
     "transformers.trainer": "use fault_tolerant(Trainer), from fthsdp.huggingface (docs/frameworks.md)",
     "megatron.core": "train through MegatronJob, from fthsdp.megatron (docs/frameworks.md)",
-    "lightning.pytorch": "Lightning's Trainer is not supported, so convert the loop (docs/frameworks.md)",
-    "pytorch_lightning": "Lightning's Trainer is not supported, so convert the loop (docs/frameworks.md)",
-    "torch": "import fthsdp's Trainer first, and train through it (docs/train.md)",
+    "lightning.pytorch": NO_LIGHTNING,
+    "pytorch_lightning": NO_LIGHTNING,
+    "torch": "import fthsdp's Trainer, and train through it (docs/train.md)",
 }
-_drivers = WeakSet[Any]()
+# The modules of the stock loops that adapters replace. A step from there is refused in any script.
+STOCK_LOOPS: Final = ("torchtitan.trainer", "transformers.trainer")
+_handles: list[Any] = []
 
 
 def refuse_copies() -> None:
-    """Watch the optimizers of this rank until it imports the job, if that has several replicas."""
+    """Watch the optimizers of this rank until it makes a job, if that has several replicas."""
     if os.environ.get("FTHSDP_REPLICAS", "1") != "1":
         when_imported("torch.optim.optimizer", _watch_steps)
 
 
+def stop_watching() -> None:
+    """Let optimizers step, since the script is making a job, which has guards of its own."""
+    while _handles:
+        _handles.pop().remove()
+
+
 def _watch_steps() -> None:
-    handle = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(_refuse_step)
-    when_imported(JOB, handle.remove)
+    _handles.append(sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(FirstStep()))
 
 
-def _refuse_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    packages = [sys.modules[name] for name in PACKAGES if name in sys.modules]
-    if any(value is package for value in vars(sys.modules["__main__"]).values() for package in packages):
-        return
-    if _has_driver():
-        return
+class FirstStep:
+    """A hook of optimizers that raises SystemExit at a step, unless the script may still make a job."""
+
+    _may_join = False
+
+    def __call__(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if self._may_join or not _trains(optimizer, args, kwargs):
+            return
+        found = f"the script steps {type(optimizer).__name__} without having joined the job"
+        stock_loops = [module for module in _callers() if module in STOCK_LOOPS]
+        joiners = set() if stock_loops else _joiners_in_script()
+        if not joiners:
+            remedy = next(REMEDIES[module] for module in (*stock_loops, *REMEDIES) if module in sys.modules)
+            print(f"{found}, so each replica would train its own copy: {remedy}", file=sys.stderr, flush=True)
+            raise SystemExit(BAD_INPUT)
+        self._may_join = True
+        if "Driver" not in joiners and os.environ.get("RANK", "0") == "0":  # a Driver steps in the script
+            print(f"warning: {found}; until it joins, replicas share nothing", file=sys.stderr, flush=True)
+
+
+def _trains(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Return whether a step has a closure, or a gradient whose part at this rank is not all zeros."""
+    if any(map(callable, (*args[1:], *kwargs.values()))):
+        return True
     gradients = (param.grad for group in optimizer.param_groups for param in group["params"])
-    has_closure = any(map(callable, (*args[1:], *kwargs.values())))
-    if has_closure or any(gradient is not None and _has_values(gradient) for gradient in gradients):
-        remedy = next(remedy for module, remedy in REMEDIES.items() if module in sys.modules)
-        print(
-            f"the script steps {type(optimizer).__name__} without having joined the job, so each replica "
-            f"would train its own copy: {remedy}",
-            file=sys.stderr,
-            flush=True,
-        )
-        raise SystemExit(BAD_INPUT)
+    parts = (getattr(one, "to_local", lambda one=one: one)() for one in gradients if one is not None)
+    return any(part.is_sparse or part.any() for part in parts)
 
 
-def _has_driver() -> bool:
-    """Return whether the script has joined through a ``Driver`` of its own, without a ``Job``."""
-    if not _drivers and (module := sys.modules.get("ftruntime.driver.process")) is not None:
-        _drivers.update(one for one in gc.get_objects() if issubclass(type(one), module.Driver))
-    return bool(_drivers)
+def _callers() -> Iterator[str]:
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        yield frame.f_globals.get("__name__", "")
 
 
-def _has_values(gradient: Any) -> bool:
-    """Return whether this rank's part of ``gradient`` is not all zeros. It uses no collective."""
-    return bool(gradient.is_sparse or getattr(gradient, "to_local", lambda: gradient)().any())
+def _joiners_in_script() -> set[str]:
+    """Return those of ``JOINERS`` that the main module uses, or that another one imports or uses."""
+    found = set()
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] not in NOT_THE_SCRIPTS and isinstance(module, ModuleType):
+            source = _source(module)
+            if any(package in source for package in PACKAGES):
+                found |= joiners_in(ast.parse(source), imports_count=module is not sys.modules["__main__"])
+    return found
+
+
+def _source(module: ModuleType) -> str:
+    """Return the source of a loaded module, or "" if it has none. No attribute of a lazy module is read."""
+    file = inspect.getattr_static(module, "__file__", None)
+    if module is sys.modules["__main__"] and sys.argv[0] == "-c":
+        return sys.orig_argv[-len(sys.argv)]
+    try:
+        with open(file if isinstance(file, str) and file.endswith(".py") else os.devnull, "rb") as stream:
+            return stream.read().decode("utf-8-sig", errors="replace")
+    except OSError:
+        return ""
+
+
+def joiners_in(tree: ast.AST, imports_count: bool) -> set[str]:
+    """Return those of ``JOINERS`` that ``tree`` takes from fthsdp and uses, or imports if that counts."""
+    nodes = list(ast.walk(tree))
+    imported = {}  # by its name in the tree, each thing's own name
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] in PACKAGES:
+            names = [ast.alias(name) for name in JOINERS] if node.names[0].name == "*" else node.names
+            imported |= {alias.asname or alias.name: alias.name for alias in names}
+        elif isinstance(node, ast.Import):
+            ours = (alias for alias in node.names if alias.name.partition(".")[0] in PACKAGES)
+            imported |= {alias.asname or alias.name.partition(".")[0]: alias.name for alias in ours}
+    used = set(imported.values() if imports_count else ())
+    for node in nodes:
+        if isinstance(node, ast.Name) and node.id in imported:
+            used.add(imported[node.id])
+        elif isinstance(node, ast.Attribute) and ast.unparse(node).partition(".")[0] in imported:
+            used.add(node.attr)
+    return used.intersection(JOINERS)

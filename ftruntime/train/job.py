@@ -17,7 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.profiler import record_function
 
+from ftruntime.copies import stop_watching
 from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
 
@@ -35,7 +36,7 @@ from .execution import Execution
 from .feeds import feed_of
 from .feeds.ramp import Ramp
 from .loop.forms import LoopForm
-from .loop.guards import StateGuards
+from .loop.guards import StateGuards, refuse_steps_before_loop
 from .loop.step import Step, check_metrics
 from .loop.steps import Steps
 from .loop.submitted import SubmittedForm
@@ -96,6 +97,7 @@ class Job:
     _left_early = _ended = False
     # By store and replica, what leads on from the last loop that this process has left.
     _next_phase: ClassVar[dict[tuple[str, int], Callable[[], Phase]]] = {}
+    _before_loop: ClassVar = ExitStack()  # the hooks of the newest job, until its loop begins
 
     def __init__(
         self,
@@ -151,6 +153,8 @@ class Job:
 
     def _begin(self, given: Arguments) -> None:
         """Prepare this process to join the job."""
+        stop_watching()
+        Job._before_loop.close()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
         phase = self._phase_after_last_loop()
@@ -176,6 +180,8 @@ class Job:
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
         self.config = self._process.config
+        if self.me.replicas > 1:
+            Job._before_loop.enter_context(refuse_steps_before_loop(self.trainee))
         if not self._process.drivers:
             return
         self.driver = self._process.drivers[0]
@@ -298,6 +304,7 @@ class Job:
         if self._follows is not Job._next_phase.get(self._membership):
             raise ConfigError("this Trainer was made before another's loop ran: make it after that loop")
         self._started = True
+        Job._before_loop.close()
         self._feed.until = until or 0
         if self._process.drivers:
             self._process.pause_watchdogs(self._standalone is not None)

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
-import fthsdp
+from fthsdp import ConfigError, Trainer
 from ftruntime import copies
 from ftruntime.launch.local_ranks import start_python
+from ftruntime.train.loop.guards import refuse_steps_before_loop
 
 ROOT = Path(__file__).resolve().parents[2]
 PLAIN = """
 import torch
+import fthsdp
+from fthsdp import Trainer
 weight = torch.ones(1, requires_grad=True)
 weight.sum().backward()
 torch.optim.SGD([weight]).step()
@@ -47,21 +53,79 @@ def test_a_new_process_is_watched_and_keeps_its_own_path_and_sitecustomize(tmp_p
     assert (rank.wait(60), (tmp_path / "errors").read_text()) == (0, "")
 
 
-def test_a_step_on_zeros_and_a_script_with_a_driver_or_the_package_are_let_through(monkeypatch):
-    own_driver = type("Driver", (), {})
-    monkeypatch.setattr("ftruntime.driver.process.Driver", own_driver)  # other tests leave real ones
-    weight = torch.ones(2, requires_grad=True)
-    optimizer = torch.optim.SGD([weight])
-    optimizer.register_step_pre_hook(copies._refuse_step)
-    weight.grad = torch.zeros(2)
+@pytest.fixture
+def watched(monkeypatch, tmp_path):
+    """Returns a function that makes its argument the script's source, and returns a watched optimizer."""
+
+    def watch(source):
+        (tmp_path / "script.py").write_text(source)
+        script = ModuleType("__main__")
+        script.__file__ = str(tmp_path / "script.py")
+        monkeypatch.setitem(sys.modules, "__main__", script)
+        monkeypatch.setattr(sys, "argv", ["script.py"])
+        monkeypatch.setattr(
+            copies, "NOT_THE_SCRIPTS", {n.partition(".")[0] for n in sys.modules} - {"__main__"}
+        )
+        weight = torch.ones(2, requires_grad=True)
+        weight.grad = torch.ones(2)
+        optimizer = torch.optim.SGD([weight])
+        optimizer.register_step_pre_hook(copies.FirstStep())
+        return optimizer
+
+    return watch
+
+
+def test_only_a_step_on_zeros_is_let_through_in_a_script_that_makes_no_job(watched):
+    optimizer = watched("from fthsdp import Trainer")
+    with pytest.raises(SystemExit):
+        optimizer.step()
+    optimizer.zero_grad(set_to_none=False)
     optimizer.step()
     with pytest.raises(SystemExit):
         optimizer.step(closure=lambda: 0.0)
-    weight.grad = torch.ones(2)
+
+
+def test_a_script_that_makes_a_job_later_gets_one_warning(watched, capsys):
+    optimizer = watched("from fthsdp import Trainer; Trainer()")
+    optimizer.step()
+    optimizer.step()
+    assert capsys.readouterr().err.count("warning: the script steps SGD") == 1
+
+
+def test_a_step_from_a_stock_loop_is_stopped_although_the_script_names_the_adapter(
+    watched, monkeypatch, capsys
+):
+    optimizer = watched("from fthsdp.huggingface import fault_tolerant; fault_tolerant(Trainer)")
+    monkeypatch.setitem(sys.modules, "transformers.trainer", ModuleType("transformers.trainer"))
     with pytest.raises(SystemExit):
+        exec("optimizer.step()", {"__name__": "transformers.trainer", "optimizer": optimizer})
+    assert "use fault_tolerant(Trainer)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("source", "in_main", "in_library"),
+    [
+        ("import fthsdp", False, False),
+        ("import fthsdp; from transformers import Trainer; Trainer(fthsdp.local_device())", False, False),
+        ("from fthsdp import Trainer", False, True),
+        ("from fthsdp import *; Job()", True, True),
+        ("import fthsdp as ft; ft.Trainer()", True, True),
+        ("import ftruntime.driver; ftruntime.driver.Driver()", True, True),
+        ("def main():\n from fthsdp.megatron import MegatronJob as Mine\n Mine()", True, True),
+    ],
+)
+def test_a_module_may_join_only_through_a_name_of_fthsdp(source, in_main, in_library):
+    found = [bool(copies.joiners_in(ast.parse(source), imports_count)) for imports_count in (False, True)]
+    assert found == [in_main, in_library]
+
+
+def test_a_step_of_the_optimizer_of_a_job_whose_loop_has_not_begun_is_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    job = Trainer(model, optimizer, data=DataLoader(torch.ones(4, 1)))
+    with refuse_steps_before_loop(job.trainee), pytest.raises(ConfigError, match=r"loop over job\.steps"):
         optimizer.step()
-    driver = own_driver()
-    optimizer.step()
-    del driver
-    monkeypatch.setattr(sys.modules["__main__"], "fthsdp", fthsdp, raising=False)
-    optimizer.step()
+    for step in job.steps(until=1):
+        for x in step:
+            step.backward(model(x).mean())

@@ -45,6 +45,27 @@ def refuse_ddp(model: nn.Module) -> None:
         raise ConfigError(NO_DDP)
 
 
+def refuse_steps_before_loop(trainee: TorchTrainee) -> ExitStack:
+    """Refuse the script's own steps of the optimizers, until the result is closed."""
+
+    def refuse(*unused: object) -> None:
+        if not trainee.updating:
+            raise ConfigError(
+                "the script calls optimizer.step() without having joined the job, so each replica would "
+                "train its own copy: loop over job.steps(), which steps the optimizer (docs/train.md)"
+            )
+
+    return _before_steps(trainee, refuse)
+
+
+def _before_steps(trainee: TorchTrainee, hook: Callable[..., None]) -> ExitStack:
+    stack = ExitStack()
+    for optimizer in trainee.optimizers.all:
+        if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a wrapper may skip Optimizer.__init__
+            stack.enter_context(optimizer.register_step_pre_hook(hook))
+    return stack
+
+
 class StateGuards:
     """Raises ConfigError if the script changes the state of ``trainee`` outside an update."""
 
@@ -54,16 +75,9 @@ class StateGuards:
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
         """Watch the block, which is the body of ``step``."""
-        with self._steps_refused():
+        with _before_steps(self._trainee, _refuse_step):
             yield
         self.check_state()
-
-    def _steps_refused(self) -> ExitStack:
-        stack = ExitStack()
-        for optimizer in self._trainee.optimizers.all:
-            if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a wrapper may skip Optimizer.__init__
-                stack.enter_context(optimizer.register_step_pre_hook(_refuse_step))
-        return stack
 
     def check_state(self) -> None:
         """Refuse a change of the state since the last update."""
@@ -167,7 +181,7 @@ class Guards(StateGuards):
         self._step = step
         step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms
-        with self._steps_refused() as stack:
+        with _before_steps(self._trainee, _refuse_step) as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
