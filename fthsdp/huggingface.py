@@ -187,6 +187,11 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         """Evaluate, save and load the best model at the main replica, which may have just restarted."""
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
+        if self.args.load_best_model_at_end:
+            self.job._refuse_next_phase(
+                "load_best_model_at_end, which changes the model at one replica only: begin the next phase "
+                "in a launch of its own, with from_pretrained"
+            )
         if self._writes:
             self.control.should_evaluate = self.args.eval_strategy != "no"
             self.control.should_save = self.args.save_strategy != "no"

@@ -5,10 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from typing import Any
-from weakref import WeakSet
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.standalone import launched
 
 from .versions import require
 
@@ -22,7 +20,6 @@ REFUSED = {
     "num_generations": "means that samples are generated and kept between steps: use SFT or DPO",
     "sync_ref_model": f"changes a model that a returning replica would not get: {LEAVE_OUT}",
 }
-_reloaded = WeakSet[Any]()  # the models of trainers with load_best_model_at_end
 
 
 def check_trainer(trainer: Any, resume_from_checkpoint: object, trial: object) -> None:
@@ -38,13 +35,6 @@ def check_trainer(trainer: Any, resume_from_checkpoint: object, trial: object) -
         raise ConfigError("hyperparameter_search runs several jobs: launch one for each trial")
     for problem in (*_of_arguments(trainer.args), *_of_parallelism(trainer)):
         raise ConfigError(problem)
-    if launched() and trainer.model in _reloaded:
-        raise ConfigError(
-            "load_best_model_at_end of an earlier trainer has changed this model at one replica only: load "
-            "that checkpoint with from_pretrained in a launch of its own"
-        )
-    if trainer.args.load_best_model_at_end:
-        _reloaded.add(trainer.model)
 
 
 def _of_arguments(args: Any) -> Iterator[str]:

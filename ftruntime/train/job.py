@@ -35,11 +35,10 @@ from .checkpoints.phases import Phase
 from .execution import Execution
 from .feeds import feed_of
 from .feeds.ramp import Ramp
-from .loop.forms import LoopForm
+from .loop.forms import LoopForm, SubmittedForm
 from .loop.guards import StateGuards, refuse_steps_before_loop
 from .loop.step import Step, check_metrics
 from .loop.steps import Steps
-from .loop.submitted import SubmittedForm
 from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport
 from .membership.life_numbers import counted
@@ -323,6 +322,14 @@ class Job:
         if self._standalone is None:
             Job._next_phase[self._membership] = next_phase
 
+    def _refuse_next_phase(self, after: str) -> None:
+        """Let a later Trainer raise ConfigError. ``after`` says what it follows, and the remedy."""
+
+        def refuse() -> Phase:
+            raise ConfigError(f"a second Trainer follows {after}")
+
+        self._lead_on(refuse)
+
     @property
     def _membership(self) -> tuple[str, int]:
         return str(self.me.store), self.me.replica
@@ -352,7 +359,7 @@ class Job:
     def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
         self._left_early = True
-        self._lead_on(_refuse_phase_after_break)
+        self._refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
         if sys.is_finalizing() or threading.get_ident() != loop_thread:
             return  # the loop was only collected as garbage, and the driver could not answer
@@ -447,7 +454,3 @@ class Job:
                 f"the script changed {changed} in job.pause() and did not put it back: restore it before the "
                 "pause ends, or change it in after_update="
             )
-
-
-def _refuse_phase_after_break() -> Phase:
-    raise ConfigError("a second Trainer follows a break, which ends only one replica's loop: use job.stop()")

@@ -10,7 +10,7 @@ import pytest
 import torch
 import transformers
 
-from fthsdp import ConfigError
+from fthsdp import ConfigError, Job
 from fthsdp.adapters.evaluations import read_evaluations, write_evaluation
 from fthsdp.huggingface import fault_tolerant
 
@@ -105,13 +105,17 @@ def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
     assert_equal_weights(peft.PeftModel.from_pretrained(llama(), tmp_path / "final"), stock.model)
 
 
-def test_early_stopping_ends_the_job_and_the_best_model_is_loaded(tmp_path):
+def test_early_stopping_ends_the_job_and_the_best_model_is_loaded_but_no_phase_may_follow(tmp_path, monkeypatch):
+    next_phases = []
+    monkeypatch.setattr(Job, "_lead_on", lambda job, next_phase: next_phases.append(next_phase))
     stopping = transformers.EarlyStoppingCallback(early_stopping_patience=2)
     settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
     worst = {"metric_for_best_model": "loss", "greater_is_better": True, "max_steps": 100}
     trainer = trainer_of(TolerantTrainer, tmp_path, callbacks=[stopping], **settings, **worst)
     assert trainer.train().global_step == 7, "one step after the third evaluation"
     assert_equal_weights(trainer.model, type(trainer.model).from_pretrained(tmp_path / "checkpoint-2"))
+    with pytest.raises(ConfigError, match="a second Trainer follows load_best_model_at_end"):
+        next_phases[-1]()
 
 
 def test_a_job_that_saves_the_best_model_has_a_checkpoint_for_each_evaluation(tmp_path):

@@ -29,6 +29,7 @@ from ftruntime.train.state.totals import TotalsFormat
 
 from .gradients import Gradients
 from .step import Microbatches, Step, WeightedStep, needs_data
+from .submitted import SubmittedGradients
 
 
 class Attempt(NamedTuple):
@@ -43,7 +44,7 @@ class Attempt(NamedTuple):
     work: Work
     config: JobConfig
     batches: list[Batch]
-    gradients: Gradients
+    gradients: SubmittedGradients
     warm_up: bool
     first: bool
     seed_keys: list[tuple[int, int, int]]
@@ -59,7 +60,7 @@ class LoopForm(Protocol):
     """
 
     totals: TotalsFormat | None
-    collector: type[Gradients]
+    collector: type[SubmittedGradients]
     adopts_state: bool
 
     def begin(self, attempt: Attempt) -> Step:
@@ -76,7 +77,7 @@ class DataForm:
     """The form in which the script reports each loss with its weight."""
 
     adopts_state = True
-    collector: type[Gradients] = Gradients
+    collector: type[SubmittedGradients] = Gradients
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]
@@ -118,12 +119,18 @@ class DataForm:
         self._totals.write(blocks, step.tally, self._layout)
 
 
+class SubmittedForm(DataForm):
+    """The form in which the script records its losses and submits their gradients."""
+
+    collector = SubmittedGradients
+
+
 class SourceForm:
     """The form of the first release, in which the script runs backward on a sum over samples."""
 
     totals: TotalsFormat | None = None
     adopts_state = False
-    collector = Gradients
+    collector: type[SubmittedGradients] = Gradients
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]

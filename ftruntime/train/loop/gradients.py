@@ -11,7 +11,7 @@ way there (``loss_scale``).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import groupby
@@ -24,7 +24,7 @@ from torch.distributed.tensor import DTensor
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import WRAPPERS, Group, device_of, local
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group, Piece, device_of, local
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
@@ -33,18 +33,14 @@ from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero
+from .submitted import SubmittedGradients
 
 
-class Gradients:
-    """Runs backward passes and collects their gradients. All ranks of the replica use it together.
+class Gradients(SubmittedGradients):
+    """Runs backward passes and hands in their gradients. All ranks of the replica use it together.
 
-    Call ``begin`` before the body of a step and ``complete`` after it. The constructor checks ``model``
-    against ``layout`` (ConfigError), and makes the copies of each parameter equal.
-
-    losses:       the named losses, if the script has any. Their gradients are collected after each pass,
-                  which runs inside ``around_named_pass``
-    buckets:      how many buckets hold gradients
-    in_backward:  whether ``backward`` is running, as opposed to a pass that the script has started itself
+    The constructor checks ``model`` against ``layout`` (ConfigError), and makes the copies of each parameter
+    equal. The gradients of named ``losses`` are collected after each pass, inside ``around_named_pass``.
     """
 
     def __init__(
@@ -59,25 +55,19 @@ class Gradients:
             raise ConfigError(
                 "losses= does not work in a pipeline, whose schedule runs backward: add them up"
             )
-        self._prepare(model, groups, layout)
-        self._model = model
-        self._groups = groups
-        self._place = place
-        self._layout = layout
+        check_model(model, groups, layout)
+        _broadcast_copies(model, layout)
+        super().__init__(model, groups, place, layout, losses)
         self._params = [(WRAPPERS.sub("", name), p, p.requires_grad) for name, p in model.named_parameters()]
         self._sharded = [group.module for group in groups if isinstance(group.module, FsdpGroup)]
         self._plain = [piece.param for group in groups if group.module is None for piece in group.pieces]
         self._device = device_of(model)
         self._unit: Number = 1.0
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
-        self.in_backward = False
-        self.losses = losses
         self.around_named_pass: Callable[[], AbstractContextManager[object]] = nullcontext
         # Whether a pass needs no other rank, so that ranks may have different named losses.
         self._is_local = not any(isinstance(param, DTensor) for param in model.parameters())
-        self.buckets = len(groups) + (len(losses.bucket_bytes) if losses else 0)
         self._loss: Loss | None = None  # the named loss whose pass is running
-        self._work: Work | None = None
         self._last = True
         self._first_step = True
         self._reductions = Counter[int]()  # of each bucket, in the last backward pass
@@ -85,21 +75,11 @@ class Gradients:
         self._being_read: dict[int, Tensor] = {}  # FSDP's newest buffer of each bucket that has had one
         self._norms: dict[int, Tensor] = {}  # of the unsent buckets in which ``param.grad`` lies
         self._changes: list[Tensor] = []  # whether such a norm had changed by the next pass
-        self._sent: set[int] = set()
-        self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
         for bucket, group in enumerate(groups):
             if group.module is not None:
                 group.module.set_gradient_divide_factor(1.0)
                 group.module.set_force_sum_reduction_for_comms(True)
                 group.module.set_all_reduce_hook(partial(self._reduced, bucket))
-
-    def _prepare(self, model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> None:
-        check_model(model, groups, layout)
-        _broadcast_copies(model, layout)
-
-    def submit(self, gradients: Mapping[str, Tensor | None], scale: Number) -> None:
-        """See ``Step.submit``."""
-        raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
 
     def mark_unused(self) -> None:
         """From now on, let the update pass over parameters that get no gradient in any replica."""
@@ -118,13 +98,12 @@ class Gradients:
         """Drop all earlier gradients, and collect the next ones for ``work``."""
         if self._first_step:
             check_schedules(self._model, self._layout)
-        self._work = work
+        super().begin(work)
         self._last = True
         self._reductions = Counter()
         self._being_read = {}
         self._norms = {}
         self._changes = []
-        self._sent = set()
         self._unit = 1.0
         self._weight = 0.0
         for _, param, _ in self._params:
@@ -294,14 +273,6 @@ class Gradients:
         """
         return work.scales if len(work.grads) > len(self._groups) else None
 
-    def _floats(self, work: Work, bucket: int) -> Tensor:
-        block: Tensor = self._place.tensor(work.grads[bucket])
-        return block.view(torch.float32)
-
-    def _send(self, work: Work, bucket: int) -> None:
-        self._sent.add(bucket)
-        work.ready(bucket, self._place.mark())
-
     def complete(self, work: Work) -> None:
         """Fill and send the buckets that are left. Raises ConfigError."""
         self._check()
@@ -312,16 +283,16 @@ class Gradients:
                 self._expected = self._reductions
         for bucket in range(self.buckets):
             group = self._groups[bucket % len(self._groups)]
-            if group.module is None:
-                if self.losses is None:
-                    self._gather(group, self._floats(work, bucket))
-                self._sum_over_ranks(group, self._floats(work, bucket))
-            elif bucket not in self._being_read and self.losses is None:
-                self._clear(group, self._floats(work, bucket))
-            if bucket not in self._sent:
+            if group.module is None and self.losses is None:
+                self._hand_in(work, bucket, self._taken(group), self._unit)
+            elif group.module is None:
+                self._filled(work, bucket)
+            elif bucket not in self._sent:
+                if bucket not in self._being_read and self.losses is None:
+                    self._clear(group, self._floats(work, bucket))
                 self._send(work, bucket)
         self.reshard()
-        self._work = None
+        super().complete(work)
         self._first_step = False
         self._being_read = {}
 
@@ -338,25 +309,24 @@ class Gradients:
         if missing and all(missing) and not self._being_read and self.losses is None:
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
-    def _gather(self, group: Group, flat: Tensor) -> None:
-        """Fill a bucket outside FSDP with the gradients of its parameters."""
-        flat[sum(piece.numel for piece in group.pieces) :].zero_()
-        for param, start, numel in group.pieces:
-            if param.grad is None:
-                flat[start : start + numel].fill_(UNUSED if param in self._marked else 0.0)
-            else:
-                copy_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
+    def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
+        """Yield the gradients of the parameters of a bucket outside FSDP."""
+        for piece in group.pieces:
+            yield piece, None if piece.param.grad is None else _flat_gradient(piece.param)
             if not self._place.on_cpu:
-                param.grad = None  # makes room for the next bucket
+                piece.param.grad = None  # makes room for the next bucket
 
-    def _sum_over_ranks(self, group: Group, flat: Tensor) -> None:
-        """Sum a bucket outside FSDP over the ranks that had other data."""
+    def _filled(self, work: Work, bucket: int) -> None:
+        """Sum a bucket outside FSDP over the ranks that had other data, and send it."""
+        group = self._groups[bucket % len(self._groups)]
+        flat = self._floats(work, bucket)
         for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):
             pieces = list(run)
             span = flat[pieces[0].start : pieces[-1].start + pieces[-1].numel]
             for dim in dims:
                 if dim.name != "tp":
                     dist.all_reduce(span, group=self._layout.group(dim))
+        self._send(work, bucket)
 
 
 def _flat_gradient(param: Tensor) -> Tensor:
@@ -364,8 +334,7 @@ def _flat_gradient(param: Tensor) -> Tensor:
     assert grad is not None
     if isinstance(grad, DTensor) and isinstance(param, DTensor):  # partial, with sequence parallelism
         grad = grad.redistribute(placements=param.placements)
-    flat = local(grad).to_dense().reshape(-1)
-    return flat + 0.0 if len(flat) == 1 else flat  # a single number may be ``UNUSED`` by chance
+    return local(grad).to_dense().reshape(-1)
 
 
 def elements_of(gradient: Tensor) -> Tensor:

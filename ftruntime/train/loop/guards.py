@@ -27,7 +27,7 @@ from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import Body
-from .gradients import elements_of
+from .gradients import Gradients, elements_of
 from .loss_graphs import is_mean
 from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep
@@ -101,6 +101,7 @@ class Guards(StateGuards):
     def __init__(self, trainee: TorchTrainee, body: Body, alone: bool) -> None:
         super().__init__(trainee)
         self._model = model = body.model
+        assert isinstance(body.gradients, Gradients)
         self._gradients = body.gradients
         groups = body.groups
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}

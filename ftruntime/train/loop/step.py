@@ -17,8 +17,8 @@ from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.state.totals import Tally
 from ftruntime.train.torch_internals import tree_map
 
-from .gradients import Gradients
 from .loss_graphs import is_divided_by, is_mean
+from .submitted import SubmittedGradients
 
 
 class Step:
@@ -141,7 +141,12 @@ class WeightedStep(Step):
     metric_names: Sequence[str] = ()
 
     def __init__(
-        self, number: int, microbatches: Microbatches, gradients: Gradients, buffers: Buffers, warm_up: bool
+        self,
+        number: int,
+        microbatches: Microbatches,
+        gradients: SubmittedGradients,
+        buffers: Buffers,
+        warm_up: bool,
     ) -> None:
         super().__init__(number, [], gradients.set_last, warm_up)
         self._batches, self._device, self._seed, self._accumulation = microbatches

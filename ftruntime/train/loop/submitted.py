@@ -1,75 +1,115 @@
-"""Collects gradients that a framework has computed and reduced itself, and hands in by ``step.submit``."""
+"""Copies the gradients of a step into its buckets, and hands each full bucket to the driver.
+
+A framework gives them to ``step.submit``. The Trainer's subclass takes them from autograd (``gradients``).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
 
+import torch
 from torch import Tensor, nn
 
 from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.bucket_groups import Group, Piece
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.shards import Shards
+from ftruntime.train.model.unused import UNUSED
+from ftruntime.train.state.named_losses import NamedLosses
 
-from .forms import DataForm
-from .gradients import Gradients
 from .loss_scale import Number, copy_scaled
 
 
-class SubmittedGradients(Gradients):
-    """Copies submitted gradients into their buckets. Buckets leave in order, each as soon as it is full."""
+class SubmittedGradients:
+    """Fills the buckets ``groups`` of ``model``. Call ``begin`` before a step's body, ``complete`` after it.
 
-    def _prepare(self, model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> None:
-        assert isinstance(model, Shards)
-        names = {shard: name for name, shard in model.trained.items()}
-        self._places = {
-            names[piece.param]: (bucket, piece)
-            for bucket, group in enumerate(groups)
-            for piece in group.pieces
-        }
+    losses:       the named losses, if the script has any
+    buckets:      how many buckets hold gradients
+    in_backward:  whether ``backward`` is running, as opposed to a pass that the script has started itself
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        groups: Sequence[Group],
+        place: ComputeMemory,
+        layout: ReplicaLayout,
+        losses: NamedLosses | None = None,
+    ) -> None:
+        self._model = model
+        self._groups = groups
+        self._place = place
+        self._layout = layout
+        self.losses = losses
+        self.buckets = len(groups) + (len(losses.bucket_bytes) if losses else 0)
+        self.in_backward = False
+        self._work: Work | None = None
+        self._sent: set[int] = set()
+        self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
+        places = {p.param: (bucket, p) for bucket, group in enumerate(groups) for p in group.pieces}
+        shards = model.trained if isinstance(model, Shards) else {}
+        self._places = {name: places[shard] for name, shard in shards.items()}
 
     def begin(self, work: Work) -> None:
-        super().begin(work)
+        """Drop all earlier gradients, and collect the next ones for ``work``."""
+        self._work = work
+        self._sent = set()
         self._missing = set(self._places)
-        self._lacking = [len(group.pieces) for group in self._groups]  # how many shards each bucket lacks
-
-    def backward(self, *unused: Any, **more: Any) -> None:
-        raise ConfigError("step.backward is for a Trainer: run backward, then step.record and step.submit")
+        self._lacking = [len(group.pieces) for group in self._groups]  # how many gradients each bucket lacks
+        for _, piece in self._places.values():
+            piece.param.grad = None
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Number) -> None:
         """See ``Step.submit``."""
         work = self._work
+        if not self._places:
+            raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
         if work is None:
             raise ConfigError("step.submit is called after its step: call it in the loop's body")
         for name, gradient in gradients.items():
             if name not in self._missing:
                 why = "was submitted before in this step" if name in self._places else "is not in the job"
                 raise ConfigError(f"shard {name} {why}: submit each of the job's shards once")
-            bucket, (shard, start, numel) = self._places[name]
-            target = self._floats(work, bucket)[start : start + numel]
-            if gradient is None:
-                target.zero_()
-            elif gradient.shape == shard.shape:
-                copy_scaled(target.view(shard.shape), gradient.detach(), scale)
-                target[:1].add_(0.0)  # or negative zeros would mark the shard as unused
-            else:
+            bucket, piece = self._places[name]
+            if gradient is not None and gradient.shape != piece.param.shape:
                 raise ConfigError(
                     f"the gradient of shard {name} has shape {list(gradient.shape)}: give this rank's part, "
-                    f"of shape {list(shard.shape)}"
+                    f"of shape {list(piece.param.shape)}"
                 )
             self._missing.remove(name)
-            self._lacking[bucket] -= 1
-        self._send_full(work)
+            self._hand_in(work, bucket, [(piece, None if gradient is None else gradient.detach())], scale)
 
-    def _send_full(self, work: Work) -> None:
-        for bucket in range(len(self._sent), self.buckets):
-            if self._lacking[bucket]:
-                return
-            used = sum(piece.numel for piece in self._groups[bucket].pieces)
-            self._floats(work, bucket)[used:].zero_()
-            self._send(work, bucket)
+    def _hand_in(
+        self, work: Work, bucket: int, gradients: Iterable[tuple[Piece, Tensor | None]], scale: Number
+    ) -> None:
+        """Copy ``gradients`` x ``scale`` to their places in one bucket, which may then be full."""
+        flat = self._floats(work, bucket)
+        for (param, start, numel), gradient in gradients:
+            target = flat[start : start + numel]
+            if gradient is None:
+                target.fill_(UNUSED if param in self._marked else 0.0)
+            else:
+                copy_scaled(target if gradient.ndim == 1 else target.view(gradient.shape), gradient, scale)
+                target[:1].add_(0.0)  # or negative zeros would mark the parameter as unused
+            self._lacking[bucket] -= 1
+        if not self._lacking[bucket]:
+            flat[sum(piece.numel for piece in self._groups[bucket].pieces) :].zero_()
+            self._filled(work, bucket)
+
+    def _filled(self, work: Work, bucket: int) -> None:
+        """Send the full buckets that are next in order."""
+        while (first := len(self._sent)) < self.buckets and not self._lacking[first]:
+            self._send(work, first)
+
+    def _floats(self, work: Work, bucket: int) -> Tensor:
+        block: Tensor = self._place.tensor(work.grads[bucket])
+        return block.view(torch.float32)
+
+    def _send(self, work: Work, bucket: int) -> None:
+        self._sent.add(bucket)
+        work.ready(bucket, self._place.mark())
 
     def complete(self, work: Work) -> None:
         """Raise ConfigError unless all gradients were submitted."""
@@ -78,13 +118,29 @@ class SubmittedGradients(Gradients):
                 f"the step has no gradient for {len(self._missing)} shards, such as {min(self._missing)}: "
                 "give them to step.submit, with None for zeros"
             )
-        for _, shard, _ in self._params:
-            shard.grad = None  # it may be the framework's own buffer, which the update must not overwrite
+        for _, piece in self._places.values():
+            piece.param.grad = None  # it may be the framework's own buffer, which the update must not write
         self._work = None
-        self._first_step = False
 
+    def backward(
+        self,
+        loss: Tensor,
+        weight: Number,
+        accumulation: int,
+        *,
+        first: bool,
+        last: bool,
+        name: str | None = None,
+        retain_graph: bool = False,
+    ) -> None:
+        """Refuse ``step.backward``, since a framework runs its own passes."""
+        raise ConfigError("step.backward is for a Trainer: run backward, then step.record and step.submit")
 
-class SubmittedForm(DataForm):
-    """The form in which the script records its losses and submits their gradients."""
+    def set_last(self, last: bool) -> None:
+        """Say whether the next backward pass is the step's last. A framework knows that itself."""
 
-    collector: type[Gradients] = SubmittedGradients
+    def mark_unused(self) -> None:
+        """Let the update pass over parameters without a gradient. A framework's None stays zeros."""
+
+    def reshard(self) -> None:
+        """Free gathered parameters, which would be stale after a change of the shards."""
