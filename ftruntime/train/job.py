@@ -47,7 +47,7 @@ from .membership.standalone import TIMEOUTS, Standalone, launched
 from .membership.stop_order import order_stop
 from .model.bucket_groups import device_of
 from .model.layout import ReplicaLayout
-from .model.replica_collectives import gathered
+from .model.replica_collectives import of_first_rank
 from .model.shards import ShardLayout, Shards
 from .process import RankProcess, Script
 from .state.buffers import Buffers
@@ -282,7 +282,7 @@ class Job:
 
         All ranks of the replica must read it together.
         """
-        return gathered(self.is_main)[0]
+        return of_first_rank(self.is_main)
 
     def steps(self, until: int | None = None) -> Iterator[Step]:
         """Yield attempts at steps, until the state has ``until`` updates or all ``epochs`` are trained.

@@ -105,7 +105,9 @@ def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
     assert_equal_weights(peft.PeftModel.from_pretrained(llama(), tmp_path / "final"), stock.model)
 
 
-def test_early_stopping_ends_the_job_and_the_best_model_is_loaded_but_no_phase_may_follow(tmp_path, monkeypatch):
+def test_early_stopping_ends_the_job_and_the_best_model_is_loaded_but_no_phase_may_follow(
+    tmp_path, monkeypatch
+):
     next_phases = []
     monkeypatch.setattr(Job, "_lead_on", lambda job, next_phase: next_phases.append(next_phase))
     stopping = transformers.EarlyStoppingCallback(early_stopping_patience=2)

@@ -99,7 +99,7 @@ def test_plain_values_are_restored_with_their_types(value):
     [
         ({"scheduled": schedules.ReduceLROnPlateau}, "ReduceLROnPlateau cannot be used: .* 'metrics'"),
         ({"optimizer": torch.optim.LBFGS, "scheduled": None}, "LBFGS cannot be used: .* 'closure'"),
-        ({"scheduled": lambda of: schedules.StepLR(of, range(3))}, r"^StepLR.step_size is a range"),
+        ({"scheduled": lambda of: schedules.StepLR(of, 3, range(3))}, r"^StepLR.gamma is a range"),
     ],
 )
 def test_a_scheduler_that_cannot_be_restored_exactly_is_refused_by_name(settings, reason):

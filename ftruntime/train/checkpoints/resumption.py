@@ -263,7 +263,8 @@ class Resumption:
         if run is not None:
             self._announce(self._changes(run))
         if me.begin_with is None:
-            if me.position == 0 and self._found.head is None and me.checkpoints is not None:
+            is_new = self._looks and self._found.head is None
+            if me.position == 0 and is_new and me.checkpoints is not None:
                 _mention_checkpoints(me.checkpoints)
             return
         path = me.begin_with

@@ -184,6 +184,7 @@ class Gradients(SubmittedGradients):
                     param.grad = None
                 elif group.module is None and param.grad is not None:
                     add_scaled(flat[start : start + numel], _flat_gradient(param), self._unit)
+                    flat[start : start + numel][:1].add_(0.0)  # removes the mark of an unused parameter
 
     def before_own_backward(self) -> None:
         """Prepare for a backward pass that the script runs itself, on a sum."""
