@@ -29,7 +29,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.train.membership.environment import Environment
-from ftruntime.train.model.replica_collectives import at_first_rank, gathered
+from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .restore import load_state, refuse_other_model
@@ -149,7 +149,7 @@ class Phase:
                 durable(folder / MAIN_IS_THROUGH)
         if self.end is not None:
             return Phase(me, (*self.earlier, end))
-        gathered(None)  # the launcher ends all ranks when the first one exits
+        largest(0)  # a barrier: the launcher ends all ranks when the first one exits
         if me.position == 0:
             say(f"replica {me.replica} restarts to begin phase {self.number + 1}")
         raise SystemExit(AGAIN)

@@ -13,7 +13,7 @@ from typing import Final
 from ftruntime.observe import say
 from ftruntime.protocol.config import Timeouts
 from ftruntime.stores.embedded import EmbeddedStore
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import of_first_rank
 from ftruntime.wire import Loop, checked_token
 
 DAY_S: Final = 86_400.0
@@ -37,7 +37,7 @@ class Standalone:
     def __init__(self, job: str, saves: bool) -> None:
         self._thread: threading.Thread | None = None
         own = self._serve(job, saves) if os.environ.get("RANK", "0") == "0" else {}
-        self.variables = {**os.environ, **gathered(own)[0]}
+        self.variables = {**os.environ, **of_first_rank(own)}
 
     def _serve(self, job: str, saves: bool) -> dict[str, str]:
         self._loop = Loop()

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from .bucket_groups import Group
-from .replica_collectives import gathered
+from .replica_collectives import distinct
 
 UNUSED: Final = -0.0
 UNUSED_BITS: Final = -(1 << 31)  # as an int32
@@ -26,7 +26,8 @@ def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
     All ranks of the replica must call it.
     """
     pieces = [piece for group in groups for piece in group.pieces]
-    empty = set[str]().union(*gathered({names[piece.param] for piece in pieces if not piece.numel}))
+    own = sorted(names[piece.param] for piece in pieces if not piece.numel)
+    empty = {name for held in distinct(own) for name in held.value}
     return {piece.param for piece in pieces if names[piece.param] not in empty}
 
 
