@@ -148,9 +148,10 @@ def test_random_transforms_depend_on_the_batch_alone_and_workers_outlast_a_notic
     def start(worker):
         assert isinstance(td.get_worker_info().dataset, Augmented)
 
+    workers = {"num_workers": 1, "worker_init_fn": start, "multiprocessing_context": "fork"}
     before = torch.get_rng_state(), random.getstate()
     inline = FedJob(lambda: DataLoader(Augmented(), 2), 1).run(12).values()
-    with closing(FedJob(lambda: DataLoader(Augmented(), 2, num_workers=1, worker_init_fn=start), 1)) as job:
+    with closing(FedJob(lambda: DataLoader(Augmented(), 2, **workers), 1)) as job:
         worker = int(job.run(1).values()[0][3])
         assert worker != os.getpid() and os.system(f"kill -{signal.SIGTERM:d} {worker}") == 0
         assert [row[:3] for row in job.run(11).values()] == [row[:3] for row in inline]
