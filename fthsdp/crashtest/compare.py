@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from .averages import moving_averages
 from .history import ZERO, Step, View, Whole
 
 SAME_ORDER: Final = 1e-5  # the relative tolerance where both runs add their numbers in one order
@@ -25,6 +26,7 @@ class Aspect(enum.StrEnum):
     LOSS = "nothing saved is lost"
     WEIGHTS = "weights"
     OPTIMIZER = "optimizer state"
+    AVERAGES = "averaged weights"
     OTHER = "other state"
     SAMPLES = "samples"
     RATES = "rates"
@@ -68,6 +70,7 @@ class Comparison:
         self._other_script = other_script
         self._renamed: dict[str, str] = {}
         self._noisy: set[str] = set()
+        self._averages = {} if other_script else moving_averages(expected)
         self.compared: Counter[Aspect] = Counter()
 
     def first_difference(self, steps: Sequence[Step], counted: Sequence[Step] | None = None) -> list[Finding]:
@@ -80,7 +83,10 @@ class Comparison:
                 self._match_names(expected.view, step.view)
             outcomes = dict(self._outcomes(expected, step, steps))
             if counted is None or step in counted:
-                self.compared.update(aspect for aspect, text in outcomes.items() if not text)
+                # An average that is not saved survives every fault until a process restarts or goes back.
+                resumed = any(view.first.index != step.number for view in step.views.values())
+                equal = (aspect for aspect, text in outcomes.items() if not text)
+                self.compared.update(aspect for aspect in equal if resumed or aspect is not Aspect.AVERAGES)
             if findings := self._findings(outcomes, expected, step):
                 return findings
             self._note_noise(expected.view.tensors("gradients"))
@@ -96,6 +102,10 @@ class Comparison:
                 mine = {name: mine[name] for name in theirs}
             if (theirs or mine) and (step.number or aspect is not Aspect.OPTIMIZER):
                 yield aspect, self._tensors_differ(aspect, theirs, mine)
+        if texts := list(self._averages_differ(expected, step)):
+            wrong = [text for text in texts if text]
+            more = f"; {len(wrong) - 1} more of {len(texts)} tensors differ" if wrong[1:] else ""
+            yield Aspect.AVERAGES, "".join(wrong[:1]) + more
         if expected.batches and step.batches:
             yield Aspect.SAMPLES, self._samples_differ(expected, step, steps)
         if expected.view.rates and step.view.rates:
@@ -108,6 +118,8 @@ class Comparison:
             found.pop(Aspect.SAMPLES, None)  # the scripts only shape their inputs differently
         if found.keys() & {Aspect.WEIGHTS, Aspect.SAMPLES}:
             found.pop(Aspect.GRADIENTS, None)
+        if Aspect.WEIGHTS in found:
+            found.pop(Aspect.AVERAGES, None)
         if expected.view.first.random != step.view.first.random and not step.view.first.shares:
             for aspect in found.keys() & {Aspect.SAMPLES, Aspect.GRADIENTS}:
                 found[aspect] += "; torch's random generator is in another state"
@@ -151,6 +163,24 @@ class Comparison:
         more = f"; {len(wrong) - 1} more of {len(names)} tensors differ" if wrong[1:] else ""
         before = "" if aspect is Aspect.GRADIENTS else f"{aspect} before the update: "
         return before + text + more
+
+    def _averages_differ(self, expected: Step, step: Step) -> Iterator[str]:
+        """Yield the difference, or "", of each average at each replica. It may be under another path now."""
+        scales = self._scales(Aspect.WEIGHTS, expected.view.tensors("weights")) if self._averages else {}
+        for view in (view for view in step.views.values() if view.is_complete):
+            mine = view.tensors("copies")
+            for path, whole in expected.view_of(view.first.replica).tensors("copies").items():
+                name = self._averages.get(path, "")
+                if name not in scales or name in self._noisy:
+                    continue
+                limit = self._tolerance * scales[name]
+                subject = f"the average of {name} ({path})"
+                if any(whole.distance(one) <= limit for one in (mine.get(path, ZERO), *mine.values())):
+                    yield ""
+                elif path in mine:
+                    yield f"{subject} differs from {self._name} by {whole.distance(mine[path]):.2g}"
+                else:
+                    yield f"{subject} is missing"
 
     def _scales(self, aspect: Aspect, theirs: dict[str, Whole]) -> dict[str, float]:
         """Return the quantity against which each tensor's difference is measured.

@@ -71,7 +71,7 @@ class View:
         return {name: rates for _, each in sorted(self.updates.items()) for name, rates in each.rates.items()}
 
     def tensors(self, part: str) -> dict[str, Whole]:
-        """Return the whole tensors of ``weights``, ``optimizer``, ``other`` or ``gradients``."""
+        """Return the whole tensors of ``weights``, ``optimizer``, ``other``, ``copies`` or ``gradients``."""
         if part not in self._tensors:
             shards = defaultdict(list)
             for _, update in sorted(self.updates.items()):
@@ -109,6 +109,11 @@ class Step:
     def view(self) -> View:
         """The first view that has all its ranks, or else the first."""
         return max(self.views.values(), key=lambda view: view.is_complete)
+
+    def view_of(self, replica: int) -> View:
+        """Return the view of ``replica``, or an empty one unless all its ranks have applied this step."""
+        own = (view for view in self.views.values() if view.is_complete and view.first.replica == replica)
+        return next(own, View())
 
     @property
     def samples(self) -> Counter[int]:

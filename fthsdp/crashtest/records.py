@@ -127,7 +127,8 @@ class Update(Record, kw_only=True):
     base, lineage: name the state before and after the update, if ``step`` is known
     shares:    the samples of each contributing replica, if a ledger assigns them
     rates:     the numbers in the optimizer's group of each parameter
-    other:     buffers, averaged weights, and the objects in a Trainer's state
+    other:     buffers, untrained models, and the objects in a Trainer's state
+    copies:    the script's tensors that have the shape of a parameter, by the path that leads to them
     elastic:   a library other than fthsdp numbers the steps, and lets other replicas train in each run
     random:    a digest of torch's random generator at the first forward pass; for a Trainer, 1 if a
                body has drawn from it
@@ -142,6 +143,7 @@ class Update(Record, kw_only=True):
     weights: dict[str, Summary] = {}
     optimizer: dict[str, Summary] = {}
     other: dict[str, Summary] = {}
+    copies: dict[str, Summary] = {}
     gradients: dict[str, Summary] = {}
     rates: dict[str, dict[str, float]] = {}
     elastic: bool = False

@@ -51,6 +51,7 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
         ("random", Aspect.GRADIENTS, 6, "torch's random generator is in another state"),
         ("position", Aspect.SAMPLES, 6, "4 from step 0. In all, 24 samples are repeated and 24 skipped"),
         ("counter", Aspect.GRADIENTS, 6, "although weights and inputs are equal"),
+        ("average", Aspect.AVERAGES, 7, "the average of 0.weight (average['0.weight']) differs"),
         ("never-loads", Aspect.LOSS, None, "goes back from step 7 to step 0"),
         ("oldest", Aspect.LOSS, None, "to step 3, although it had a checkpoint of step 6"),
     ],

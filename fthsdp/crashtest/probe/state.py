@@ -13,8 +13,10 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from ..records import Update
+from .copies import copies_in_script
 from .tensors import combined, summarise
 
+FEWEST_ELEMENTS: Final = 4  # with fewer, any tensor may seem to move towards a parameter
 WRAPPERS: Final = re.compile(r"^module\.|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 
 
@@ -58,6 +60,12 @@ class StateFinder:
                     if id(param) not in self._names and _has_values(param):
                         copies[f"{name} of the untrained {kind}"].append(summarise(param))
         update.other |= {name: combined(namesakes) for name, namesakes in copies.items()}
+
+    def record_possible_averages(self, update: Update, optimizers: Sequence[Any]) -> None:
+        """Add the script's other tensors of a parameter's shape to ``update``, for ``moving_averages``."""
+        shapes = {param.shape for param in self._named if param.numel() >= FEWEST_ELEMENTS}
+        known = [*(id(param) for one in optimizers for _, param in _parameters(one)), *map(id, optimizers)]
+        update.copies = {path: summarise(tensor) for path, tensor in copies_in_script(shapes, known)}
 
     def record_gradients(self, update: Update, optimizer: Any) -> None:
         """Add the gradients that ``optimizer`` has applied, and their groups' numbers, to ``update``."""

@@ -109,6 +109,7 @@ class TrainerProbe:
         )
         trainee = job.trainee
         self._training.finder.record_state(update, trainee.optimizers.all, [trainee.model])
+        self._training.finder.record_possible_averages(update, trainee.optimizers.all)
         for one in trainee.content.objects:
             update.other |= {part.name: summarise(part.tensor) for part in one.parts}
         self._training.applying = update

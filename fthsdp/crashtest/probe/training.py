@@ -151,6 +151,7 @@ class TrainingProbe:
         self.finder.record_state(update, [optimizer])
         if begins:
             self.finder.record_buffers_and_copies(update)
+            self.finder.record_possible_averages(update, [optimizer])
         if self.step < 0:
             self.step = self._recorder.settings.known.get(weights_digest(update), 0)
         self._injector.stop_if_enough(self.step)

@@ -22,6 +22,7 @@ model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 8))
 wrapped = nn.parallel.DistributedDataParallel(model) if dist.is_initialized() else model
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 8))
+average = {name: param.detach().clone() for name, param in model.named_parameters()}
 order = list(range(len(inputs)))
 if "order" in BUGS:
     order.sort(key=lambda index: hash(str(index)))
@@ -44,6 +45,8 @@ if os.path.exists(FILE) and "never-loads" not in BUGS:
         scheduler.load_state_dict(saved["scheduler"])
     if "random" not in BUGS:
         torch.set_rng_state(saved["random"])
+    if "average" not in BUGS:
+        average = saved["average"]
     first = saved["step"]
 
 for counter, step in enumerate(range(first, STEPS)):
@@ -57,6 +60,7 @@ for counter, step in enumerate(range(first, STEPS)):
     optimizer.step()
     scheduler.step()
     with torch.no_grad():
+        average = {name: 0.9 * average[name] + 0.1 * param for name, param in model.named_parameters()}
         model.eval()(inputs[:3] + os.getpid())  # an evaluation is not training
         model.train()
     if "awkward" in BUGS and step == 0:
@@ -67,6 +71,7 @@ for counter, step in enumerate(range(first, STEPS)):
             "optimizer": optimizer.state_dict(),
             "scheduler": scheduler.state_dict(),
             "random": torch.get_rng_state(),
+            "average": average,
             "step": step + 1,
         }
         torch.save(state, FILE if "in-place" in BUGS else "new.pt")
