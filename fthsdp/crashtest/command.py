@@ -7,9 +7,11 @@ import math
 from typing import Any
 
 import click
+from hypothesis.configuration import set_hypothesis_home_dir
 
 from emulator.gpu.models import parse_gpus
 from faultinject import ScheduleError
+from ftruntime.native import cache_folder
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError
@@ -93,6 +95,7 @@ def _test(options: dict[str, Any]) -> int:
         patience_s=options["patience"],
         mock_gpu=options["mock_gpu"],
     )
+    set_hypothesis_home_dir(cache_folder() / "hypothesis")  # instead of the user's folder
     with (
         contextlib.closing(Servers()) as servers,
         contextlib.closing(CrashTest(job, servers, lambda line: click.echo(line, err=True))) as test,
