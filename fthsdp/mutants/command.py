@@ -165,11 +165,12 @@ def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> I
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(search.jobs, context, obey_the_parent, max_tasks_per_child=1)
     try:
-        unbent = False
+        sound: set[int] = set()  # the small jobs that pass without a mutant
         for found in (_confront_each if witnesses_first else _search_each)(pool, chosen, search):
-            if found.labels and found.states and not found.exhibits and not unbent:
-                _explore_unbent(context, search.states)
-                unbent = True
+            job = found.witness.job if found.witness else None
+            if job is not None and job not in sound:
+                _explore_unbent(context, search.states, job)
+                sound.add(job)
             yield found
     finally:
         pool.shutdown(wait=True, cancel_futures=True)
@@ -196,13 +197,13 @@ def _search_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search
     yield from (future.result() for future in asked)
 
 
-def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int) -> None:
-    """Raises UserError if exploration fails without a mutant, since every mutant would then seem caught."""
+def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int, job: int) -> None:
+    """Raise UserError if a small job fails without a mutant, since every mutant would then seem caught."""
     # Imported late: it loads the protocol, which child processes must mutate before importing it.
     from .explored import caught_by_exploring
 
     with ProcessPoolExecutor(1, context, obey_the_parent) as pool:
-        wrong = pool.submit(caught_by_exploring, states).result()[1]
+        wrong = pool.submit(caught_by_exploring, states, job).result()[1]
     if wrong:
         raise UserError(f"explorations fail without any mutant ({wrong}): fix that first")
 
