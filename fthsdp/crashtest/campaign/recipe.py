@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 STEPS: Final = 14
+EXPORTED: Final = "this rank exports the model"  # a line of the output
 BATCH: Final = 2  # samples in a microbatch
 EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
@@ -36,7 +37,8 @@ LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shri
 CLUSTERS: Final = (*["local"] * 4, "gpu", "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
 CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
-HABITS: Final = ("none", "average", "swap", "metrics", "early_stop", *SIMPLE, *CHANGES, "edited_rate")
+EARLY_ENDS: Final = ("early_stop", "break")
+HABITS: Final = ("none", "average", "swap", "metrics", *EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate")
 SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar_in_python")
 SCHEDULES: Final = ("constant", "function", "scheduler")
 CHOICES: Final = {
@@ -77,7 +79,7 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
              ``unseeded`` initialises differently after a restart; ``new_settings`` and ``new_rate`` are
              changed for the second submission; ``edited_rate`` for one replica's restart; ``metrics``
              logs and shares values, ``phases`` first trains only the head, and ``early_stop`` ends the job;
-             ``own_gradients`` hands its gradients to a ``Job``
+             with ``break`` all replicas leave their loops; ``own_gradients`` hands its gradients to a ``Job``
     hasty:   its timeouts are short enough for a test to wait for them
     """
 

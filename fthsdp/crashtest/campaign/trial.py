@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ from ..run import Run
 from ..servers import Servers
 from ..session import CrashTest
 from . import cluster
-from .recipe import CHANGES, EPOCH_SAMPLES, EPOCHS, REPEATING_DATA, ObservedStep, Recipe
+from .recipe import CHANGES, EARLY_ENDS, EPOCH_SAMPLES, EPOCHS, EXPORTED, REPEATING_DATA, ObservedStep, Recipe
 
 PACKAGE: Final = "fthsdp.crashtest.campaign"
 PATIENCE_S: Final = 30.0
@@ -32,6 +32,7 @@ LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step 
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
+HARMLESS: Final = ("evaluation", "store_lost_answer", "message_delay", "disk_slow")  # no replica leaves
 # The kinds that each cluster cannot have, and those that only it can show.
 IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
     "tcp": ("store_empty", "second_submission"),
@@ -49,6 +50,12 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
     "spare": ("node_lost", "drain", "launcher_killed"),
     "torchrun": ("crash",),
     "warm": ("crash",),
+}
+# What rightly fails with a habit.
+EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
+    "edited_rate": (Aspect.END,),  # the edited replica is refused
+    "new_rate": (*PARTS, Aspect.RATES),
+    "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
 }
 
 
@@ -92,6 +99,8 @@ class Trial(CrashTest):
         wanted = {"hang": recipe.hasty, "node_lost": recipe.has_nodes, "gpu_repaired": recipe.shrinks}
         without = [*IMPOSSIBLE.get(recipe.cluster, ()), *(kind for kind in ON_REQUEST if not wanted[kind])]
         without += ENDING * (recipe.habit == "early_stop")  # a new launch would continue the job
+        # A replica that is away when the others leave their loops has nobody to catch up with.
+        without += [kind for kind in SUPPORTED if kind not in HARMLESS and recipe.habit == "break"]
         without += ("order", "bad_node", "live_page") * recipe.hasty  # nobody waits for the operator
         return self.menu(SUPPORTED, without)
 
@@ -126,25 +135,27 @@ class Trial(CrashTest):
         """Add what is known about this job: the plain loop's numbers, its samples, and its last save."""
         verdict = super().judge_run(run)
         history = history_of(run.records)
-        # The refusal of an edited replica fails the job, and a new rate rightly changes its numbers.
-        expected = {"edited_rate": [Aspect.END], "new_rate": [*PARTS, Aspect.RATES]}.get(
-            self.recipe.habit, []
-        )
+        expected = EXPECTED.get(self.recipe.habit, ())
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
         if verdict.findings or not (self._is_right_undisturbed and history.steps):
             return verdict
         verdict.findings = self._miscounted(run, history) or self._unlike_plain_loop(history)
-        if not why_unfinished(run) and newest_save(run) < len(history.steps):
-            text = (
-                f"the job exits with status 0 after {len(history.steps)} steps; {newest_save(run)} are saved"
-            )
-            verdict.findings.append(Finding(Aspect.LOSS, None, text))
+        verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
+
+    def _bad_ending(self, run: Run, steps: int) -> Iterator[Finding]:
+        """Check that the last step is saved, unless the script left its loop, and that one rank is main."""
+        if newest_save(run) < steps and self.recipe.habit != "break":
+            text = f"the job exits with status 0 after {steps} steps; {newest_save(run)} are saved"
+            yield Finding(Aspect.LOSS, None, text)
+        last = run.output.read_text(errors="replace").rpartition("--- submission")[2]
+        if (exports := last.count(EXPORTED)) != 1 and not run.submissions[-1].has(v.SecondSubmission):
+            yield Finding(Aspect.END, None, f"job.is_main is true at {exports} ranks after the loop")
 
     def _miscounted(self, run: Run, history: History) -> list[Finding]:
         """The corpus is large enough for no sample to come twice, unless there are epochs or draws."""
         counts = Counter(row for step in self._observed(history) for batch in step.batches for row in batch)
-        whole = self.recipe.habit != "early_stop" and all(each.skipped is None for each in run.submissions)
+        whole = self.recipe.habit not in EARLY_ENDS and all(each.skipped is None for each in run.submissions)
         if self.recipe.data == "epochs" and whole and not why_unfinished(run):
             wrong = sum(count != EPOCHS for count in counts.values()) + EPOCH_SAMPLES - len(counts)
         else:
