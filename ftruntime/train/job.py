@@ -179,7 +179,7 @@ class Job:
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
         self.config = self._process.config
-        if self.me.replicas > 1 and self.me.layouts is None:  # a hook would keep the job from shrinking
+        if self.me.replicas > 1:
             Job._before_loop.enter_context(refuse_steps_before_loop(self.trainee))
         if not self._process.drivers:
             return

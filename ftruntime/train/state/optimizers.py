@@ -14,7 +14,11 @@ from ftruntime.protocol.errors import ConfigError
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
 LEAN_PARTS: Final = 16
-OBSERVERS: Final = ("fthsdp.", "emulator.")  # modules whose step hooks change nothing
+OBSERVERS: Final = (
+    "ftruntime.train.loop.guards",
+    "fthsdp.",
+    "emulator.",
+)  # modules whose step hooks change nothing
 
 
 class Optimizers:
@@ -124,7 +128,7 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
     one by one gives the same bits.
 
     Step hooks and wrappers of ``step`` rule that out, because they would run once for each bucket (!). A
-    scheduler's wrapper, and the hooks of the crash test and of mock GPUs, only observe.
+    scheduler's wrapper, and the hooks of the guards, the crash test and mock GPUs, only observe.
     """
     if not is_torch_optimizer(optimizer):
         return False
@@ -133,9 +137,8 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
         return False
     module = sys.modules[optim.Optimizer.__module__]
     everywhere = (*module._global_optimizer_pre_hooks.values(), *module._global_optimizer_post_hooks.values())
-    if any(not str(getattr(hook, "__module__", "")).startswith(OBSERVERS) for hook in everywhere):
-        return False
-    return not (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+    own = (*optimizer._optimizer_step_pre_hooks.values(), *optimizer._optimizer_step_post_hooks.values())
+    return all(str(getattr(hook, "__module__", "")).startswith(OBSERVERS) for hook in (*everywhere, *own))
 
 
 def _step_leanly(optimizer: optim.Optimizer) -> None:
