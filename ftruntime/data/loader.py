@@ -11,7 +11,7 @@ from concurrent.futures import Executor, Future
 from itertools import islice
 from typing import Any
 
-from ftruntime.protocol.ledger import Ledger, SampleRange, advance
+from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import Plan
 
 from .sampler import LedgerSampler
@@ -59,8 +59,7 @@ class StatefulLoader:
 
         Prefetched samples outside this prediction are discarded.
         """
-        ledger = advance(plan.base.ledger, plan.ranges_by_replica())
-        guess = self._sampler.guess(ledger, [m.replica for m in plan.contributors])
+        guess = self._sampler.guess(plan.result().ledger, [m.replica for m in plan.contributors])
         self.prefetch(sample_ids(guess))
 
     def prefetch(self, samples: Iterable[SampleId]) -> None:

@@ -89,9 +89,12 @@ class LedgerSampler:
         return deal(self._config, ledger, contributors)[self.replica]
 
     def upcoming(self, plan: Plan) -> Iterator[tuple[SampleRange, ...]]:
-        """This replica's ranges in each step after ``plan``, if all commit with the same contributors."""
+        """This replica's ranges in each step after ``plan``, if all commit with the same contributors.
+
+        The forecast does not know which later samples an operator has told the job to skip.
+        """
         dealt = plan.ranges_by_replica()
-        ledger = advance(plan.base.ledger, dealt)
+        ledger = plan.result().ledger
         while self.replica in dealt and not exhausted(ledger, self._config.stream_ends):
             dealt = deal(self._config, ledger, list(dealt))
             yield dealt[self.replica]

@@ -7,8 +7,9 @@ import msgspec
 from ftruntime.protocol.batch import deal
 from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.ids import MemberId
-from ftruntime.protocol.ledger import advance, exhausted
+from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.plan import Base, Durations, Kind, Plan, beginning
+from ftruntime.protocol.skips import Gaps
 from ftruntime.train.feeds import Share, feed_of
 
 
@@ -20,6 +21,7 @@ class FedJob:
         self.given = msgspec.structs.replace(self.given, **config or {})
         self.make, self.folder, self.state, self.options = make, folder, state, options
         self.feeds, self.trained, self.steps = {}, [], 0
+        self.skips = ()  # the ranges that an operator has told the job to skip
         for replica in range(replicas):
             self.restart(replica)
         self.ledger = beginning(self.config).ledger
@@ -35,6 +37,7 @@ class FedJob:
 
     def step(self, present=None, commit=True):
         dealt = deal(self.config, self.ledger, list(present or self.feeds), {})
+        dealt = Gaps(self.ledger, self.skips).around(dealt)
         members, base = tuple(MemberId(replica, 1) for replica in dealt), Base(self.steps, "", self.ledger)
         plan = Plan(1, Kind.TRAIN, base, members, tuple(dealt.values()), (), 1, 1.0, Durations(1.0))
         batches = []
@@ -42,7 +45,7 @@ class FedJob:
             of_ranks = [feed.batches(ranges, plan) for feed in self.feeds[replica]]
             batches += [batch for together in zip(*of_ranks, strict=True) for batch in together]
         if commit:
-            self.ledger, self.steps = advance(self.ledger, dealt), self.steps + 1
+            self.ledger, self.steps = plan.result().ledger, self.steps + 1
             self.trained += batches
         return batches
 

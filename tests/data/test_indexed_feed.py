@@ -19,7 +19,8 @@ from torch.utils.data import DataLoader
 from ftruntime.data.order import shuffled
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.feeds import Mixture, RandomBatches, Repeated, SampleError, TokenFile, feed_of
+from ftruntime.protocol.ledger import SampleRange
+from ftruntime.train.feeds import Mixture, RandomBatches, Repeated, SampleError, Sharded, TokenFile, feed_of
 from tests.data.fed import FedJob
 from tests.data.jobs import ToldSource
 
@@ -199,6 +200,25 @@ def test_a_damaged_sample_of_a_source_is_skipped_or_raised():
         assert job.step()[1][:4] == ([b"1/0", b"1/1", b"1/3"], 3, 0, ((1, 2),))
     with closing(FedJob(lambda: source)) as job, pytest.raises(SampleError, match=r"sample \(1, 2\)"):
         job.step()
+
+
+def shard_of_numbers(shard, shards):
+    return DataLoader(range(shard, 1000, shards), 4)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [ToldSource, lambda: DataLoader(range(1000), 4, num_workers=1), lambda: Sharded(shard_of_numbers, 4)],
+    ids=["source", "workers", "iterable"],
+)
+def test_a_feed_that_reads_ahead_passes_the_samples_that_an_operator_skips(make):
+    def train(steps, skips=()):
+        with closing(FedJob(make, replicas=1, config={"streams": 1})) as job:
+            job.skips = skips
+            return [list(map(str, batch.content)) for batch in job.run(steps).trained]
+
+    undisturbed = train(6)
+    assert train(4, (SampleRange(0, 4, 8),)) == undisturbed[:1] + undisturbed[3:]
 
 
 def test_a_mixture_keeps_its_proportions_and_uses_up_each_part_before_it_repeats():
