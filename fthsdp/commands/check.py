@@ -29,7 +29,7 @@ BY_NUMBER = (
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 def check_run(folder: Path, as_json: bool) -> int:
-    """Judge the job that python -m ftruntime.launch ran in FOLDER, from what its processes wrote.
+    """Judge the job that fthsdp launch ran in FOLDER, from what its processes wrote.
 
     The job must have ended. Equal states and right gradients can only be judged if the script's Trainer has
     audit=True; otherwise they are "not exercised". Processes that were killed, alone or with the whole job,

@@ -26,28 +26,31 @@ CHOICES = {
 OF_THE_JOB = ("replicas", "ranks", "min_replicas", "mode", "checkpoint_every", "buckets", "older", "batch")
 LEAST = {"replicas": 2, "ranks": 1, "min_replicas": 1, "max_states": 1, "buckets": 1}
 HELP = {
+    "replicas": "Replicas of the job.",
+    "ranks": "Ranks of each replica.",
+    "min_replicas": "The fewest replicas that may train.",
     "start": "The state to explore from; see the list above.",
     "mode": "How a replica catches up.",
-    "rounds": "Rounds that may open after the one of the start.",
+    "rounds": "Rounds that may open after the first one.",
     "crashes": "Processes that die, at any moment.",
     "restarts": "Dead replicas that are started again.",
     "lost_answers": "Requests carried out whose answer is lost.",
     "timers": "Timers that fire too early.",
     "closes": "Rounds that are closed too early, beside --timers.",
     "lapses": "Leases of living members that end.",
-    "partitions": "Times that nothing passes between two replicas, for as long as it likes.",
+    "partitions": "Partitions between two replicas, each of any duration.",
     "zombies": "Replicas that are started again while the old process runs on.",
-    "losses": "Times that the store comes back without anything.",
-    "older": "It may also come back without its last heads, up to so many.",
+    "losses": "Times that the store comes back empty.",
+    "older": "With --losses: the store may instead lose up to this many of its newest heads.",
     "checkpoint_every": "Steps between checkpoints; 0: none.",
     "blind": "Replicas that can read no checkpoint; use it with --start restoring.",
-    "buckets": "Of the gradient; with 2 half a round may be held.",
+    "buckets": "Buckets of the gradient. With 2, a replica may hold half of a round's sums.",
     "batch": "constant: the others train the samples of a missing replica.",
     "served_rounds": "Rounds for which applied sums are kept for a catcher that lacks them.",
     "shrinks": "Times that the last replica loses a GPU, returns without it, and grows again.",
     "pace": "quickest-first: messages arrive before devices finish, so that many rounds can be explored.",
-    "max_states": "Give up beyond so many.",
-    "liveness_every": "Every so many-th state is followed to a commit; 0: those at rest alone.",
+    "max_states": "Give up after this many states.",
+    "liveness_every": "Check that a commit can follow in one of so many states; 0: only in idle states.",
 }
 
 
@@ -68,7 +71,7 @@ def _bounds_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @click.option(
     "--walks", type=int, default=0, show_default=True, help="Take so many long random orders, not every one."
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Of those.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Seed of the --walks.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) -> int:

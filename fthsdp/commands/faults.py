@@ -110,15 +110,17 @@ def _reached(campaign: Path) -> dict[str, int] | None:
 @faults.command("draw")
 @click.option("--replicas", type=int, default=12, show_default=True, help="Replicas of the job.")
 @click.option("--ranks-per-replica", type=int, default=64, show_default=True, help="Ranks of each replica.")
-@click.option("--buildings", type=int, default=BUILDINGS, show_default=True, help="That replicas lie in.")
+@click.option("--buildings", type=int, default=BUILDINGS, show_default=True, help="Buildings of the job.")
 @click.option("--hours", type=float, default=24.0, show_default=True, help="Virtual time to draw for.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Equal seed, equal schedule.")
 @click.option("--mtbf-minutes", type=float, help="Between failures of the job.  [default: published, scaled]")
-@click.option("--weibull-shape", type=float, help="Of times between failures; 1: exponential.  [default: 1]")
+@click.option("--weibull-shape", type=float, help="Below 1, failures come in bursts.  [default: 1]")
 @click.option("--per-component", is_flag=True, help="Each GPU, host, link and process fails by itself.")
-@click.option("--bursts", type=float, default=0.0, help="Share that takes a rack or building along.")
+@click.option("--bursts", type=float, default=0.0, help="Share of failures that hit a rack or building.")
 @click.option("--offenders", type=int, default=0, help="Hosts that fail again and again.")
-@click.option("--offender-share", type=float, default=0.5, show_default=True, help="Failures of those.")
+@click.option(
+    "--offender-share", type=float, default=0.5, show_default=True, help="The offenders' share of failures."
+)
 @click.option(
     "--out",
     type=click.Path(path_type=Path),

@@ -57,7 +57,9 @@ TO_LEADERS: Final = ("leave", "rebuild", "grow")
 @click.argument("where", metavar="STORE|RUN")
 @click.argument("word", type=click.Choice(list(WORDS)), metavar="ORDER")
 @click.argument("steps", type=click.IntRange(0, 2**62), nargs=-1, metavar="[STEP]...")
-@click.option("--replica", "replicas", type=click.IntRange(0), multiple=True, help="Whom; may be repeated.")
+@click.option(
+    "--replica", "replicas", type=click.IntRange(0), multiple=True, help="The order's replica. Repeatable."
+)
 @click.option("--keep", is_flag=True, help="With save: make it a milestone, which is never deleted.")
 @click.option("--no-wait", is_flag=True, help="With save: return before the checkpoint is written.")
 @click.option("--no-verify", is_flag=True, help="With go-back: do not read the checkpoint first.")
@@ -122,7 +124,7 @@ def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
         if option not in takes.options:
             raise click.UsageError(f"{word} takes no {option}: leave it out")
     if word in ("leave", "revive") and "--replica" not in options:
-        raise click.UsageError(f"{word} whom? Name a replica with --replica")
+        raise click.UsageError(f"{word} needs a replica: name one with --replica")
 
 
 def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:
@@ -131,8 +133,8 @@ def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...])
         time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
     answers = Teller(at, word, replicas).tell()
     for replica in sorted({*answers, *replicas}):
-        said = answers.get(replica, "it is not known where it listens")
-        print(f"replica {replica}: {said or 'it does'}", file=sys.stderr if said else sys.stdout)
+        said = answers.get(replica, "its address is not known")
+        print(f"replica {replica}: {said or 'the order is taken'}", file=sys.stderr if said else sys.stdout)
     if not answers:
         print(f"fthsdp tell: no leader was found by the store at {where}", file=sys.stderr)
     return 0 if "" in answers.values() else 1

@@ -87,7 +87,7 @@ def test_a_damaged_checkpoint_is_not_gone_back_to_but_can_be_forgotten(idle):
         (["go-back"], 2, "write go-back STEP"),
         (["go-back", 25], 2, "go back to 20, 30, or 0"),
         (["stop", "--replica", 1], 2, "stop takes no --replica"),
-        (["revive"], 2, "revive whom?"),
+        (["revive"], 2, "revive needs a replica"),
         (["save"], 1, "the job is not running"),
     ],
 )

@@ -32,7 +32,7 @@ def test_a_replica_told_to_leave_fails_no_round_and_comes_back(cluster):
     cluster.everyone(3)
     assert reported(cluster, "rebuild").exit_code == 1, "no store has lost anything"
     answer = reported(cluster, "leave", "--replica", "1")
-    assert (answer.exit_code, answer.stdout) == (0, "replica 1: it does\n"), answer.output
+    assert (answer.exit_code, answer.stdout) == (0, "replica 1: the order is taken\n"), answer.output
     cluster.until(lambda: cluster.launcher.life(1) == 1)
     cluster.everyone(3)
     result, log = cluster.verdict()
@@ -70,7 +70,7 @@ def test_rebuild_refills_an_empty_store_without_a_silent_replica(cluster, tmp_pa
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (["leave"], "leave whom? Name a replica with --replica"),
+        (["leave"], "leave needs a replica: name one with --replica"),
         (["hurry"], "'hurry' is not one of 'leave', 'rebuild'"),
         (["leave", "--replica", "-1"], "-1 is not in the range x>=0"),
     ],
