@@ -84,7 +84,7 @@ def inventory(place: Path) -> list[Entry]:
 def _entry(path: Path) -> Entry | None:
     """Describe the checkpoint at ``path``, or return None if a running job has just deleted it."""
     try:
-        stats = [file.stat() for file in files_of(path).iterdir()]
+        stats = [file.stat() for file in files_of(path).iterdir() if file.name != WITHDRAWN]
     except (FileNotFoundError, NotADirectoryError):
         return None
     if not stats and not (path / RECORDED).exists():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import numpy as np
@@ -45,6 +46,15 @@ def test_a_run_lists_its_checkpoints_with_their_states(job, tmp_path):
     assert [row["state"] for row in rows] == ["milestone", "recorded", "withdrawn", "unrecorded"]
     assert newest(tmp_path / "checkpoints").name == "step-3-a"
     assert newest(job / "step-4-a").name == "step-4-a", "its path still names a withdrawn one"
+
+
+def test_withdrawing_a_checkpoint_does_not_change_when_it_was_written(job):
+    _, before = listed(job / "step-4-a")
+    marker = job / "step-4-a" / WITHDRAWN
+    marker.touch()
+    os.utime(marker, (before[0]["written"] + 3600,) * 2)
+    _, after = listed(job / "step-4-a")
+    assert after[0]["written"] == before[0]["written"]
 
 
 def test_verifying_names_the_damaged_file(job):
