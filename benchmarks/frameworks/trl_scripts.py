@@ -90,8 +90,10 @@ def main() -> int:
                 subprocess.run([*start, f"{name}.py", *flags, name], cwd=folder, check=True)
         expected = weights(folder / "stock")
         initial = 0 if "--use_peft" in more else weights(folder / "model")
-        error = float((weights(folder / "tolerant") - expected).norm() / (expected - initial).norm())
+        difference = weights(folder / "tolerant") - expected
+        error = float(difference.norm() / (expected - initial).norm())
         print(f"{given.kind}: one line changed and one import added; error {error:.1e}", flush=True)
+        print(f"a weight differs by {difference.abs().max():.1e} at most", flush=True)
         if given.crashtest:
             test = [*FTHSDP, "crashtest", "--cases", str(given.crashtest), "--", "fthsdp", *launch[3:]]
             subprocess.run([*test, "tolerant.py", *flags, "crashed"], cwd=folder, check=True)

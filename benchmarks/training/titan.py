@@ -3,8 +3,8 @@
     python -m benchmarks.training.titan                              each model with each kind of parallelism
     python -m benchmarks.training.titan llama3 --kills 20 --steps 100 --layers 1 --undisturbed
 
-What is compared is the loss and gradient norm that torchtitan logs. Other flags are passed on to torchtitan
-0.3, whose pipeline parallelism needs torch 2.14. torchtitan 0.4 has run with torch 2.16.
+What is compared is the loss and gradient norm that torchtitan logs, and the exported model. Other flags are
+passed on to torchtitan 0.3, whose pipeline parallelism needs torch 2.14. 0.4 needs torch 2.16.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.frameworks.exports import exported_weights
 from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 from fthsdp.adapters.versions import require
 from fthsdp.titan import FaultTolerantTrainer
@@ -65,6 +66,7 @@ class Curve(BaseLogger):
 def stock_main(config: Any, folder: Path) -> None:
     """Train with torchtitan's own HSDP."""
     config.parallelism.data_parallel_replicate_degree = REPLICAS
+    config.dump_folder = str(folder)
     trainer = config.build()
     for group in (
         group for part in getattr(trainer, "engine", trainer).model_parts for group in fsdp_groups(part)
@@ -76,6 +78,7 @@ def stock_main(config: Any, folder: Path) -> None:
 
 def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
     killer = Kills(folder, kills)
+    config.dump_folder = str(folder)
 
     class Killed(FaultTolerantTrainer):
         def train_step(self, given: Any) -> None:
@@ -104,12 +107,16 @@ def compare(case: str, folder: Path, given: argparse.Namespace, flags: list[str]
     expected, found = Curve(base).read(), Curve(killed).read()
     assert len(found) == len(expected) == given.steps, "each step has one loss, at both replicas"
     _, loss, norm = (found / expected - 1).abs().amax(0).tolist()
+    exports = [base / ("final" if given.undisturbed else "checkpoint"), killed / "final"]
+    before, after = (exported_weights(export / f"step-{given.steps}") for export in exports)
+    weight = float((after - before).abs().max())
     print(
         f"{case:20} {given.steps} steps, {restarts} kills; loss {found[0, 1]:.4f} to {found[-1, 1]:.4f}; "
-        f"largest relative difference: loss {loss:.1e}, gradient norm {norm:.1e}",
+        f"largest relative difference: loss {loss:.1e}, gradient norm {norm:.1e}; "
+        f"an exported weight differs by {weight:.1e} at most",
         flush=True,
     )
-    return restarts == given.kills and loss < TOLERANCE and norm < TOLERANCE
+    return restarts == given.kills and max(loss, norm, weight) < TOLERANCE
 
 
 def main() -> int:

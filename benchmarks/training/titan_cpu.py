@@ -42,4 +42,7 @@ def case_config(
         "training.local_batch_size": degrees.get("pipeline_parallel_degree", 1),
         "dump_folder": folder,
     }
-    return debug_config(model, layers, [*(f"--{name}={value}" for name, value in settings.items()), *flags])
+    words = [f"--{name}={value}" for name, value in settings.items()]
+    return debug_config(
+        model, layers, [*words, "--checkpoint.enable", "--checkpoint.last_save_model_only", *flags]
+    )

@@ -48,6 +48,7 @@ def case_config(
     config.training.num_tokens_per_microbatch_per_dp_rank = length
     config.training.mixed_precision_param = "float32"
     config.training.disable_cuda_graphs = True
+    config.checkpointer = CheckpointManager.Config(interval=3, last_save_model_only=True)
     config.debug.seed = 1
     config.dump_folder = str(folder)
     return config
@@ -55,9 +56,7 @@ def case_config(
 
 def llama3() -> Any:
     """Return a recipe of 8 steps with checkpoints and an export, which writes to the folder ``outputs``."""
-    config = case_config("llama3", {}, layers=1, steps=8, folder=Path("outputs"), flags=[])
-    config.checkpointer = CheckpointManager.Config(interval=3)
-    return config
+    return case_config("llama3", {}, layers=1, steps=8, folder=Path("outputs"), flags=[])
 
 
 if __name__ == "__main__":

@@ -1,0 +1,165 @@
+"""Converts NVIDIA's example of Megatron-Core, and compares two replicas of two ranks with its own four ranks.
+
+    git clone --depth 1 --branch core_v0.16.1 https://github.com/NVIDIA/Megatron-LM
+    python -m benchmarks.frameworks.megatron_example Megatron-LM/examples/run_simple_mcore_train_loop.py moe
+
+Both run on mock GPUs, and one replica is killed. The example trains nothing as it is published, because
+Megatron's wrapper takes the gradients away from torch's Adam. So both runs get ``REPAIRS`` and the layout,
+and only ``CONVERSION`` counts as changed for fthsdp.
+"""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from benchmarks.frameworks.exports import exported_weights
+
+# Each edit is a regular expression that matches once, and its replacement.
+Edits = dict[str, str]
+REPAIRS: Edits = {
+    # The package has its helpers compiled, and no megatron.training.
+    r"    if torch.distributed.is_available.*?\n\n": "",
+    r"from megatron.training.*?\n": "from megatron.core.tokenizers import MegatronTokenizer\n",
+    r"_NullTokenizer\(": 'MegatronTokenizer.from_pretrained(metadata_path={"library": "null"}, ',
+    r"from torch.optim import Adam": (
+        "from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer"
+    ),
+    r"optim: Adam = .*?\n": (
+        "settings = OptimizerConfig(lr=0.01, use_distributed_optimizer=True, bf16=config.bf16)\n"
+        "    optim = get_megatron_optimizer(settings, [gpt_model])\n"
+    ),
+    r"use_distributed_optimizer=False": "use_distributed_optimizer=True",
+    r"grad_reduce_in_fp32=False": "grad_reduce_in_fp32=True",
+    r"( +)optim.zero_grad\(\)\n": r"\g<0>\1gpt_model.zero_grad_buffer()\n",
+    # Each data-parallel rank reads its own batches, and both runs train the same numbers.
+    r"iter\(train_dataloader\)": (
+        "islice(train_dataloader, parallel_state.get_data_parallel_rank(), None, "
+        "parallel_state.get_data_parallel_world_size())"
+    ),
+    r"from pathlib": r"from itertools import islice\n\g<0>",
+    r", shuffle=True": "",
+    r"( +)model_parallel_cuda_manual_seed\(123\)": r"\1torch.manual_seed(123)\n\g<0>",
+    r"num_layers=2,": r"\g<0> hidden_dropout=0.0, attention_dropout=0.0,",
+    r"range\(5\)": "range(8)",
+    # These only save time: fewer documents, and no helper process that imports the script again.
+    r"\n\ndef initialize_distributed": (
+        "\nfrom megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset\n"
+        "from megatron.core.dist_checkpointing.strategies import filesystem_async\n"
+        r"MockGPTLowLevelDataset.size = 100\g<0>"
+    ),
+    r"    dist_checkpointing.save": (
+        r"    filesystem_async._results_queue = torch.multiprocessing.get_context('fork').Manager().Queue()"
+        r"\n\g<0>"
+    ),
+}
+LAYOUTS: dict[str, Edits] = {
+    "tp": {},
+    "pp": {
+        r"size=2, pipeline_model_parallel_size=1": "size=1, pipeline_model_parallel_size=2",
+        r"hidden_size=12,": r"\g<0> pipeline_model_parallel_size=2,",
+        r"vocab_size=100,": (
+            r"\g<0> pre_process=parallel_state.is_pipeline_first_stage(), "
+            "post_process=parallel_state.is_pipeline_last_stage(),"
+        ),
+    },
+    "moe": {
+        r"tensor_model_parallel_size=2": "tensor_model_parallel_size=1",
+        r"tensor_model_parallel_size, pipeline_model_parallel_size\n": "expert_model_parallel_size=2\n",
+        r"hidden_size=12,": (
+            r"\g<0> num_moe_experts=4, expert_model_parallel_size=2, moe_token_dispatcher_type='alltoall', "
+            "moe_router_score_function='sigmoid', moe_router_enable_expert_bias=True, "
+            "moe_router_load_balancing_type='seq_aux_loss', moe_aux_loss_coeff=0.01, add_bias_linear=False, "
+            "bf16=True, params_dtype=torch.bfloat16,"
+        ),
+        r"get_gpt_layer_local_spec\(\)": "get_gpt_layer_local_spec(num_experts=4)",
+        r"module=gpt_model,": "module=Float16Module(config, gpt_model),",
+        r"\n_SEQUENCE_LENGTH: ": (
+            "from megatron.core.transformer.module import Float16Module\n"
+            "from megatron.core.transformer.moe import moe_utils\n\n"
+            r"moe_utils.te_general_gemm = None  # which is undefined without Transformer Engine\g<0>"
+        ),
+    },
+}
+CONVERSION: Edits = {
+    r"from megatron.core import parallel_state": r"from fthsdp.megatron import MegatronJob\n\g<0>",
+    r"islice\(train_dataloader.*?\n": "train_dataloader\n",
+    r"    forward_backward_func: .*?\n\n": (
+        "    job = MegatronJob(gpt_model, optim, train_iterator, save_every=3)\n\n"
+    ),
+    r"for iteration in range\(8\):.*?optim.step\(\)\n": (
+        "for step in job.steps(until=8):\n"
+        "        losses_reduced = job.forward_backward(step, forward_step_func, "
+        "seq_length=_SEQUENCE_LENGTH)\n"
+    ),
+    r"\{iteration\}": "{step.number}",
+    r"    # Saving the model": r"    if not job.in_main_replica:\n        raise SystemExit\n\g<0>",
+}
+SAVE_INITIAL: Edits = {
+    r"    # Running the model": (
+        r"    os.makedirs('initial', exist_ok=True)\n"
+        r"    save_distributed_checkpoint('initial', gpt_model)\n\g<0>"
+    )
+}
+KILL = {"schema": 1, "faults": [{"kind": "crash", "rank": [1, 1], "step": 3, "phase": "ftar"}]}
+FTHSDP = [sys.executable, "-m", "fthsdp"]
+
+
+def edited(text: str, edits: Edits) -> str:
+    for pattern, replacement in edits.items():
+        text, count = re.subn(pattern, replacement, text, flags=re.DOTALL)
+        assert count == 1, f"{pattern} matches {count} times: is this the example of core_v0.16.1?"
+    return text
+
+
+def changed_lines(before: str, after: str) -> str:
+    lines = [line for line in difflib.ndiff(before.splitlines(), after.splitlines()) if line[1:].strip()]
+    removed, added = (sum(line.startswith(sign) for line in lines) for sign in "-+")
+    return f"{removed} lines removed and {added} added"
+
+
+def run(folder: Path, script: str, *options: str) -> None:
+    """Run ``script`` on mock GPUs in ``folder``, unless it has exported its model there already."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "train.py").write_text(script)
+    if not (folder / "ckpt" / ".metadata").exists():
+        subprocess.run([*FTHSDP, "run", "--eager", *options, "--", "train.py"], cwd=folder, check=True)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("example", type=Path)
+    parser.add_argument("layout", choices=LAYOUTS)
+    parser.add_argument("--crashtest", type=int, default=0, metavar="CASES")
+    parser.add_argument("--folder", type=Path, help="keep the runs here, and skip those that are there")
+    given, more = parser.parse_known_args()
+    stock = edited(edited(given.example.read_text(), REPAIRS), LAYOUTS[given.layout])
+    tolerant = edited(stock, CONVERSION)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = (given.folder or Path(temporary)).resolve()
+        run(folder / "stock", edited(stock, SAVE_INITIAL), "--mock-gpu=h100:4")
+        (folder / "kill.json").write_text(json.dumps(KILL))
+        run(folder / "tolerant", tolerant, "--mock-gpu=h100:2", "--replicas=2", "--faults=../kill.json")
+        expected = exported_weights(folder / "stock" / "ckpt")
+        moved = expected - exported_weights(folder / "stock" / "initial")
+        difference = exported_weights(folder / "tolerant" / "ckpt") - expected
+        error = float(difference.norm() / moved.norm())
+        print(f"{given.layout}: {changed_lines(stock, tolerant)}; error {error:.1e}", flush=True)
+        print(f"a weight differs by {difference.abs().max():.1e} at most", flush=True)
+        if given.crashtest:
+            (folder / "crashed").mkdir(exist_ok=True)
+            (folder / "crashed" / "train.py").write_text(tolerant)
+            test = [*FTHSDP, "crashtest", "--mock-gpu=h100:4", f"--cases={given.crashtest}", *more]
+            launch = "fthsdp launch --replicas 2 --ranks 2 -- train.py".split()
+            subprocess.run([*test, "--", *launch], cwd=folder / "crashed", check=True)
+    return int(not error < 1e-3)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
