@@ -18,7 +18,7 @@ import signal
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from multiprocessing.sharedctypes import RawValue
 from pathlib import Path
@@ -161,9 +161,10 @@ def survivor(pipe: Connection, me: MemberId, gave_up: Any, options: dict[str, An
                 sums.reduce(round, members, given_up=lambda strike=strike: gave_up.value == strike)
                 round += 1
         except Failure as failure:
-            stopped, accused = time.monotonic(), failure.report.accused
+            stopped = time.monotonic()
+            report = failure.report
             gave_up.value = strike  # as a vote tells the others
-        pipe.send((round, noticed[0], stopped, accused))
+        pipe.send((round, noticed[0], stopped, report))
         round, members = heard(pipe)
         sums.reduce(round, members)
         pipe.send((time.monotonic(), sums.right(members), holds(ftar)))
@@ -222,15 +223,20 @@ def once(
     for rank in ranks.values():
         rank.tell("go")
     left = tuple(me for me in members if me != victim)
-    rounds, noticed, stopped, accused = zip(*(ranks[me].hear() for me in left), strict=True)
+    rounds, noticed, stopped, reports = zip(*(ranks[me].hear() for me in left), strict=True)
     for me in left:
         ranks[me].tell(max(rounds) + 1, left)
     again, right, held = zip(*(ranks[me].hear() for me in left), strict=True)
+    said = zip(left, rounds, reports, strict=True)
     return {
-        "noticed_s": min(noticed) - struck.value, "stopped_s": max(stopped) - min(noticed),
-        "again_s": max(again) - max(stopped), "right": all(right), "accused": sorted(set(sum(accused, ()))),
+        "noticed_s": min(noticed) - struck.value,
+        "stopped_s": max(stopped) - min(noticed),
+        "again_s": max(again) - max(stopped),
+        "right": all(right),
+        "accused": sorted({replica for report in reports for replica in report.accused}),
+        "reasons": [f"{me} in round {round}: {report.reason}" for me, round, report in said],
         "held": {what: max(one[what] for one in held) for what in held[0]},
-    }, max(rounds) + 2  # fmt: skip
+    }, max(rounds) + 2
 
 
 def main(words: list[str] | None = None) -> None:
@@ -257,7 +263,19 @@ def main(words: list[str] | None = None) -> None:
     }  # fmt: skip
     rows = run(options, given.deaths)
     print(json.dumps(rows) if given.json else _text(rows, given.patience))
-    sys.exit(0 if all(row["right"] and row["accused"] == [VICTIM] for row in rows) else 1)
+    faults = [
+        f"strike {number} ({row['how']}, {row['phase']}): {fault}"
+        for number, row in enumerate(rows, start=1)
+        for fault in _faults(row)
+    ]
+    sys.exit("\n".join(faults) or 0)
+
+
+def _faults(row: dict[str, Any]) -> Iterator[str]:
+    if not row["right"]:
+        yield "a sum without the victim is wrong"
+    if row["accused"] != [VICTIM]:
+        yield f"replicas {row['accused']} were accused, not only {VICTIM}: {'; '.join(row['reasons'])}"
 
 
 def _text(rows: list[dict[str, Any]], patience: float) -> str:

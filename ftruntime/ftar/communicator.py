@@ -11,7 +11,7 @@ import dataclasses
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeGuard
 
 import torch
 
@@ -31,7 +31,19 @@ from .native.loop import SIGNALS_VERSION, NativeLoop, Outcome
 from .native_exchange import NativeExchange
 from .python_exchange import PythonExchange
 from .transport.member_cards import MemberCard, Process, read_card
-from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Wire, WireError, WireEvent, encode
+from .transport.wire import (
+    Done,
+    Failed,
+    Gone,
+    Grant,
+    Heard,
+    Quiet,
+    Wire,
+    WireError,
+    WireEvent,
+    WireMessage,
+    encode,
+)
 from .transport.wire_errors import error_class, is_dead, is_disconnect
 from .waiting import check_given_up, failure, rest
 
@@ -44,6 +56,10 @@ class LateWrite(NamedTuple):
     peer: MemberId
     round: Round
     slot: int
+
+
+def _is_later_probe(message: WireMessage, round: Round) -> TypeGuard[Probe]:
+    return isinstance(message, Probe) and message.round > round
 
 
 class Communicator:
@@ -248,6 +264,8 @@ class Communicator:
             for event in events:
                 if not self._handle_outside_round(event):
                     exchange.see(event, self._clock())
+                elif isinstance(event, Heard) and _is_later_probe(event.word, exchange.round):
+                    exchange.probed_from(event.peer, event.word.round, self._clock())
             moved = exchange.turn(self._clock()) or bool(events)
             events = []
             if exchange.failure is not None:

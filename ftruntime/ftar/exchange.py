@@ -17,7 +17,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.congestion import Window
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.geometry import Geometry
-from ftruntime.protocol.ids import MemberId, Position, Round
+from ftruntime.protocol.ids import MemberId, Position, Replica, Round
 from ftruntime.protocol.ring import Ring
 
 from .device.engine import Engine
@@ -87,6 +87,7 @@ class Exchange(abc.ABC):
             max_retries=spec.patience.retries,
         )
         self._timers: list[float] = []
+        self._ahead: dict[MemberId, tuple[Round, Replica | None]] = {}  # their round, and the last answer
         self._ping_at = now + PING_S
         self._kernel_at = now
         self._kernel_done = engine.flags.done
@@ -136,6 +137,15 @@ class Exchange(abc.ABC):
     def _move(self, effect: f.Effect, now: float) -> None:
         """Carry out an effect of the ring that concerns chunks or credits."""
 
+    def replay(self, now: float) -> None:  # noqa: B027
+        """Bring the protocol's ring up to date, if it does not move the chunks itself."""
+
+    def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
+        """Answer a member that waits for this rank in a later ``round``, now and whenever the answer changes.
+        It would otherwise accuse this rank, which only waits for the real culprit (!)."""
+        self.replay(now)
+        self._ahead[peer] = (round, None)
+
     def _step(self, method: Callable[..., object], now: float, *arguments: Any) -> object:
         """Call ``method`` of the protocol's ring, and carry out the effects that it produces."""
         out: list[f.Effect] = []
@@ -164,6 +174,10 @@ class Exchange(abc.ABC):
         if self._timer_due(now):
             self._timers = [at for at in self._timers if at > now]
             self._step(self.ring.timer, now)
+        for peer, (round, told) in self._ahead.items():
+            if told != (culprit := self.ring.culprit):
+                self._ahead[peer] = (round, culprit)
+                self._wire.tell(peer, m.Waiting(round, self.me.incarnation, culprit))
         self.failure = self.failure or self.ring.failure
 
     def _watch_kernel(self, now: float) -> None:

@@ -112,6 +112,12 @@ class RingTimeouts(Flow):
         self._settle()
         return self._wait_state
 
+    @property
+    def culprit(self) -> Replica:
+        """The replica that keeps this rank from finishing, as far as it knows now."""
+        self._settle()
+        return self._blamed(self._waits_for())
+
     # -- the clock ---------------------------------------------------------------------------
 
     def timer(self, now: float, out: list[Effect]) -> None:

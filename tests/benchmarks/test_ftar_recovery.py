@@ -18,7 +18,7 @@ pytest.importorskip("triton", reason="pip install 'fthsdp[cuda]' brings Triton")
 def test_a_death_in_each_phase_costs_one_round_and_leaks_nothing():
     words = "benchmarks/ftar/recovery.py --deaths 1 --mib 0.25 --patience 1 --json".split()
     ended = subprocess.run([sys.executable, *words], cwd=ROOT, capture_output=True, text=True, timeout=400)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert ended.returncode == 0, ended.stderr
     strikes = json.loads(ended.stdout)
     assert len(strikes) == 2 * 6 and all(strike["right"] for strike in strikes)
     early, late = (strikes[at]["held"] for at in (3, -1))

@@ -23,7 +23,7 @@ from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Chunk, Join
 
-from .members import Members
+from .members import Members, wait_until
 
 pytestmark = pytest.mark.real_time
 
@@ -175,6 +175,24 @@ def test_a_member_that_dies_costs_its_round_and_no_more(ring, phase):
     accused = {a for me in survivors for a in getattr(getattr(found[me], "report", None), "accused", ())}
     assert accused == {victim.replica}, "whoever noticed names the dead"
     members.check(members.reduce(2, SIZES, members=survivors, seed=2))
+
+
+@both_loops
+def test_a_member_that_waits_in_an_earlier_round_names_the_culprit_and_is_not_accused(ring, loop):
+    """A member that stalls at the end of a round may let one neighbour finish it, and not the other."""
+    members = ring(3, loop=loop)
+    behind, stalled, ahead = members.ids
+    members.all[ahead]._patience = IMPATIENT
+    over = threading.Event()
+    earlier = threading.Thread(
+        target=lambda: members.reduce(1, SIZES, skip=(stalled, ahead), given_up=over.is_set)
+    )
+    earlier.start()
+    wait_until(lambda: members.all[behind]._begun == 1)
+    found = members.reduce(2, SIZES, skip=(stalled, behind))
+    over.set()
+    earlier.join()
+    assert found[ahead].report.accused == (stalled.replica,)
 
 
 @pytest.mark.parametrize("phase", [0, 8, 20])
