@@ -135,8 +135,9 @@ def register(
     lives[replica] = (incarnation, nonce)
     out_of_data = head.finished and exhausted(head.plan.base.ledger, config.stream_ends)
     until = head.goal if out_of_data else max(head.goal, until)
+    quarrels = tuple(pair for pair in head.quarrels if replica not in pair)  # they were of its earlier lives
+    registered = successor(head, incarnations=tuple(lives), quarrels=quarrels, by=None)
     if head.steering.goal is not None:  # a restart does not undo an operator's stop (!)
         steering = msgspec.structs.replace(head.steering, goal=until)
-        return successor(head, incarnations=tuple(lives), steering=steering, by=None), incarnation
-    quarrels = tuple(pair for pair in head.quarrels if replica not in pair)  # they were of its earlier lives
-    return successor(head, incarnations=tuple(lives), until=until, quarrels=quarrels, by=None), incarnation
+        return msgspec.structs.replace(registered, steering=steering), incarnation
+    return msgspec.structs.replace(registered, until=until), incarnation
