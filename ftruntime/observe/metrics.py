@@ -98,6 +98,7 @@ class Metrics:
                 | "unsaved"
                 | "outrun"
                 | "lagging"
+                | "slowed"
                 | "not-finite"
                 | "skipped"
                 | "corrupt" as kind

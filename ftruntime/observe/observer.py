@@ -47,6 +47,7 @@ NOTICES: Final = {
     "until": False,
     "outrun": True,
     "lagging": True,
+    "slowed": False,
     "not-finite": True,
     "skipped": False,
     "corrupt": False,

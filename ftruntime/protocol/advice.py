@@ -118,6 +118,11 @@ def time_to_spare(t: Timeouts) -> float:
     return (t.close - t.round) / 2
 
 
+def longest_wait(t: Timeouts) -> float:
+    """Return the seconds for which a commit is delayed at most for a catcher."""
+    return min(2 * t.chunk, time_to_spare(t))
+
+
 def _hurries(config: JobConfig, head: Head, members: Members, catcher: MemberId) -> bool:
     """Whether ``catcher`` has exceeded its catch-up window before and is about to do so again.
 

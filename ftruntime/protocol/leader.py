@@ -28,6 +28,7 @@ from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
 from .ending import EndingState as End
+from .errors import ErrorClass
 from .going_back import Announcer, describe_saved
 from .head import Fate, Head, Status
 from .ids import MemberId, Replica, Round, Step
@@ -52,7 +53,6 @@ class Leader(Orders):
 
     __slots__ = (
         "_due",
-        "_enlisted",
         "_grace_over",
         "_grow_after",
         "_last_save",
@@ -61,7 +61,6 @@ class Leader(Orders):
         "_pacing",
         "_prepared",
         "_rested",
-        "_roll",
         "_timed",
         "announcer",
         "ending",
@@ -84,14 +83,12 @@ class Leader(Orders):
         self._grace_over: Round = 0
         self._rested: Round = 0  # the newest round whose retry backoff (``rest``) has elapsed
         self._prepared = False
-        self._enlisted = False
         self._leaving = False  # this replica was asked to leave
         self._noticed = False  # it has received a termination notice
         self._last_save = LastSave()
         self.announcer = Announcer()
         self.ending = Ending()
         self._pacing = Pacing(config)
-        self._roll = 0  # order number of the pending roll call; 0 if none
 
     def clone(self) -> Leader:
         other = copy.copy(self)
@@ -194,6 +191,8 @@ class Leader(Orders):
             self._round_late(tag, "the round has not ended in time", out)
         elif name == "late":
             self._late(tag, out)
+        elif name == "tap":
+            self.tap_lag = self.tap_lag.timed_out()
         elif name == "silent":
             self._silent(tag, out)
         elif name == "order":
@@ -222,20 +221,13 @@ class Leader(Orders):
             return tag in self.way.rounds or (run is not None and run.round == tag)
         if name == "order":
             return self._order is not None and self._order.number == tag
+        if name == "tap":
+            return tag == self.tap_lag.timed
         if name == "roll":
             return tag == self._roll
         if name == "linger":
             return self.ending.awaits(tag)
         return self.session.phase is not Phase.GONE
-
-    def _call_roll(self, out: list[Effect]) -> None:
-        """Check that all ranks respond. In a contributor, a missing vote reveals a hung rank. In a holder,
-        donor or catcher it would go unnoticed and leave the replica unusable."""
-        if self._enlisted and self.run is None and not self._roll:
-            self._next_order += 1
-            self._roll = self._next_order
-            self.down.append(m.RollCall(self._roll))
-            out.append(SetTimer("roll", self._roll, self._config.timeouts.round))
 
     # -- events from the ranks -------------------------------------------------------------------
 
@@ -261,8 +253,11 @@ class Leader(Orders):
 
     def _held_vote(self, vote: m.Vote, out: list[Effect]) -> None:
         self.way.vote(vote.round, vote.yes, vote.scalars)
-        if self.way.broken(vote.round) and (head := self.session.client.head) is not None:
-            self._watch_tap(head, self.way.incomplete(head), out, broken=True)
+        lost = vote.report is not None and vote.report.error_class is ErrorClass.PEER_LOST
+        self.tap_lag = self.tap_lag.lost() if lost else self.tap_lag.delivered()
+        if not lost and (head := self.session.client.head) is not None:
+            broken = self.way.broken(vote.round)
+            self._watch_tap(head, self.way.incomplete(head) if broken else 0, out, broken)
         if vote.report is not None:
             self._accused = vote.report.accused
 
@@ -291,9 +286,7 @@ class Leader(Orders):
         elif self._saving is not None and self._saving[0] == number:
             self._saved, self._saving = self._saving[1], None
         elif number == self._roll:
-            self._note_stall(number, stalled)
-            self._limit_stall(out)
-            self._roll = 0
+            self._roll_answered(stalled, out)
         elif self._order is not None and self._order.number == number:
             self._note_stall(number, stalled)
             order, self._order = self._order, None

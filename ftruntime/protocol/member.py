@@ -21,6 +21,7 @@ from .geometry import Geometry
 from .ids import Address, Lineage, MemberId, Position, Replica, Round
 from .ledger import SampleRange
 from .ring import Ring
+from .ring_lag import RingLag
 from .shard import Change, Phase
 from .share import Share, ShareState
 from .tap import TapSink, TapSource
@@ -38,7 +39,7 @@ class Member(Voter):
     stale:   messages that had no effect because they were of another round or incarnation
     """
 
-    __slots__ = ("_begun", "_early", "_launched", "_taps", "over", "stale")
+    __slots__ = ("_begun", "_early", "_launched", "_ring_lag", "_taps", "over", "stale")
 
     def __init__(self, config: JobConfig, replica: Replica, position: Position) -> None:
         super().__init__(config, replica, position)
@@ -48,6 +49,8 @@ class Member(Voter):
         self._begun: Round = 0
         self._early: tuple[tuple[Address, m.Message], ...] = ()
         self._launched: tuple[Lineage, tuple[SampleRange, ...]] | None = None  # base and samples
+        leads_zeros = position == 0 and config.catch_up.mode == "zeros"
+        self._ring_lag = RingLag() if leads_zeros and config.stragglers != "ignore" else None
 
     def clone(self) -> Member:
         other = copy.copy(self)
@@ -117,6 +120,8 @@ class Member(Voter):
         reuse = self._launched == work and self._config.gradient_retention != "none"
         kept = 0 if reuse else self._kept_ranges(*work)
         self._launched = work
+        if self._ring_lag is not None:
+            self._ring_lag = self._ring_lag._replace(began_at=None if reuse or kept else now)
         if self._config.recompute_every:
             self._compare().recompute(plan, out)
         out.append(Launch(plan, task, reuse, kept))
@@ -298,6 +303,10 @@ class Member(Voter):
         assert share is not None and share.has_everything, "only a whole round is applied (!)"
         assert share.plan.base.lineage == self.lineage, "an update is applied onto its own base (!)"
         plan = share.plan
+        if self._ring_lag is not None and share.task.part is Part.CONTRIBUTE:
+            self._ring_lag, finding = self._ring_lag.committed(self._config, plan, now)
+            if finding and self.me == plan.contributors[0]:
+                self._tell(m.Remark(plan.round, "slowed", finding), out)
         self._move(Phase.CHANGING)
         self._change = Change(message.order, plan.base.step + 1, plan.lineage_after, plan.round)
         out.append(Apply(plan, message.scalars, keep=not share.served))

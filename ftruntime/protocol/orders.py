@@ -26,7 +26,7 @@ from .run import WHOLE, Run, RunState
 from .session import Session
 from .steering import save_asked_of
 from .stragglers import Stragglers
-from .tap_lag import TapLag
+from .tap_lag import Lag, TapLag
 from .task import task_of
 from .update_check import UpdateCheck
 
@@ -54,6 +54,7 @@ class Orders:
         "_begun",
         "_broken",
         "_config",
+        "_enlisted",
         "_excused",
         "_fetch_number",
         "_lagging",
@@ -65,6 +66,7 @@ class Orders:
         "_refused",
         "_request",
         "_restoring",
+        "_roll",
         "_saved",
         "_saving",
         "_spoilt",
@@ -95,6 +97,8 @@ class Orders:
         self._lagging: Round = 0  # the newest round for which the ``late`` timer was set
         self._stalled: Round = 0  # see ``Record.stalled``
         self._stalled_rolls = 0  # roll calls in a row that have found it stalled and behind
+        self._enlisted = False
+        self._roll = 0  # order number of the pending roll call; 0 if none
         self._next_order = 0
         self._order: Order | None = None
         self._outrun = 0  # times the catch-up window was exceeded since this replica last trained
@@ -285,6 +289,21 @@ class Orders:
             reason = f"a rank did not carry out order {number} ({self._order.what})"
             out.append(Exit(reason, restart=True, overdue=True))
 
+    def _call_roll(self, out: list[Effect]) -> None:
+        """Check that all ranks respond. In a contributor, a missing vote reveals a hung rank. In a holder,
+        donor or catcher it would go unnoticed and leave the replica unusable."""
+        if self._enlisted and self.run is None and not self._roll:
+            self._next_order += 1
+            self._roll = self._next_order
+            self.down.append(m.RollCall(self._roll))
+            out.append(SetTimer("roll", self._roll, self._config.timeouts.round))
+
+    def _roll_answered(self, stalled: bool, out: list[Effect]) -> None:
+        self._note_stall(self._roll, stalled)
+        self._limit_stall(out)
+        self._roll = 0
+        self.tap_lag = self.tap_lag.answered(self._config, self._begun, out)
+
     def _note_stall(self, number: int, stalled: bool) -> None:
         """Remember from the answer to order ``number`` which dropped round a rank is still computing."""
         order = self._order
@@ -461,7 +480,9 @@ class Orders:
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
         """Name this replica, and have the others wait for it, if its sums are too many ``steps`` late."""
         if self._config.catch_up.mode == "tap":
-            self.tap_lag = self.tap_lag.after(self._config, head.round, steps, broken, out)
+            self.tap_lag = self.tap_lag.late(self._config, head.round, steps, broken, out)
+        if self.tap_lag.state is Lag.CALLING:
+            self._call_roll(out)
 
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
         """Hold this round's sums, and fetch the plan's target unless the held rounds are enough."""
@@ -470,6 +491,7 @@ class Orders:
         going = (way.target is None or way.staged) and not way.gap(head, self.held.lineage)
         if catcher.holds:
             way.begin(plan)
+            self.tap_lag = self.tap_lag.begun(self._config, plan.round, out)
             self._watch_tap(head, way.incomplete(head) - 1, out)
         if fetch is None or fetch.lineage == self.held.lineage or going:
             return

@@ -36,6 +36,7 @@ LEADER_TIMERS = frozenset(
         "roll",
         "linger",
         "save",
+        "tap",
     }
 )
 

@@ -169,7 +169,7 @@ class TapSink:
     window: the source's window; the sink acknowledges twice in a window
     """
 
-    __slots__ = ("_me", "_position", "_source", "_stored", "_total", "_window", "broken", "round")
+    __slots__ = ("_me", "_position", "_source", "_stored", "_total", "_window", "broken", "lost", "round")
 
     def __init__(
         self,
@@ -184,6 +184,7 @@ class TapSink:
         assert window > 0 and total >= 0
         self.round = round
         self.broken: str | None = None  # why the round cannot be held, or None
+        self.lost = False  # it is broken because the source cannot be reached
         self._source, self._me, self._position = source, me, position
         self._total, self._window = total, window
         self._stored = 0
@@ -227,6 +228,7 @@ class TapSink:
     def source_lost(self, replica: Replica, incarnation: Incarnation) -> None:
         """The connection to the source is gone."""
         if not self._settled() and self._source == MemberId(replica, incarnation):
+            self.lost = True
             self._break("the source was lost")
 
     def _settled(self) -> bool:

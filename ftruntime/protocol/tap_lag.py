@@ -1,49 +1,109 @@
 """Notices that a catcher's tap delivers sums more slowly than the others make them (design 3.5).
 
-Such a catcher would never return, because each new state that it fetches falls behind in the same way.
+Such a catcher would never return, because each new state that it fetches falls behind in the same way. Its
+leader names it when the sums are two steps late, and then asks the contributors to commit a round only once
+the catcher has its sums. Waiting helps neither a frozen rank nor a dead link, so it needs signs of life (!):
 
-    how late the sums are                       what its leader does
-    ------------------------------------------  ------------------------------------------------------------
-    two steps                                   names the replica
-    ``served_rounds`` steps, or the tap broke   asks the contributors to commit a round only once the catcher
-                                                has its sums, for at most two catch-up windows of rounds
+    state     leaves to   when
+    --------  ----------  -----------------------------------------------------------------------
+    KEEPS_UP  CALLING     the sums are ``served_rounds`` steps late, or a late tap broke
+    CALLING   AWAITED     every rank has answered a roll call
+    AWAITED   OVERDUE     a round has lasted as long as the others wait, and no tap has delivered in it
+              SILENT      a tap's source is lost
+    OVERDUE   AWAITED     a tap delivers: a held round is complete, or its source says that it has ended
+              SILENT      the next round begins, or a tap's source is lost
+    SILENT    CALLING     a tap delivers
 
-Each wait has the bound of ``advice.should_wait``. With ``served_rounds`` 0 a late catcher gets no help.
+The others wait in AWAITED and OVERDUE, for at most two catch-up windows of rounds. With ``served_rounds`` 0
+a late catcher gets no help.
 """
 
 from __future__ import annotations
 
+import enum
 from typing import Final, NamedTuple
 
+from .advice import longest_wait
 from .config import JobConfig
-from .effects import Effect, Note
+from .effects import Effect, Note, SetTimer
 from .ids import Round
 
 LATE_STEPS: Final = 2
 WINDOWS: Final = 2
 
 
-class TapLag(NamedTuple):
-    """What a catcher has said since it last trained.
+class Lag(enum.IntEnum):
+    KEEPS_UP = 1
+    CALLING = 2
+    AWAITED = 3
+    OVERDUE = 4
+    SILENT = 5
 
-    named:          whether it was named
-    awaited_until:  the last round whose commit waits for it; 0 if it has not asked for that
+
+MOVES: dict[Lag, frozenset[Lag]] = {
+    Lag.KEEPS_UP: frozenset({Lag.CALLING}),
+    Lag.CALLING: frozenset({Lag.AWAITED}),
+    Lag.AWAITED: frozenset({Lag.OVERDUE, Lag.SILENT}),
+    Lag.OVERDUE: frozenset({Lag.AWAITED, Lag.SILENT}),
+    Lag.SILENT: frozenset({Lag.CALLING}),
+}
+
+
+class TapLag(NamedTuple):
+    """How a catcher has kept up since it last trained. The methods return the next value.
+
+    named:  whether it was named
+    until:  the last round whose commit may wait for it; 0 if it has not asked for that
+    timed:  the round whose timer ``tap`` runs; 0 if a tap has delivered since it was set
     """
 
+    state: Lag = Lag.KEEPS_UP
     named: bool = False
-    awaited_until: Round = 0
+    until: Round = 0
+    timed: Round = 0
 
     def is_awaited(self, round: Round) -> bool:
-        return round <= self.awaited_until
+        return self.state in (Lag.AWAITED, Lag.OVERDUE) and round <= self.until
 
-    def after(self, config: JobConfig, round: Round, steps: int, broken: bool, out: list[Effect]) -> TapLag:
-        """Return the state once the sums are ``steps`` late in ``round``. ``broken``: some will not come."""
-        if steps < LATE_STEPS or not config.served_rounds or self.awaited_until:
+    def late(self, config: JobConfig, round: Round, steps: int, broken: bool, out: list[Effect]) -> TapLag:
+        """Note that the sums are ``steps`` late in ``round``. If ``broken``, some will not come."""
+        if steps < LATE_STEPS or not config.served_rounds or self.state is not Lag.KEEPS_UP:
             return self
         rounds = WINDOWS * config.catch_up.window
         if not self.named:
-            cost = f"if that lasts, they wait for it in at most {rounds} steps"
-            out.append(
-                Note("lagging", round, f"its link brings the sums slower than the others train; {cost}")
-            )
-        return TapLag(True, round + rounds if broken or steps >= config.served_rounds else 0)
+            cost = f"if its link is the cause, they wait for it in at most {rounds} steps"
+            out.append(Note("lagging", round, f"it gets the sums more slowly than the others train; {cost}"))
+        if broken or steps >= config.served_rounds:
+            return self._moved(Lag.CALLING)._replace(named=True, until=round + rounds)
+        return self._replace(named=True)
+
+    def answered(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
+        """Note that every rank has answered a roll call in ``round``."""
+        return self._moved(Lag.AWAITED).begun(config, round, out) if self.state is Lag.CALLING else self
+
+    def begun(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
+        """Note that the ranks begin to hold ``round``."""
+        if self.state is Lag.OVERDUE:
+            return self._moved(Lag.SILENT)
+        if not self.is_awaited(round):
+            return self
+        out.append(SetTimer("tap", round, longest_wait(config.timeouts)))
+        return self._replace(timed=round)
+
+    def timed_out(self) -> TapLag:
+        """Note that the timer of the round ``timed`` has fired."""
+        return self._moved(Lag.OVERDUE)
+
+    def lost(self) -> TapLag:
+        """Note that a rank has lost the connection to its tap's source."""
+        return self._moved(Lag.SILENT) if self.state in (Lag.AWAITED, Lag.OVERDUE) else self
+
+    def delivered(self) -> TapLag:
+        """Note that the end of a held round has arrived."""
+        if self.state is Lag.OVERDUE:
+            return self._moved(Lag.AWAITED)
+        return self._moved(Lag.CALLING) if self.state is Lag.SILENT else self._replace(timed=0)
+
+    def _moved(self, state: Lag) -> TapLag:
+        assert state in MOVES[self.state], f"{self.state.name} to {state.name}"
+        return TapLag(state, self.named, self.until)

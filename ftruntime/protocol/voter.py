@@ -104,7 +104,9 @@ class Voter(Shard):
         if share.external is not None:
             return share.external.failure
         if share.sink is not None and share.sink.broken is not None:
-            return ErrorReport(ErrorClass.TRANSIENT, share.sink.broken)
+            return ErrorReport(
+                ErrorClass.PEER_LOST if share.sink.lost else ErrorClass.TRANSIENT, share.sink.broken
+            )
         return None
 
     def summed(self, round: Round, whole: bool, report: ErrorReport | None, out: list[Effect]) -> None:
