@@ -96,7 +96,7 @@ def transport(device: str) -> Finding:
     }
     settings = {name: value for name, value in os.environ.items() if name.startswith(("UCX_", "NCCL_"))}
     facts = {"transports": found, "ports": ports, "settings": {**nccl_settings(), **settings}}
-    if device != "cpu" and (warning := ucx.warning(found)):
+    if device != "cpu" and (warning := ucx.warning(found, ucx_library())):
         return Finding("transport", "warning", f"{ucx.describe(found)}; {warning}", facts)
     return Finding("transport", "ok", ucx.describe(found), facts)
 

@@ -126,7 +126,7 @@ class Platform:
         found = ucx.transports(ucx_library())
         rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
         say(f"{rank} sums by ftar over {ucx.describe(found)}")
-        if warning := ucx.warning(found):
+        if warning := ucx.warning(found, ucx_library()):
             say(f"WARNING: {rank}: {warning}")
 
 

@@ -1,5 +1,6 @@
 """What a rank says about the transport of its gradients."""
 
+import os
 import resource
 from importlib.util import find_spec
 
@@ -38,8 +39,21 @@ def test_a_rank_without_rdma_is_warned_with_the_reason(
 ):
     monkeypatch.setattr(resource, "getrlimit", lambda which: (locked_bytes, locked_bytes))
     monkeypatch.setattr(ucx, "_may_lock_all", lambda: False)
+    monkeypatch.setattr(ucx, "reaches_gpus", lambda library: True)
     if has_card:
         (tmp_path / "mlx5_0").mkdir()
-    warning = ucx.warning(found, tmp_path)
+    warning = ucx.warning(found, None, tmp_path)
     assert said in warning and bool(warning) == bool(said)
     assert ucx.describe(found) == ("RDMA on mlx5_0:1" if found is RDMA else "TCP on eth0")
+
+
+@pytest.mark.parametrize(
+    ("driver", "setting", "warned"), [(True, "try", False), (False, "try", True), (True, "no", True)]
+)
+def test_a_rank_whose_nics_cannot_reach_gpu_memory_is_warned(monkeypatch, driver, setting, warned):
+    monkeypatch.setenv(ucx.GPU_DIRECT, setting)
+    monkeypatch.setattr(
+        ucx, "transports", lambda _: RDMA if driver or os.environ[ucx.GPU_DIRECT] != "yes" else TCP
+    )
+    assert ("GPUDirect RDMA is off" in ucx.warning(RDMA, None)) == warned
+    assert os.environ[ucx.GPU_DIRECT] == setting

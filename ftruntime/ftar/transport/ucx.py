@@ -20,10 +20,11 @@ DEFAULTS: Final = {
     "UCX_TCP_CONN_NB": "y",
     # UCX never unmaps what it has mapped by CUDA IPC, so a GPU could not free a killed rank's buffers (!).
     "UCX_TLS": "^cuda_ipc",
-    # A chunk that is striped over two NICs is not ordered before its announcement (!).
+    # A chunk that is striped over two NICs is not ordered before its announcement (!). nixl would use two.
     "UCX_MAX_RMA_RAILS": "1",
 }
 RDMA_TRANSPORTS: Final = ("rc_", "dc_", "srd")  # those with one-sided writes; "srd" is AWS's EFA
+GPU_DIRECT: Final = "UCX_IB_GPU_DIRECT_RDMA"
 LEAST_LOCKED_BYTES: Final = 64 << 20  # a rough floor for the queues and registered buffers of one rank
 
 # Values of ucp.h.
@@ -76,6 +77,20 @@ def transports(library: Path) -> list[Transport]:
         return [Transport(*found) for found in re.findall(r"resource \d+ +:.* (\w+)/(\S+)", listing.read())]
 
 
+def reaches_gpus(library: Path) -> bool:
+    """Return whether an RDMA NIC can write to GPU memory. Otherwise UCX copies through the host."""
+    before = os.environ.get(GPU_DIRECT, "try")
+    if before.lower() in ("n", "no", "0"):
+        return False
+    os.environ[GPU_DIRECT] = "yes"  # UCX then leaves out the NICs that cannot
+    try:
+        return any(transport.is_rdma for transport in transports(library))
+    except ConfigError:
+        return False
+    finally:
+        os.environ[GPU_DIRECT] = before
+
+
 def describe(found: list[Transport]) -> str:
     """Say in a few words how gradients reach other hosts."""
     nics = sorted({transport.device for transport in found if transport.is_rdma})
@@ -85,12 +100,16 @@ def describe(found: list[Transport]) -> str:
     return f"TCP on {', '.join(interfaces)}" if interfaces else "shared memory only"
 
 
-def warning(found: list[Transport], devices: Path = Path("/sys/class/infiniband")) -> str:
-    """Return why a rank on a GPU will not get RDMA's speed, with the remedy, or "" if nothing is wrong."""
+def warning(found: list[Transport], library: Path, devices: Path = Path("/sys/class/infiniband")) -> str:
+    """Return why a rank on a GPU will not get RDMA's speed, with the remedy, or "" if nothing is wrong.
+    ``found`` are the transports of the UCX in ``library``."""
     locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     too_little = 0 <= locked_bytes < LEAST_LOCKED_BYTES
     unlock = f"only {locked_bytes >> 10} KiB may be locked: set ulimit -l unlimited, or add IPC_LOCK"
     if any(transport.is_rdma for transport in found):
+        if not reaches_gpus(library):
+            remedy = f"load nvidia-peermem, or use a driver with dma-buf, and leave {GPU_DIRECT} unset"
+            return f"gradients are copied through host memory, because GPUDirect RDMA is off: {remedy}"
         return f"RDMA may fail, because {unlock}" if too_little and not _may_lock_all() else ""
     if not any(devices.glob("*")):
         reason = "this host or container has no RDMA NIC: ask the scheduler for one"
