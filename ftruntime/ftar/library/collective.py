@@ -85,7 +85,9 @@ class Nccl:
         _set_timeout(group, seconds)
 
     def end(self, group: Group, busy: bool) -> None:
-        group.abort()
+        # With this setting an abort would set the same flag as the watchdog.
+        with _temporary_variable("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0"):
+            group.abort()
 
 
 class Gloo:
@@ -304,8 +306,7 @@ def _set_timeout(group: Group, seconds: float) -> None:
 
 @contextlib.contextmanager
 def _temporary_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable temporarily. Torch reads it when it creates a group, and other groups must
-    not see it (!)."""
+    """Set an environment variable for one call of torch. Other groups must not see it (!)."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:
