@@ -12,7 +12,6 @@ import ctypes
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -22,6 +21,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.ftar.ranks import engine_on, on_nixl
+from fthsdp.doctor.ring import in_background
 from ftruntime.ftar import Communicator, NativeLoop
 from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.ids import MemberId
@@ -58,22 +58,10 @@ def costs_s(members: list[Communicator], round: int, chunks: int) -> list[float]
     return [elapsed, cpu, code, transport, max(0.0, thread - code - transport), cpu - thread]
 
 
-@contextlib.contextmanager
-def busy_interpreter() -> Iterator[None]:
+def hold_interpreter(stop: threading.Event) -> None:
     """Keep the interpreter lock for 5 ms at a time, as running Python code does, but without using a core."""
-    stop = threading.Event()
-
-    def hold() -> None:
-        while not stop.is_set():
-            ctypes.PyDLL(None).usleep(5000)
-
-    thread = threading.Thread(target=hold)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
+    while not stop.is_set():
+        ctypes.PyDLL(None).usleep(5000)
 
 
 def main() -> None:
@@ -85,8 +73,11 @@ def main() -> None:
             one.meet(other.me, other.card)
         rounds = iter(range(1, 100))
         costs_s(members, next(rounds), chunks)
-        for interpreter, beside in (("idle", contextlib.nullcontext), ("busy", busy_interpreter)):
-            with beside():
+        for interpreter, beside in (
+            ("idle", contextlib.nullcontext()),
+            ("busy", in_background(hold_interpreter)),
+        ):
+            with beside:
                 turns = sorted(
                     costs_s(members, next(rounds), chunks) for _ in range(5 if loop == "native" else 1)
                 )

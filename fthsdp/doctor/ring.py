@@ -115,13 +115,24 @@ def _both(site: Site, wants: bool) -> bool:
 
 
 @contextlib.contextmanager
-def _load(device: torch.device) -> Iterator[None]:
+def in_background(work: Callable[[threading.Event], object]) -> Iterator[None]:
+    """Run ``work`` on a thread during the block. It must return when its argument is set."""
+    stop = threading.Event()
+    thread = threading.Thread(target=work, args=(stop,), name="load", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def _load(device: torch.device) -> contextlib.AbstractContextManager[None]:
     """Keep ``device`` busy with matrix products and copies, as a backward pass does."""
     width = 64 if device.type == "cpu" else 4096
-    stop = threading.Event()
     set_up = thread_setup(device)
 
-    def work() -> None:
+    def work(stop: threading.Event) -> None:
         set_up()
         if device.type != "cpu":
             torch.accelerator.set_stream(torch.Stream(device))
@@ -130,13 +141,7 @@ def _load(device: torch.device) -> Iterator[None]:
             (matrix @ matrix).repeat(8, 1)
             synchronize_stream(device)
 
-    thread = threading.Thread(target=work, name="doctor-load", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
+    return in_background(work)
 
 
 def speed(site: Site, sums: str, direct: bool = False) -> Finding:
