@@ -199,12 +199,14 @@ def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
 
 
 def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, members: Members) -> bool:
-    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only live contributors that no
-    contributor accuses (``missed``). It must be penalised, or it could make every round fail (!)."""
+    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only working contributors that
+    no contributor accuses (``missed``). It must be penalised, or it could make every round fail (!)."""
     record = members.record(guest)
     if guest in head.plan.contributors or record is None or not members.said_no(guest, head.round):
         return False
-    present = {m.replica for m in head.plan.contributors if members.live(head, m)}
+    present = {
+        m.replica for m in set(head.plan.contributors) - members.stalled(head) if members.live(head, m)
+    }
     return bool(record.accuses) and present - missed >= set(record.accuses)
 
 

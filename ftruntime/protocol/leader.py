@@ -513,6 +513,7 @@ class Leader(Orders):
     def _report(self, head: Head, out: list[Effect]) -> None:
         """Publish this replica's record when required. Healthy contributors write nothing."""
         stance, accuses = self._stance(head)
+        suspect = has_penalty(head, self.session.me) or head.plan.contributors == (self.session.me,)
         record = Record(
             member=self.session.me,
             held=self.held,
@@ -529,7 +530,7 @@ class Leader(Orders):
             pace=self._pacing.meter.pace,
             layout=self.layout,
             growing=self._grow_after is not None,
-            stalled=self._stalled if has_penalty(head, self.session.me) else 0,
+            stalled=self._stalled if suspect else 0,
             lagging=self.tap_lag.is_awaited(head.round),
             unsaved=self._last_save.failures_at(self.held.lineage),
             description=self.session.description,

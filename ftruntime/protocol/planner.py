@@ -76,8 +76,13 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return record is not None and record.growing
 
     def stalled(self, head: Head) -> frozenset[MemberId]:
-        """Return the members that were blamed for a round and are still computing it."""
-        return frozenset(p.member for p in head.penalties if is_stalled(p, self.record(p.member)))
+        """Return the members that were blamed for a round and are still computing it. Nobody can blame a
+        sole contributor, so its own word is enough."""
+        found = {p.member for p in head.penalties if is_stalled(p, self.record(p.member))}
+        if head.closes and len(head.plan.contributors) == 1:
+            record = self.record(head.plan.contributors[0])
+            found |= {record.member} if record is not None and record.stalled else set()
+        return frozenset(found)
 
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
         """Layouts of the shrunk members in ``among``. Records of earlier incarnations do not apply."""

@@ -83,7 +83,8 @@ class Share:
         external: ExternalSum | None = None,
     ) -> None:
         self.computed = False  # the rank's last bucket is ready; a ring counts them itself
-        self.overdue = ring is None  # a chunk timeout has passed; an external sum does not tell
+        # A chunk timeout has passed. An external sum does not tell, and a ring of one has none.
+        self.overdue = ring is None or task.members == 1
         self.plan, self.task = plan, task
         self.ring, self.sink, self.source, self.external = ring, sink, source, external
         self.state = ShareState.WORKING

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from ftruntime.protocol.advance import Next, NotYet, Settled, advance, unreachable_holders
+from ftruntime.protocol.advice import should_close
 from ftruntime.protocol.head import Commit, Fate, Penalty, Status
 from ftruntime.protocol.plan import Catcher, Kind
 from ftruntime.protocol.record import Stance
@@ -504,3 +505,18 @@ def test_the_ledger_advances_only_by_the_trained_samples():
     before = ledger(CONFIG, 2)
     assert new.plan.base.ledger == (before[0] + 4, before[1], before[2] + 4, *before[3:])
     assert ended(after(head), CLOSE, QUIET).plan.base.ledger == before
+
+
+@pytest.mark.parametrize("stalled", [False, True])
+def test_a_sole_contributor_that_is_stalled_is_blamed_instead_of_the_catcher_that_accuses_it(stalled):
+    config = job(catch_up={"mode": "zeros", "window": 4}, min_replicas=1)
+    sole, guest = lives(0, 1)
+    head = head_of(config, train_plan(config, 2, (sole,), (Catcher(guest, zeros=True),)), closes=1)
+    members = said(
+        word(config, sole, 2, head.round, stalled=stalled * (head.round - 1)),
+        no(config, guest, 2, head.round, accuses=(0,)),
+    )
+    assert should_close(config, head, guest, members, waited=False) == stalled
+    new = ended(head, CLOSE, members, config=config)
+    blamed, trains = (sole, guest) if stalled else (guest, sole)
+    assert [penalty.member for penalty in new.penalties] == [blamed] and new.plan.contributors == (trains,)
