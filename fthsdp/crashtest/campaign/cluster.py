@@ -22,7 +22,7 @@ from .. import services
 from ..records import REPAIRED, probe_settings
 from ..scheduler import SITE
 from ..submission import run_observed, run_with_forked_ranks
-from .recipe import CLUSTERS, Recipe
+from .recipe import CLUSTERS, INTERPRETED, Recipe
 
 LOOPBACK: Final = "127.0.0.1"
 START_S: Final = 60.0
@@ -99,6 +99,8 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
     program = arguments[split + 1 :]
     if recipe.cluster in ("none", TORCHRUN):
         os.environ["FTHSDP_CHECKPOINTS"] = str(folder / "checkpoints")
+    if recipe.sums == INTERPRETED:
+        os.environ["TRITON_INTERPRET"] = "1"
     if recipe.cluster == "none":
         return run_observed(program)
     if (

@@ -39,7 +39,9 @@ CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show on
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
 EARLY_ENDS: Final = ("early_stop", "break")
 HABITS: Final = ("none", "average", "swap", "metrics", *EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate")
-SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar_in_python")
+SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar", "ftar_in_python")
+# Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
+INTERPRETED: Final = "ftar_interpreted"
 SCHEDULES: Final = ("constant", "function", "scheduler")
 CHOICES: Final = {
     "model": MODELS,
@@ -49,7 +51,7 @@ CHOICES: Final = {
     "cluster": CLUSTERS,
     "habit": HABITS,
     "schedule": SCHEDULES,
-    "sums": SUMS,
+    "sums": (*SUMS, INTERPRETED),
 }
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {},
@@ -64,6 +66,13 @@ CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {"not_finite": "exclude"},
     {"lr_scaling": "linear"},
     {"checkpoints_kept": 2},
+)
+
+# With small chunks a round of FTAR uses each slot several times.
+FTAR_CONFIGS: Final[tuple[dict[str, Any], ...]] = (
+    {},
+    {"ftar": {"chunk_bytes": 64, "slots": 1}},
+    {"ftar": {"chunk_bytes": 64, "slots": 2}, "catch_up": {"mode": "zeros"}},
 )
 
 
@@ -182,7 +191,11 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu"))
     usual = shrinks or cluster == "gpu"
     sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
-    config = {} if usual else draw("config", CONFIGS if sums == "ring" else CONFIGS[:2])
+    sums = INTERPRETED if cluster == "warm" else sums
+    configs = (
+        CONFIGS if sums == "ring" else FTAR_CONFIGS if sums in ("ftar", "ftar_in_python") else CONFIGS[:2]
+    )
+    config = {} if usual else draw(f"config of {sums}", configs)
     return Recipe(
         model=model,
         optimizer=optimizer,
@@ -197,7 +210,10 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         max_norm=draw("max_norm", (0.0, 0.5)),
         save_every=draw("save_every", (3, 4, 7)),
         sums=sums,
-        hasty=replicas > 1 and cluster == "local" and not shrinks and draw("hasty", (False, True)),
+        hasty=replicas > 1
+        and cluster == "local"
+        and not shrinks
+        and (sums != "ring" or draw("hasty", (False, True))),
         offload=optimizer == "adamw" and not shrinks and (cluster == "gpu" or draw("offload", (False, True))),
         audit=draw("audit", (False, False, True)),
         config=config | ({"lr_scaling": "none"} if shrinks else {}),

@@ -29,6 +29,7 @@ from .recipe import CHANGES, EARLY_ENDS, EPOCH_SAMPLES, EPOCHS, EXPORTED, REPEAT
 PACKAGE: Final = "fthsdp.crashtest.campaign"
 PATIENCE_S: Final = 30.0
 LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step on a full disk
+LONG_PAUSE_S: Final = 5.0  # more than twice the hasty ``timeouts.chunk``
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
@@ -107,18 +108,22 @@ class Trial(CrashTest):
     def _telling_kinds(self) -> tuple[str, ...]:
         """Return the kinds that show what is special about this job. Up to half of its cases have them."""
         recipe = self.recipe
+        if recipe.habit == "swap":
+            return ("crash",)
         if recipe.habit in CHANGES:
             return ("job_killed", "notice")
         if recipe.shrinks:
             return ("gpu_repaired", "crash")
-        return (
-            ("hang",) if recipe.hasty else TELLING.get(recipe.cluster, ("crash",) * (recipe.sums != "ring"))
-        )
+        kinds = TELLING.get(recipe.cluster, ("crash",) * (recipe.sums != "ring"))
+        return ("pause", "hang", *kinds) if recipe.hasty else kinds
 
     def _fitted(self, case: Case) -> Case:
-        """Leave out the variants that need the launcher, or a store in the job's folder."""
+        """Leave out the variants that need the launcher, or a store in the job's folder. In a hasty job a
+        pause outlasts the others' patience, so that the rank goes on in a round that they have left."""
 
         def fitted(fault: TestFault) -> TestFault:
+            if isinstance(fault, v.Pause) and self.recipe.hasty:
+                return msgspec.structs.replace(fault, duration=LONG_PAUSE_S)
             if isinstance(fault, v.JobKilled) and self.recipe.cluster in ("etcd", "torchrun"):
                 return msgspec.structs.replace(fault, folder="same")
             if (
