@@ -6,6 +6,9 @@ The arguments go to the campaign. Most of its processes are forked and killed, s
 at exit would miss them. Here each statement of a function sets its own byte in memory that all processes
 share, which hardly slows them. With ``--lines FILE`` the executed lines are kept, and campaigns on one
 version of the source add up. ``--missed`` lists the functions with statements that were not executed.
+
+The campaign has no CUDA driver. ``--stand-in .venv-cuda/bin/python`` also runs ``tests/cuda`` on the
+stand-in for it, and a separate column counts their statements too.
 """
 
 from __future__ import annotations
@@ -90,15 +93,14 @@ def mark_runtime(site: Path) -> list[Statement]:
     return statements
 
 
-def run_campaign(arguments: list[str], site: Path, statements: list[Statement]) -> tuple[int, set[str]]:
-    """Run the campaign on the marked code. Returns its exit status, and the lines that it has executed."""
+def run_marked(command: list[str], site: Path, statements: list[Statement]) -> tuple[int, set[str]]:
+    """Run ``command`` on the marked code. Returns its exit status, and the lines that it has executed."""
     with tempfile.NamedTemporaryFile(dir="/dev/shm") as marks:  # a tested job may write to little else
         marks.truncate(len(statements))
         # In an archive, because a launcher that sees this file on the path starts no warm process.
         with zipfile.ZipFile(site / "site.zip", "w") as archive:
             archive.writestr("sitecustomize.py", SITE.format(marks=marks.name, site=str(site)))
         path = os.pathsep.join(filter(None, [str(site / "site.zip"), os.environ.get("PYTHONPATH")]))
-        command = [sys.executable, "-m", "fthsdp.crashtest.campaign", *arguments]
         with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": path}) as campaign:
             for number in (signal.SIGINT, signal.SIGTERM):  # the campaign ends, and the table follows
                 signal.signal(number, lambda *_: None)
@@ -106,36 +108,57 @@ def run_campaign(arguments: list[str], site: Path, statements: list[Statement]) 
         return campaign.returncode, {f"{each.file}:{each.line}" for each, mark in executed if mark}
 
 
-def print_table(statements: list[Statement], executed: set[str], missed: bool) -> None:
+def print_table(statements: list[Statement], executed: set[str], on_stand_in: set[str], missed: bool) -> None:
     functions: dict[tuple[str, str], list[bool]] = defaultdict(list)
     for each in statements:
         functions[each.file, each.function].append(f"{each.file}:{each.line}" in executed)
-    print("| folder | statements in functions | executed | functions | entered |\n|---|---|---|---|---|")
+    print("| folder | statements in functions | executed | functions | entered | executed, with tests/cuda |")
+    print("|---|---|---|---|---|---|")
+    added = on_stand_in - executed
     for folder in FOLDERS:
         own = [marks for (file, _), marks in functions.items() if file.startswith(f"{folder}/")]
         count = sum(map(len, own))
         share = sum(map(sum, own)) / count
-        print(f"| {folder} | {count:,} | {share:.1%} | {len(own):,} | {sum(map(any, own)) / len(own):.1%} |")
+        more = sum(
+            each.file.startswith(f"{folder}/") and f"{each.file}:{each.line}" in added for each in statements
+        )
+        both = f"{share + more / count:.1%}" if on_stand_in else "not run"
+        entered = sum(map(any, own)) / len(own)
+        print(f"| {folder} | {count:,} | {share:.1%} | {len(own):,} | {entered:.1%} | {both} |")
     for (file, function), marks in functions.items() if missed else ():
         if not all(marks):
             print(f"{file}:{function}: {marks.count(False)} of {len(marks)}")
+
+
+def added_up(executed: set[str], file: Path) -> set[str]:
+    """Add ``executed`` to the lines that ``file`` keeps, and return all of them."""
+    executed = executed | set(file.read_text().split() if file.exists() else ())
+    file.write_text("\n".join(sorted(executed)))
+    return executed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--lines", type=Path)
     parser.add_argument("--missed", action="store_true")
+    parser.add_argument("--stand-in", metavar="PYTHON")
     options, arguments = parser.parse_known_args()
     status = 0
     executed = set[str]()
+    on_stand_in = set[str]()
     with tempfile.TemporaryDirectory() as site:
         statements = mark_runtime(Path(site))
         if arguments or not options.lines:
-            status, executed = run_campaign(arguments, Path(site), statements)
+            campaign = [sys.executable, "-m", "fthsdp.crashtest.campaign", *arguments]
+            status, executed = run_marked(campaign, Path(site), statements)
+        if options.stand_in:
+            tests = [options.stand_in, "-m", "pytest", "-q", str(RUNTIME.parent / "tests/cuda")]
+            failed, on_stand_in = run_marked(tests, Path(site), statements)
+            status = status or failed
     if options.lines:
-        executed |= set(options.lines.read_text().split()) if options.lines.exists() else set()
-        options.lines.write_text("\n".join(sorted(executed)))
-    print_table(statements, executed, options.missed)
+        executed = added_up(executed, options.lines)
+        on_stand_in = added_up(on_stand_in, Path(f"{options.lines}.stand-in"))
+    print_table(statements, executed, on_stand_in, options.missed)
     return status
 
 

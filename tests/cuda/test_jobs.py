@@ -64,7 +64,7 @@ def output_of_a_job(folder, variables):
         **os.environ,
         **variables,
         "FTHSDP_NOTICE_SECONDS": "0",
-        "PYTHONPATH": str(HERE.parents[1]),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE.parents[1]), os.environ.get("PYTHONPATH")])),
     }
     log = folder / "output"
     with log.open("w") as output:
