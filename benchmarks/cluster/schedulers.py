@@ -7,6 +7,7 @@ kubernetes   the commands of the pods on such hosts, without Kubernetes; the lau
 ray          a real Ray on such hosts; the lost host returns as the spare, and a second one is lost
 
 The examples are shrunk to two replicas of two nodes and one spare, and train a small model without GPUs.
+With --rehearse, Slurm and Ray run examples/rehearse.py on mock GPUs instead (docs/rehearse-hosts.md).
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import os
 import sys
 from pathlib import Path
 
+from benchmarks.scale.rehearsed_hosts import host_of, recovery
+from emulator.rehearsal.hosts import SUFFIX
 from ftruntime.stores.query import CONNECT, kept_token
 from tests.driver.launched import SCRIPT, Launched
 from tests.driver.namespace import namespace
@@ -53,11 +56,27 @@ os.environ["{RAY_CLUSTER}"] = "0"
 ray._private.services.get_node_ip_address.__defaults__ = ("10.77.0.1:6379",)
 ray.scripts.scripts.main()
 """
+MOCK_GPU = "FTHSDP_MOCK_GPU"
+
+
+def script() -> list[str]:
+    """Return the job's script and its arguments."""
+    return [str(EXAMPLES.parent / "rehearse.py"), "--steps=1000000"] if MOCK_GPU in os.environ else SCRIPT[1:]
+
+
+def lose_one(job: Launched, hosts: list[Host]) -> Host:
+    """Crash a host, wait until its replica is back, and return it."""
+    if MOCK_GPU not in os.environ:
+        return lose_a_host(job, hosts)
+    replica = int(host_of(job, hosts, 0) is hosts[0])  # the first host runs the launcher
+    victim = host_of(job, hosts, replica)
+    print(recovery(job, "a host", replica, victim.crash))
+    return victim
 
 
 def watched(site: Launched, address: str) -> Launched:
     """The job that a scheduler starts in the folder ``run``, with a token of its own."""
-    folder = site.folder / "run"
+    folder = site.folder / f"run{SUFFIX if MOCK_GPU in os.environ else ''}"
     site.until((folder / CONNECT).exists)
     (folder / "output.txt").symlink_to(site.folder / "output.txt")
     job = Launched(folder, f"{address}:29651", kept_token(folder, "job"))
@@ -84,11 +103,11 @@ def slurm(site: Launched, hosts: list[Host]) -> Launched:
         "--output=output.txt",
         "--open-mode=append",
         "train.sbatch",
-        *SCRIPT[1:],
+        *script(),
     ]
     submitted = site.start(*first, *submit)
     job = watched(site, hosts[0].address)
-    victim = lose_a_host(job, hosts)
+    victim = lose_one(job, hosts)
     lives = job.incarnations
     job.until(lambda: f"Removing failed node {victim.name}" in site.output)
     job.all_train(20)
@@ -141,11 +160,11 @@ def ray(site: Launched, hosts: list[Host]) -> Launched:
     for host in hosts[1:]:
         start(host, f"--address={head}")
     shape = ["--replicas=2", "--ranks=2", "--ranks-per-node=1", "--cpu", f"--folder={site.folder}/run"]
-    command = [sys.executable, EXAMPLES / "train_ray.py", *shape, *SCRIPT]
+    command = [sys.executable, EXAMPLES / "train_ray.py", *shape, "--", *script()]
     driver = site.start(*hosts[0].enter, *command, RAY_ADDRESS=head, **variables)
     job = watched(site, hosts[0].address)
-    start(lose_a_host(job, hosts), f"--address={head}", watcher=job)  # repaired: Ray runs the lost task there
-    lose_a_host(job, hosts)
+    start(lose_one(job, hosts), f"--address={head}", watcher=job)  # repaired: Ray runs the lost task there
+    lose_one(job, hosts)
     driver.terminate()
     job.exit_status(driver)
     return job
@@ -156,7 +175,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("scheduler", choices=schedulers)
     parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--rehearse", action="store_true", help="on mock GPUs")
     options = parser.parse_args()
+    if options.rehearse:
+        if options.scheduler == "kubernetes":
+            parser.error("--rehearse needs slurm or ray")
+        os.environ[MOCK_GPU] = "h100:1"
     folder = options.folder.absolute()
     if folder.exists():
         parser.error(f"{folder} exists: name another --folder")

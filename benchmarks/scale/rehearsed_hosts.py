@@ -47,10 +47,10 @@ def rehearse(folder: Path, replicas: int, ranks: int, on_node: int) -> Iterator[
             job.all_train(0)
             yield f"{replicas * ranks:,} ranks on {nodes} hosts train after {time.monotonic() - began:.0f} s"
             yield _memory(hosts)
-            newest = max(_host_of(job, hosts, 0).processes(), key=lambda process: process.create_time())
-            yield _recovery(job, "a rank", 0, newest.kill)
-            victim = 1 if _host_of(job, hosts, 1) is not hosts[0] else 0
-            yield _recovery(job, "a host", victim, _host_of(job, hosts, victim).crash)
+            newest = max(host_of(job, hosts, 0).processes(), key=lambda process: process.create_time())
+            yield recovery(job, "a rank", 0, newest.kill)
+            victim = 1 if host_of(job, hosts, 1) is not hosts[0] else 0
+            yield recovery(job, "a host", victim, host_of(job, hosts, victim).crash)
             assert job.exit_status(job.fthsdp("tell", folder / f"run{SUFFIX}", "stop")) == 0, job.output[
                 -4000:
             ]
@@ -58,13 +58,13 @@ def rehearse(folder: Path, replicas: int, ranks: int, on_node: int) -> Iterator[
             yield f"{job.step} steps; fthsdp check passes after {time.monotonic() - began:.0f} s"
 
 
-def _host_of(job: Launched, hosts: list[Host], replica: int) -> Host:
+def host_of(job: Launched, hosts: list[Host], replica: int) -> Host:
     """Return the last host of ``replica``. The first of all hosts also runs the launcher."""
     names = {name.partition("/")[0] for name in job.status()["replicas"][replica]["hosts"]}
     return [host for host in hosts if host.name in names][-1]
 
 
-def _recovery(job: Launched, what: str, replica: int, fail: Callable[[], object]) -> str:
+def recovery(job: Launched, what: str, replica: int, fail: Callable[[], object]) -> str:
     """Let a part of ``replica`` fail, and wait until that replica, and no other, has returned."""
     before = job.incarnations
     expected = [number + (other == replica) for other, number in enumerate(before)]
