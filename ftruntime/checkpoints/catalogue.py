@@ -26,7 +26,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -192,16 +192,16 @@ def recorded(path: Path) -> list[Path]:
     return [file.parent for file in markers if not (file.parent / WITHDRAWN).exists()]
 
 
-def newest(path: Path) -> Path:
-    """Return the checkpoint at ``path``, or else the intact recorded checkpoint with the highest step below
-    it.
+def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoint: ()) -> Path:
+    """Return the checkpoint at ``path``, or else the intact recorded checkpoint below it that has the highest
+    ``era``, and in that the highest step.
 
     Raises BadCheckpoint if there is none.
     """
     found = recorded(path)
     if not found:
         raise BadCheckpoint(f"{path} has no recorded checkpoint: give a folder in which a job has saved some")
-    found.sort(key=lambda one: (manifest(one).step, (one / RECORDED).stat().st_mtime), reverse=True)
+    found.sort(key=lambda one: (era(one), manifest(one).step, (one / RECORDED).stat().st_mtime), reverse=True)
     for one in found:
         if whole(one):
             return one

@@ -132,12 +132,16 @@ def _has_origin(folder: Path) -> bool:
     return run is not None and (run.config.origin != Origin() or (folder / SKIPS).exists())
 
 
+def era(checkpoint: Path) -> tuple[int, int]:
+    """Return the phase and the run of ``checkpoint``. A later one may have lower steps."""
+    run = read_run(checkpoint.parent)
+    return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
+
+
 def _age(checkpoint: Path) -> tuple[int, int, int]:
     """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
     that a damaged file in an old checkpoint is no obstacle."""
-    run = read_run(checkpoint.parent)
-    phase = len(earlier_ends(checkpoint.parent))
-    return phase, (0 if run is None else run.number), step_in(checkpoint)
+    return *era(checkpoint), step_in(checkpoint)
 
 
 def step_in(checkpoint: Path) -> int:

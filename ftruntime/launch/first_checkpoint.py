@@ -8,7 +8,7 @@ from typing import Final
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import is_url, location
-from ftruntime.checkpoints.runs import INITIAL, last_saved
+from ftruntime.checkpoints.runs import INITIAL, era, last_saved
 from ftruntime.log.noted_config import has_config
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -44,7 +44,7 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     try:
         path = last_saved(checkpoints)
         if given is not None and (path is None or checkpoints.resolve() in given.resolve().parents):
-            path = newest(given)
+            path = newest(given, era)
             if path != given:
                 say(f"the job begins with {path}, the newest intact checkpoint in {given}")
         elif given is not None:

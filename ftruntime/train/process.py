@@ -266,6 +266,7 @@ class RankProcess:
         return self._execution.works(self._works(until))
 
     def _works(self, until: int) -> Iterator[Work]:
+        self._resumption.check_end(until)
         yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)

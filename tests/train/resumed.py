@@ -108,6 +108,7 @@ def history():
     launch("other-model", "copy", until=12, width=2, **lower)
     launch("other-data", "copy", until=12, samples=500, **lower)
     launch("branch", "branch", begin_with=Path("copy/checkpoints"), until=12, lr=0.002, decay=0.1)
+    launch("short", "short", begin_with=Path("copy/checkpoints"), until=3, **lower)
     shutil.rmtree("copy")
     launch("orphan", "branch", begin_with=Path("copy/checkpoints"), until=14, lr=0.002, decay=0.1)
     launch("rebranch", "branch", begin_with=Path("moved/checkpoints"), until=16)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import msgspec
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
 
-from ftruntime.checkpoints import BadCheckpoint, Manifest  # noqa: E402
+from ftruntime.checkpoints import BadCheckpoint, Manifest, newest  # noqa: E402
 from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable  # noqa: E402
-from ftruntime.checkpoints.runs import Run, last_saved, origin_of, read_run, write_run  # noqa: E402
+from ftruntime.checkpoints.runs import Run, era, last_saved, origin_of, read_run, write_run  # noqa: E402
 from ftruntime.protocol.config import JobConfig, Origin, Timeouts  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.train.checkpoints.changes import Kind, config_changes, listed, script_changes  # noqa: E402
@@ -42,7 +43,8 @@ def resume(old, new):
     (saved, before), (trainee, settings) = old, new
     train(saved, STEP)
     trainee.place.load(trainee.state(), copy_of(saved))
-    trainee.installed()
+    with settings.loading(before.values):
+        trainee.installed()
     settings.impose({change.name for change in script_changes(before.values, settings.values)}, STEP)
     return trainee
 
@@ -61,6 +63,13 @@ def warm_up_then_cosine(optimizer, steps=20):
         (warm_up_then_cosine, warm_up_then_cosine, 0.01),
         (warm_up_then_cosine, lambda o: warm_up_then_cosine(o, 40), 0.1),
         (lambda o: schedulers.LambdaLR(o, lambda s: s / 10),) * 2 + (0.01,),
+        (
+            lambda o: schedulers.LambdaLR(o, lambda s: 1 - s / 7),
+            lambda o: schedulers.LambdaLR(o, lambda s: 1 - s / 14),
+            0.1,
+        ),
+        (lambda o: schedulers.CosineAnnealingLR(o, STEP), lambda o: schedulers.StepLR(o, 4), 0.1),
+        (lambda o: schedulers.CosineAnnealingLR(o, STEP), warm_up_then_cosine, 0.1),
         (lambda o: schedulers.MultiStepLR(o, [20]), lambda o: schedulers.MultiStepLR(o, [5]), 0.1),
         (lambda o: schedulers.OneCycleLR(o, 0.1, 20), lambda o: schedulers.OneCycleLR(o, 0.05, 30), 0.1),
     ],
@@ -72,6 +81,72 @@ def test_a_changed_schedule_continues_where_it_would_be_after_as_many_steps(old,
     for steps in (0, 2):
         found, wanted = train(resumed, steps), train(plain, steps)
         assert (found["lr"], found["betas"]) == (wanted["lr"], wanted["betas"])
+
+
+def by_hand(make, lr=0.1):
+    """Return a script that keeps its scheduler in ``state``, and that scheduler."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters(), lr)
+    scheduler = make(optimizer)
+    trainee = TorchTrainee(model, optimizer, state={"scheduler": scheduler})
+    return (trainee, ScriptSettings(trainee, None, {})), scheduler
+
+
+@pytest.mark.parametrize(
+    ("new", "lr", "wanted"),
+    [
+        (lambda o: schedulers.CosineAnnealingLR(o, 3), 0.1, 0.0),
+        (lambda o: schedulers.CosineAnnealingLR(o, 6), 0.1, 0.05),
+        (lambda o: schedulers.CosineAnnealingLR(o, 6), 0.05, 0.025),
+        (lambda o: schedulers.StepLR(o, 2), 0.1, 0.01),
+        (schedulers.ReduceLROnPlateau, 0.1, 0.1),
+    ],
+)
+def test_a_changed_scheduler_that_steps_once_an_epoch_continues_at_its_epoch(new, lr, wanted):
+    old, scheduler = by_hand(lambda o: schedulers.CosineAnnealingLR(o, 3))
+    for _ in range(3):
+        scheduler.step()
+    assert resume(old, by_hand(new, lr)[0]).optimizers.param_groups[0]["lr"] == pytest.approx(wanted)
+
+
+def test_a_key_that_the_script_adds_to_its_state_has_the_scripts_value():
+    old = script(seen=0)
+    old[0].content.objects[0].target["seen"] = 7
+    assert resume(old, script(seen=0, best=9.0)).content.objects[0].target == {"seen": 7, "best": 9.0}
+
+
+def test_the_scripts_references_into_its_state_stay_valid_when_a_state_is_loaded():
+    def made():
+        average = torch.zeros(1, 2, 2, 2).to(memory_format=torch.channels_last)
+        own = {"counts": np.zeros(2), "history": [], "inner": {"best": 0}, "averages": [average]}
+        return script(**own), average, *own.values()
+
+    old, average, counts, history, inner, _ = made()
+    average += 1
+    counts += 2
+    history.append(3)
+    inner["best"] = 4
+    new, average, counts, history, inner, averages = made()
+    state = resume(old, new).content.objects[0].target
+    assert (average.sum(), counts.tolist(), history, inner) == (8, [2, 2], [3], {"best": 4})
+    assert averages[0] is average
+    assert all(a is b for a, b in zip(state.values(), (counts, history, inner, averages), strict=True))
+
+
+def test_entries_that_began_as_one_object_are_loaded_with_their_own_values():
+    old, new = (script(best=both, last=both) for both in ([0], [0]))
+    old[0].content.objects[0].target["last"] = [5]
+    assert resume(old, new).content.objects[0].target == {"best": [0], "last": [5]}
+
+
+@pytest.mark.parametrize("rates", [np.array([0.5]), torch.tensor([0.5]), torch.tensor(0.5), (0.5,)])
+def test_a_rate_function_may_return_an_array(rates):
+    trainee = script()[0]
+    assert ScriptSettings(trainee, lambda step: rates, {}).values["lr at step 10"] == "0.5"
+    trainee.optimizers.set_rates(rates)
+    assert trainee.optimizers.param_groups[0]["lr"] == 0.5
+    with pytest.raises(ConfigError, match="lr= returns None"):
+        trainee.optimizers.set_rates(None)
 
 
 def test_values_that_training_has_moved_stay_unless_the_script_changes_them():
@@ -108,7 +183,7 @@ def test_each_changed_key_of_the_configuration_has_a_name_and_a_kind():
     ]
 
 
-def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path):
+def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path, monkeypatch):
     def save(root, number, step):
         write_run(tmp_path / root, "digest", Run(JobConfig(origin=Origin(number, (1,))), {}, number))
         path = tmp_path / root / f"step-{step}-abc"
@@ -116,9 +191,10 @@ def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path
         return path
 
     assert last_saved(tmp_path) is None
-    early, older, newest = save("a", 0, 90), save("b", 1, 9), save("b", 1, 40)
-    for path in (newest, older, early):
-        assert last_saved(tmp_path) == path
+    monkeypatch.setattr("ftruntime.checkpoints.catalogue.whole", bool)
+    early, older, latest = save("a", 0, 90), save("b", 1, 9), save("b", 1, 40)
+    for path in (latest, older, early):
+        assert last_saved(tmp_path) == newest(tmp_path, era) == path
         (path / WITHDRAWN).touch()
     (tmp_path / "b/initial").mkdir()
     assert origin_of(last_saved(tmp_path)) == Origin(1, (1,))

@@ -131,6 +131,10 @@ def test_a_branch_takes_its_own_rate_and_outlives_its_parent(history):
     assert history.noted("orphan", "lr")[0] == cosine(0.002, 12)
 
 
+def test_a_branch_that_would_end_before_it_begins_is_refused(history):
+    assert "to train 3 more, write until=13" in history.said("short", 2)
+
+
 def test_a_second_begin_with_is_refused(history):
     assert "has a job already, which began with" in history.said("rebranch", 2)
 

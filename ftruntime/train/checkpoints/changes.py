@@ -19,7 +19,7 @@ import msgspec
 from ftruntime.protocol.config import ADVISORY, JobConfig
 from ftruntime.protocol.description import ARGUMENTS, FOLLOWING
 
-from .script_settings import RATE_AT, shown
+from .script_settings import FACTOR, RATE_AT, shown
 
 SHARED_SETTINGS: Final = ("timeouts", "checkpoint_every", "checkpoints_kept")
 # The data and the state decide these, after the comparison.
@@ -69,7 +69,7 @@ def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Chang
     A name that only one of them has is no change: another version of torch may add options.
     """
     return [
-        Change(name, old[name], text, Kind.UPDATE if name.startswith(("max_norm", RATE_AT)) else Kind.STATE)
+        Change(name, old[name], text, _script_kind(name))
         for name, text in new.items()
         if old.get(name, text) != text
     ]
@@ -80,6 +80,11 @@ def listed(changes: Collection[Change]) -> str:
     rates = [change for change in changes if change.name.startswith(RATE_AT)]
     causes = [c for c in changes if c.name not in FOLLOWING and "._" not in c.name and c not in rates[1:]]
     return ", ".join(map(str, causes or changes))
+
+
+def _script_kind(name: str) -> Kind:
+    """A scheduler keeps the rate of the next step in the state, while ``lr`` is asked before each update."""
+    return Kind.UPDATE if name.startswith(("max_norm", RATE_AT)) and not name.endswith(FACTOR) else Kind.STATE
 
 
 def _config_kind(name: str) -> Kind:

@@ -33,6 +33,7 @@ from ftruntime.checkpoints.catalogue import RECORDED, recorded
 from ftruntime.checkpoints.runs import (
     INITIAL,
     Run,
+    era,
     last_saved,
     origin_at,
     origin_of,
@@ -271,7 +272,9 @@ class Resumption:
         try:
             if path.name != INITIAL and not (path / RECORDED).exists():
                 # A life that starts later might find another one to be the newest.
-                raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {newest(path)}")
+                raise ConfigError(
+                    f"{path} is no checkpoint: name one, the newest there is {newest(path, era)}"
+                )
             self._continue_from(path, origin_of(path), read_run(path.parent))
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot begin with {error}") from None
@@ -330,8 +333,9 @@ class Resumption:
             refuse_other_model(self._trainee, path, NEW_JOB)
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
         all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
-        load_state(self._trainee, path, me.position, me.ranks, all_buffers)
         before = None if run is None else run.script
+        with script.loading(before or {}):
+            load_state(self._trainee, path, me.position, me.ranks, all_buffers)
         edits = script_changes(before or script.before_edit(trained=True), script.values)
         script.impose({change.name for change in edits}, origin.step)
         if me.position == 0 and own:
@@ -400,6 +404,15 @@ class Resumption:
                 "the data (its size, content, order or seed) is not the job's, and cannot change; with a "
                 "ramp or Repeated, the order also depends on their settings, the replicas and the batch. To "
                 "train on other data, begin a job in another folder with a checkpoint of this (--begin-with)"
+            )
+
+    def check_end(self, until: int) -> None:
+        """Refuse an end that lies before the other job's checkpoint with which this job has begun."""
+        first = self.config.origin.step
+        if self._began_with and not self._number and not self._phase.earlier and 0 < until < first:
+            raise ConfigError(
+                f"until is {until}, and the job begins at step {first}, since steps count on from its "
+                f"checkpoint: to train {until} more, write until={first + until}"
             )
 
     def take_initial_state(self, config: JobConfig) -> bool:

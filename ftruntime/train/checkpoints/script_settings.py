@@ -8,21 +8,28 @@ told apart by comparing what the script sets now with what it set when the check
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.replica_collectives import distinct
-from ftruntime.train.state.optimizers import options, set_options
+from ftruntime.train.state.objects import StateObject
+from ftruntime.train.state.optimizers import options, plain_rates, set_options
 from ftruntime.train.state.plain_values import unpack
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.update import Schedule
 
 OPTIMIZER: Final = "the optimizer's "
 RATE_AT: Final = "lr at step "
+FACTOR: Final = ", as a factor"  # ends the name of a rate that a scheduler's function gives
+CLASSES: Final = "the scheduler"
+KEYS_OF: Final = "the keys of "
 SAMPLED_STEPS: Final = (0, *(10**power for power in range(1, 7)))  # at which a function of the step is noted
 # Options that a scheduler may set. Any option with "lr" in its name is one, too.
 SCHEDULED: Final = ("momentum", "betas", "base_momentum", "max_momentum")
@@ -38,11 +45,18 @@ class ScriptSettings:
 
     def __init__(self, trainee: TorchTrainee, schedule: Schedule | None, more: Mapping[str, object]) -> None:
         self._trainee = trainee
-        self._sets_rate = schedule is not None or bool(trainee.schedulers)
+        # Those whose rates follow from their number of steps, and can be replayed.
+        self._schedulers = [
+            one for one in _schedulers(trainee) if not isinstance(one.target, ReduceLROnPlateau)
+        ]
+        self._sets_rate = schedule is not None or bool(self._schedulers)
         self._options = [options(group) for group in trainee.optimizers.param_groups]
         self._objects = _plain_entries(trainee)
-        self._schedulers = [copy.deepcopy(scheduler.state_dict()) for scheduler in trainee.schedulers]
-        given = {name: shown(value) for name, value in more.items()}
+        self._fresh = [copy.deepcopy(_scheduler(one).state_dict()) for one in self._schedulers]
+        self._reached: list[
+            int | None
+        ] = []  # the steps of the checkpoint's schedulers, if others replace them
+        given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
         self.values = _of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
@@ -56,6 +70,22 @@ class ScriptSettings:
             loaded = {name: text for name, text in loaded.items() if name.removeprefix(OPTIMIZER) in fixed}
         return {name: loaded.get(name, text) for name, text in self.values.items()}
 
+    @contextlib.contextmanager
+    def loading(self, before: Mapping[str, str]) -> Iterator[None]:
+        """Load the state of a run with the settings ``before`` in this block. If that run had schedulers of
+        other classes, whose state these cannot read, only their number of steps is kept."""
+        is_replaced = before.get(CLASSES) not in (None, self.values.get(CLASSES))
+        replaced = {one: one.target for one in _schedulers(self._trainee) if is_replaced}
+        stand_ins: dict[StateObject, dict[str, Any]] = {one: {} for one in replaced}
+        for one, stand_in in stand_ins.items():
+            one.target = stand_in
+        try:
+            yield
+        finally:
+            for one, target in replaced.items():
+                one.target = target
+        self._reached = [stand_ins[one].get("last_epoch") for one in self._schedulers if is_replaced]
+
     def impose(self, changed: Collection[str], step: int) -> None:
         """Give the script's values of the settings ``changed`` to the loaded state, which is of ``step``.
 
@@ -64,16 +94,18 @@ class ScriptSettings:
         """
         trainee = self._trainee
         keys = {name.removeprefix(OPTIMIZER) for name in changed if name.startswith(OPTIMIZER)}
-        reschedule = any(map(_is_scheduled, keys))
+        reschedule = any(map(_is_scheduled, keys)) or any(name.endswith(FACTOR) for name in changed)
         for one in trainee.content.objects:
             own = self._objects.get(one.name, {})
             edits = {key: value for key, value in own.items() if f"{one.name}.{key}" in changed}
-            if any(one.target is scheduler for scheduler in trainee.schedulers):
+            if one in self._schedulers:
                 reschedule |= bool(edits)
+            elif KEYS_OF + one.name in changed:
+                one.load(own | unpack(one.values) | edits)
             elif edits:
                 one.load(unpack(one.values) | edits)
         self._set_options(keys.__contains__)
-        if reschedule and trainee.schedulers:
+        if CLASSES in changed or (reschedule and self._schedulers):
             self._replay_schedulers(step)
         trainee.content.commit()
 
@@ -83,16 +115,20 @@ class ScriptSettings:
 
     def _replay_schedulers(self, step: int) -> None:
         """Reset the schedulers, and step them until they are as far as the loaded ones."""
-        schedulers = self._trainee.schedulers
-        reached = getattr(schedulers[0], "last_epoch", step)
+        schedulers = [_scheduler(one) for one in self._schedulers]
+        reached = self._reached or [getattr(scheduler, "last_epoch", None) for scheduler in schedulers]
         self._set_options(_is_scheduled)
-        for scheduler, fresh in zip(schedulers, self._schedulers, strict=True):
+        counts = []
+        for scheduler, fresh, last in zip(schedulers, self._fresh, reached, strict=True):
             scheduler.load_state_dict(copy.deepcopy(fresh))
+            counts.append((step if last is None else last) - getattr(scheduler, "last_epoch", 0))
+        most = max(counts, default=0)
         with warnings.catch_warnings(action="ignore"):  # torch warns that the optimizer has not stepped
             try:
-                for _ in range(reached - getattr(schedulers[0], "last_epoch", 0)):
-                    for scheduler in schedulers:
-                        scheduler.step()
+                for turn in range(most):  # one that the script steps less often has its steps spread evenly
+                    for scheduler, count in zip(schedulers, counts, strict=True):
+                        if (turn + 1) * count // most > turn * count // most:
+                            scheduler.step()
             except ValueError as error:
                 raise ConfigError(f"the changed schedule does not reach step {step}: {error}") from None
 
@@ -125,6 +161,35 @@ def _is_scheduled(key: str) -> bool:
     return "lr" in key or key in SCHEDULED
 
 
+def _schedulers(trainee: TorchTrainee) -> list[StateObject]:
+    """Return the schedulers in the state, also those that the script steps itself."""
+    return [
+        one
+        for one in trainee.content.objects
+        if isinstance(one.target, LRScheduler) or any(one.target is own for own in trainee.schedulers)
+    ]
+
+
+def _scheduler(one: StateObject) -> Any:
+    return one.target
+
+
+def _with_inner(scheduler: object) -> list[object]:
+    """Return ``scheduler`` and those that it chains."""
+    return [
+        scheduler,
+        *(one for inner in getattr(scheduler, "_schedulers", ()) for one in _with_inner(inner)),
+    ]
+
+
+def _structure(trainee: TorchTrainee) -> dict[str, str]:
+    """Return the classes of the schedulers and the keys of the script's dicts, which no value shows."""
+    classes = [type(inner).__name__ for one in _schedulers(trainee) for inner in _with_inner(one.target)]
+    dicts = {one.name: one.target for one in trainee.content.objects if isinstance(one.target, dict)}
+    keys = {KEYS_OF + name: shown(sorted(map(str, own))) for name, own in dicts.items()}
+    return keys | ({CLASSES: " and ".join(classes)} if classes else {})
+
+
 def _options_of(trainee: TorchTrainee) -> dict[str, str]:
     groups = [options(group) for group in trainee.optimizers.param_groups]
     keys = dict.fromkeys(key for group in groups for key in group)
@@ -148,7 +213,8 @@ def _in_state(trainee: TorchTrainee) -> dict[str, str]:
 
 def _sampled_rates(trainee: TorchTrainee, schedule: Schedule | None) -> dict[str, str]:
     """Return a few values of the functions that give the rate, since functions cannot be compared."""
-    lambdas = [function for one in trainee.schedulers for function in getattr(one, "lr_lambdas", ())]
+    schedulers = [inner for one in _schedulers(trainee) for inner in _with_inner(one.target)]
+    lambdas = [function for one in schedulers for function in getattr(one, "lr_lambdas", ())]
     if schedule is None and not lambdas:
         return {}
     found = {}
@@ -157,14 +223,15 @@ def _sampled_rates(trainee: TorchTrainee, schedule: Schedule | None) -> dict[str
             if schedule is not None:
                 found[f"{RATE_AT}{step}"] = _rates(schedule(step))
             else:
-                found[f"{RATE_AT}{step}, as a factor"] = _rates([function(step) for function in lambdas])
+                found[f"{RATE_AT}{step}{FACTOR}"] = _rates([function(step) for function in lambdas])
         except Exception:  # a schedule need not be defined beyond the job's last step
             break
     return found
 
 
 def _rates(rates: Any) -> str:
-    return _joined(repr(float(rate)) for rate in (rates if isinstance(rates, list | tuple) else [rates]))
+    plain = plain_rates(rates)
+    return _joined(map(repr, plain if isinstance(plain, list) else [plain]))
 
 
 def _of_replica(own: dict[str, str]) -> dict[str, str]:

@@ -23,6 +23,7 @@ from .state_tensor import PER_RANK, Part
 TENSOR = b"\0fthsdp tensor"
 ARRAY = b"\0fthsdp array"
 SEQUENCES: Final = (list, tuple)
+NUMBERS: Final = "biufc"  # the kinds of arrays that travel as tensors
 
 
 class Stateful(Protocol):
@@ -60,7 +61,7 @@ class StateObject:
             if isinstance(value, Tensor):
                 tensors[key] = value
                 return TENSOR
-            if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+            if isinstance(value, np.ndarray) and value.dtype.kind in NUMBERS:
                 tensors[key] = torch.from_numpy(value.copy())  # it has no version that would show a change
                 return ARRAY
             return value
@@ -79,7 +80,12 @@ class StateObject:
                 "give every tensor of the state its final shape before the Trainer is made"
             )
         self._read = {key: (tensor, tensor._version) for key, tensor in tensors.items()}
-        self.parts = [_part(key, tensors[key], seen) for key in self._shapes]
+        self.parts = []
+        self._shared = set[int]()  # the tensors, by id, that share memory with an earlier part of the state
+        for key in self._shapes:
+            if local(tensors[key]).data_ptr() in seen:
+                self._shared.add(id(tensors[key]))
+            self.parts.append(_part(key, tensors[key], seen))
 
     def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
@@ -105,10 +111,42 @@ class StateObject:
 
         content = _mapped(values, self.name, put)
         if isinstance(self.target, dict):
-            self.target.clear()
-            self.target.update(content)
+            self._refill(self.target, content, set(self._shared))
         else:
             self.target.load_state_dict(content)
+
+    def _refill(self, old: dict[Any, Any], new: dict[Any, Any], used: set[int]) -> None:
+        items = {key: self._filled(old.get(key), item, used) for key, item in new.items()}
+        old.clear()  # the order of the keys is part of the state
+        old.update(items)
+
+    def _filled(self, old: Any, new: Any, used: set[int]) -> Any:
+        """Return ``old`` with the content of ``new``, so that the script's references to it stay valid, or
+        else ``new``. What is ``used`` already holds another value."""
+        if old is new or type(old) is not type(new) or id(old) in used:
+            return new
+        used.add(id(old))
+        if isinstance(old, dict):
+            self._refill(old, new, used)
+        elif type(old) in SEQUENCES:
+            items = [self._filled(*pair, used) for pair in zip(old, new, strict=False)] + list(
+                new[len(old) :]
+            )
+            if isinstance(old, tuple):
+                return tuple(items)
+            old[:] = items
+        elif (
+            isinstance(old, np.ndarray)
+            and old.dtype.kind in NUMBERS
+            and old.flags.owndata
+            and old.flags.writeable
+        ):
+            np.copyto(old, new)
+        elif isinstance(old, Tensor) and old._base is None and 0 not in old.stride():
+            old.detach().copy_(new)
+        else:
+            return new
+        return old
 
 
 def same(one: Tensor, other: Tensor) -> bool:

@@ -88,7 +88,8 @@ class Optimizers:
     def set_rates(self, rates: float | Sequence[float]) -> None:
         """Set one rate for all groups, or one for each."""
         groups = self.param_groups
-        if not isinstance(rates, Sequence):
+        rates = plain_rates(rates)
+        if not isinstance(rates, list):
             if len(given := {float(group["lr"] or 0) for group in groups}) > 1:
                 raise ConfigError(
                     f"lr= returns one rate, but the parameter groups have {sorted(given)}: return a list "
@@ -98,7 +99,18 @@ class Optimizers:
         if len(rates) != len(groups):
             raise ConfigError(f"lr= returns {len(rates)} rates: return {len(groups)}, one for each group")
         for group, rate in zip(groups, rates, strict=True):
-            set_options(group, {"lr": float(rate)})
+            set_options(group, {"lr": rate})
+
+
+def plain_rates(rates: Any) -> float | list[float]:
+    """Return what ``lr=`` has returned, which may be an array or a tensor, as numbers. Raises ConfigError."""
+    plain = rates.tolist() if hasattr(rates, "tolist") else rates
+    try:
+        return [float(rate) for rate in plain] if isinstance(plain, Sequence) else float(plain)
+    except (TypeError, ValueError):
+        raise ConfigError(
+            f"lr= returns {rates!r}: return a number, or one for each parameter group"
+        ) from None
 
 
 def listed(given: Any) -> list[Any]:
