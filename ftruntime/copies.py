@@ -117,7 +117,7 @@ def _source(module: ModuleType) -> str:
 def joiners_in(tree: ast.AST, imports_count: bool) -> set[str]:
     """Return those of ``JOINERS`` that ``tree`` takes from fthsdp and uses, or imports if that counts."""
     nodes = list(ast.walk(tree))
-    imported = {}  # by its name in the tree, each thing's own name
+    imported: dict[str, str] = {}  # by its name in the tree, each thing's own name
     for node in nodes:
         if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] in PACKAGES:
             names = [ast.alias(name) for name in JOINERS] if node.names[0].name == "*" else node.names

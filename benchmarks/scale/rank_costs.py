@@ -1,9 +1,8 @@
 """Counts what one rank uses at its start, in a step, in a save and in a restart, as its replica grows.
 
-    python -m benchmarks.scale.rank_costs --out FOLDER                 writes rank_costs.md and rank_costs.svg
-    python -m benchmarks.scale.rank_costs --out FOLDER --ranks 16 64   writes no page
+    python -m benchmarks.scale.rank_costs --out FOLDER --ranks 16 64 --write
 
-Sizes that FOLDER has already are not run again. 256 ranks need 12 GiB.
+Sizes that FOLDER has already are not run again. 256 ranks need 12 GiB, and about 20 minutes on two cores.
 """
 
 from __future__ import annotations
@@ -101,6 +100,7 @@ def main() -> None:
     )
     parser.add_argument("--out", type=Path, required=True, help="the folder for the jobs")
     parser.add_argument("--ranks", type=int, nargs="+", default=SIZES)
+    parser.add_argument("--write", action="store_true", help="rank_costs.md and rank_costs.svg")
     options = parser.parse_args()
     by_size = {}
     for ranks in options.ranks:
@@ -111,7 +111,7 @@ def main() -> None:
             sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output'}")
         by_size[ranks] = found
     print(table(by_size))
-    if options.ranks == SIZES:
+    if options.write:
         write_measured(Path(__file__).with_suffix(".md"), table(by_size))
         plot(by_size, Path(__file__).with_suffix(".svg"))
 
