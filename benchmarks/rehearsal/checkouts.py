@@ -29,7 +29,13 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "WANDB_MODE": "dis
 
 
 def check_out(clones: Path, source: str, folder: Path) -> None:
-    """Write the files of ``OWNER/NAME@COMMIT [PATH ...]`` to a folder, with the data that they need."""
+    """Write the files of ``OWNER/NAME@COMMIT [PATH ...]`` to a folder, with the data that they need.
+
+    A source without a commit names an installed package, which needs only its data.
+    """
+    if "@" not in source:
+        DATA[source](folder)
+        return
     repository, commit, *paths = source.replace("@", " ").split()
     if not (clones / repository).exists():
         sys.exit(f"{clones / repository} is missing: clone github.com/{repository} there")
@@ -103,6 +109,19 @@ def _nanochat(folder: Path) -> None:
         )
 
 
+def _trl(folder: Path) -> None:
+    """Write a corpus, and an untrained Llama of two layers with its tokenizer."""
+    transformers = import_module("transformers")
+    tokenizers = import_module("tokenizers")
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"end": 0, "some": 1, "words": 2}, "end"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
+    config = transformers.LlamaConfig(hidden_size=512, intermediate_size=1024, num_hidden_layers=2)
+    for part in (tokenizer, transformers.LlamaForCausalLM(config)):
+        part.save_pretrained(folder / "model")
+    _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 32)
+
+
 def _mnist(folder: Path) -> None:
     """Write 256 blank images."""
     for split in ("train", "t10k"):
@@ -128,6 +147,7 @@ DATA = {
     "pytorch/torchtitan": _torchtitan,
     "pytorch/examples": _examples,
     "huggingface/pytorch-image-models": _mnist,
+    "trl": _trl,
     "karpathy/nanoGPT": _nanogpt,
     "karpathy/llama2.c": _llama2c,
     "karpathy/nanochat": _nanochat,

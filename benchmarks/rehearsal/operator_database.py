@@ -86,8 +86,8 @@ def compare(entry: Any) -> list[tuple[str, str]]:
 def drop_floating_values(machine: Any) -> None:
     access = machine.access
 
-    def without_values(tensor: torch.Tensor, writes: bool = False) -> Any:
-        found = access(tensor, writes)
+    def without_values(tensor: torch.Tensor, *options: bool, **named: bool) -> Any:
+        found = access(tensor, *options, **named)
         if found.block is not None and tensor.is_cuda and tensor.is_floating_point():
             found.block.has_values = False
         return found

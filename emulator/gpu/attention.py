@@ -25,7 +25,8 @@ def scaled_dot_product(
         mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill_(~mask, -math.inf)
     c = torch._C
     fused = c._get_flash_sdp_enabled() or c._get_mem_efficient_sdp_enabled() or c._get_cudnn_sdp_enabled()
-    fits = q.ndim == k.ndim == v.ndim == 4 and len(q) == len(k) and (enable_gqa or q.size(1) == k.size(1))
+    fits = q.ndim == k.ndim == v.ndim == 4 and len(q) == len(k) and k.shape[:2] == v.shape[:2]
+    fits = fits and (not q.size(1) % max(1, k.size(1)) if enable_gqa else q.size(1) == k.size(1))
     if not (fused and fits and q.dtype == k.dtype == v.dtype != torch.float64):
         unfused = aten._scaled_dot_product_attention_math
         return unfused(q, k, v, mask, dropout, causal, scale=scale, enable_gqa=enable_gqa)[0]
@@ -37,12 +38,19 @@ def scaled_dot_product(
 
 
 def _check(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> None:
-    """Raise RuntimeError for types that attention refuses, or if no enabled kernel takes the arguments."""
+    """Raise RuntimeError for types and shapes that attention refuses, or if no enabled kernel takes them."""
     if not q.dtype == k.dtype == v.dtype:
         found = f"{q.dtype}, {k.dtype} and {v.dtype}"
         raise RuntimeError(f"Expected query, key, and value to have the same dtype, but got {found}")
     if mask is not None and mask.dtype not in (torch.bool, torch.float32, q.dtype):
         raise RuntimeError(f"Expected attn_mask dtype to be bool, float or {q.dtype}, but got {mask.dtype}")
+    if not q.is_floating_point():
+        raise RuntimeError(
+            f"Expected query, key, and value to have a floating-point dtype, but got {q.dtype}"
+        )
+    if q.size(-1) != k.size(-1) or k.size(-2) != v.size(-2):
+        found = f"{list(q.shape)}, {list(k.shape)} and {list(v.shape)}"
+        raise RuntimeError(f"Expected key to have query's head size and value's length, but got {found}")
     c = torch._C
     efficient = c._get_mem_efficient_sdp_enabled() and q.dtype != torch.float64
     in_16_bits = c._get_cudnn_sdp_enabled() or (c._get_flash_sdp_enabled() and mask is None)

@@ -23,7 +23,9 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
             return target
         if (source.data_ptr(), source.stride()) != (target.data_ptr(), target.stride()):
             refusals.check_writable(target)
-        into, out_of = machine.access(target, True), machine.access(source)
+            refusals.check_overlap(target, source)
+        out_of = machine.access(source)
+        into = machine.access(target, True, out_of.exact and source.is_contiguous())
         stream, *others = (
             machine.backend.current_stream(t.get_device()) for t in (source, target) if t.is_cuda
         )

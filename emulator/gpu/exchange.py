@@ -35,6 +35,12 @@ class Message(msgspec.Struct, array_like=True):
     gpu: str = ""  # the GPU that NCCL would use
 
 
+class Absent(dist.DistBackendError):
+    """The global ``rank`` has ended, or has not joined a call in time."""
+
+    rank = 0
+
+
 def real_ranks(ranks: Sequence[int]) -> list[int]:
     """Those of the global ``ranks`` that have a process."""
     named = {int(rank) for rank in os.environ.get(REAL_RANKS, "").split(",") if rank}
@@ -65,14 +71,19 @@ class Exchange:
         gloo: Any = dist.ProcessGroupGloo
         self._gloo = gloo(store, self._own, len(members), timeout) if len(members) > 1 else None
 
-    def collect(self, own: Message, combine: Callable[[list[Parts]], list[Parts]] = list) -> list[Parts]:
-        """``combine`` of the parts of all processes. Raises DistBackendError."""
+    def collect(
+        self,
+        own: Message,
+        combine: Callable[[list[Parts]], list[Parts]] = list,
+        timeout: timedelta | None = None,
+    ) -> list[Parts]:
+        """Return ``combine`` of the parts of all processes. Raises DistBackendError."""
         if self._own:
             self.send(0, own, COLLECTIVE)
-            answer = self.receive(0, own, COLLECTIVE)
+            answer = self.receive(0, own, COLLECTIVE, timeout)
         else:
             others = range(1, len(self._real))
-            messages = [own, *(self.receive(process, own, COLLECTIVE) for process in others)]
+            messages = [own, *(self.receive(process, own, COLLECTIVE, timeout) for process in others)]
             error = next(filter(None, (self.mismatch(own, p, messages[p]) for p in others)), "")
             error = error or self._shared_gpu(messages)
             parts = [] if error else combine([message.parts[0] for message in messages])
@@ -120,33 +131,36 @@ class Exchange:
         content = msgspec.msgpack.encode(message)
         framed = bytearray(len(content).to_bytes(8, "little") + content).ljust(FRAME_BYTES)
         for part in (framed[:FRAME_BYTES], framed[FRAME_BYTES:]):
-            self._transfer("send", part, process, message, tag)
+            self._transfer("send", part, process, message, tag, self.timeout)
 
-    def receive(self, process: int, own: Message, tag: int) -> Message:
+    def receive(self, process: int, own: Message, tag: int, timeout: timedelta | None = None) -> Message:
         """Wait for the next message of a process. Raises DistBackendError, which names the call ``own``."""
+        timeout = timeout or self.timeout
         if process == self._own:
             try:
-                return self._to_itself.get(timeout=self.timeout.total_seconds())
+                return self._to_itself.get(timeout=timeout.total_seconds())
             except queue.Empty:
                 raise dist.DistBackendError(
                     f"{own.call} at {own.place}: the rank has sent itself nothing"
                 ) from None
-        first = self._transfer("recv", bytearray(FRAME_BYTES), process, own, tag)
+        first = self._transfer("recv", bytearray(FRAME_BYTES), process, own, tag, timeout)
         end = 8 + int.from_bytes(first[:8], "little")
-        rest = self._transfer("recv", bytearray(max(0, end - FRAME_BYTES)), process, own, tag)
+        rest = self._transfer("recv", bytearray(max(0, end - FRAME_BYTES)), process, own, tag, timeout)
         return msgspec.msgpack.decode((first + rest)[8:end], type=Message)
 
-    def _transfer(self, method: str, buffer: bytearray, process: int, own: Message, tag: int) -> bytearray:
+    def _transfer(
+        self, method: str, buffer: bytearray, process: int, own: Message, tag: int, timeout: timedelta
+    ) -> bytearray:
         if buffer:
             # The first process times out first: it knows who is missing.
-            timeout = self.timeout * (2 if self._own and tag == COLLECTIVE else 1)
+            timeout *= 2 if self._own and tag == COLLECTIVE else 1
             try:
                 tensor = torch.frombuffer(buffer, dtype=torch.uint8)
                 getattr(self._gloo, method)([tensor], process, tag).wait(timeout)
             except RuntimeError as error:
                 late = f"did not join within the timeout of {timeout.total_seconds():g} s"
                 what = late if "timed out" in str(error).lower() else "has ended"
-                raise dist.DistBackendError(
-                    f"{own.call} at {own.place}: rank {self._real[process]} {what}"
-                ) from None
+                absent = Absent(f"{own.call} at {own.place}: rank {self._real[process]} {what}")
+                absent.rank = self._real[process]
+                raise absent from None
         return buffer

@@ -19,6 +19,7 @@ from torch.fx.experimental.symbolic_shapes import optimization_hint
 
 from ..timing.work import Work
 from .calls import leaves
+from .compiled_indices import check_lookups, count_tokens, lookups
 from .cuda_module import replace
 from .flash_kernels import skip_attention
 from .machine import INTEGER_FACTOR, Machine, PlainTorch
@@ -37,6 +38,7 @@ FLEX_WRITES = {
 SETTINGS = {
     "compile_threads": 1,
     "shape_padding": False,
+    "graph_partition": False,  # only CUDA graphs need it, and it is slow
     "max_autotune": False,
     "max_autotune_gemm": False,
     "benchmark_fusion": False,
@@ -66,28 +68,23 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
         machine.substitute(PART, f"a graph ran eagerly, with eager mode's memory, after {reason}")
         return graph.forward
     machine.substitute(PART, "Inductor planned the buffers, and its kernels were skipped")
-    return _counting_tokens(machine, graph, compiled)
+    return _watching_indices(machine, graph, compiled)
 
 
-def _counting_tokens(
+def _watching_indices(
     machine: Machine, graph: GraphModule, compiled: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Count the tokens of the graph's largest embedding at each call, because Inductor fuses the lookup."""
-    lookups = (node.args[:2] for node in graph.graph.nodes if node.target is torch.nn.functional.embedding)
-    examples: list[Any] = [
-        [node.meta["example_value"] for node in pair] for pair in lookups if len(pair) == 2
-    ]
-    if not examples:
-        return compiled
-    sizes = ((weight.size(0), indices.numel()) for indices, weight in examples)
-    vocabulary, tokens = max((optimization_hint(rows), optimization_hint(count)) for rows, count in sizes)
+    """Count tokens and check indices at each call, because Inductor fuses the kernels that would."""
+    found = list(lookups(graph))
+    placeholders = graph.graph.find_nodes(op="placeholder")
 
     def run(*args: Any) -> Any:
         if not in_backward():
-            machine.recorder.count_tokens(tokens, vocabulary)
+            count_tokens(machine, found)
+            check_lookups(machine, found, dict(zip(placeholders, args, strict=True)))
         return compiled(*args)
 
-    return run
+    return run if found else compiled
 
 
 def _tensors(graph: GraphModule) -> list[Tensor]:

@@ -7,6 +7,8 @@ skipped, and small results get placeholders.
 
 from __future__ import annotations
 
+import itertools
+import math
 import re
 from collections.abc import Iterator
 from functools import partial
@@ -60,12 +62,18 @@ class Kernel:
         self._dynamic = torch.Tag.dynamic_output_shape in tags
         self._keeps_constant = torch.Tag.pointwise in tags or bool(KEEPS_A_CONSTANT.match(self._name))
         self._with_floats = bool(FLOATS_DECIDE_SHAPES.search(self._name))
+        self._pointwise = torch.Tag.pointwise in tags
+        self._tensor_positions = [at for at, a in enumerate(arguments) if str(a.type) == "Tensor"]
+        self._takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
         self._cpu = cpu_kernel(op)
         self._shapes: dict[Any, Shapes | None] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         with self._machine.lock, PlainTorch():
+            if self._takes_no_numbers:
+                args = self._with_tensors(args)
             if self._name == "index":
+                refusals.check_masks(*args)
                 args = args[0], [index for given in args[1] for index in _without_mask(given)]
             named = dict(zip(self._names, args, strict=False), **kwargs)
             result = self._launch(Call(args, kwargs), named)
@@ -74,12 +82,24 @@ class Kernel:
         returned = tuple(named[name] for name in self._returned)
         return returned if len(returned) > 1 else returned[0]
 
+    def _with_tensors(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Turn the 5 of ``x % 5`` back into the tensor that the dispatcher has unwrapped."""
+        given = list(args)
+        for at in self._tensor_positions:
+            if at < len(args) and isinstance(args[at], int | float | complex):
+                tensor = next(arg for arg in args if isinstance(arg, Tensor))
+                given[at] = torch.tensor(args[at], dtype=torch.result_type(tensor, args[at]), device="cpu")
+        return tuple(given)
+
     def _launch(self, call: Call, named: dict[str, Any]) -> Any:
         machine = self._machine
         read, written = self._tensors(named)
         device = self._device(read + written, named)
         stream = machine.backend.current_stream(device.index)
         refusals.check_numbers(self._name, named)
+        if self._pointwise:
+            for target, source in itertools.product(written, read):
+                refusals.check_overlap(target, source)
         shapes = self._cached_shapes(call, named, read + written)
         if shapes is None:
             return self._run_at_once(call, named, device, stream)
@@ -88,7 +108,7 @@ class Kernel:
                 tensor.resize_(meta.shape)
         result = None if self._returned else map_tensors(partial(_like, device=device), shapes.result)
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
-        accesses = [machine.access(t) for t in read] + [machine.access(t, True) for t in written + made]
+        accesses = self._accesses(read, written + made)
         (machine.capturing(stream) or machine).flops += shapes.flops
         checks = list(self._index_checks(named))
         action: Action | None
@@ -106,6 +126,13 @@ class Kernel:
         if actions := checks + ([action] if action else []):
             machine.submit(stream, lambda: [each() for each in actions])
         return result
+
+    def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
+        """Large results keep their values only if no broadcast has made them, as it makes masks."""
+        inputs = [self._machine.access(tensor) for tensor in read]
+        exact = all(access.exact for access in inputs)
+        most = 2 * sum(tensor.numel() for tensor in read) if read else math.inf
+        return inputs + [self._machine.access(t, True, exact and t.numel() <= most) for t in written]
 
     def _index_checks(self, named: dict[str, Any]) -> Iterator[Action]:
         """Yield a check for each argument whose indices are the program's own, and not placeholders."""
@@ -157,9 +184,13 @@ class Kernel:
                 if self._dynamic or no_meta_kernel:
                     self._shapes[signature] = None
                 elif not all(self._machine.access(tensor).has_values for tensor in tensors):
+                    if isinstance(error, AssertionError | ValueError):  # torch's kernels raise neither
+                        raise RuntimeError(*error.args) from None
                     raise
             else:
                 refusals.check_arguments(self._op, named, shapes.result)
+                if self._cpu is not None and not self._random:
+                    refusals.check_types_on_cpu(self._op, self._cpu, call)
                 self._shapes[signature] = shapes
         return self._shapes.get(signature)  # for bad arguments, the CPU kernel has the familiar message
 

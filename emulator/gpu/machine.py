@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -19,6 +20,7 @@ from ..timing import recording
 from ..timing.work import Work
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
+from .in_flight import InFlight
 from .models import MAX_DEVICES, Model, visible_gpus
 from .origins import in_backward, origin
 from .places import program_place
@@ -28,6 +30,8 @@ from .workloads import distinct_bytes
 
 HOST = -1  # in place of a stream: pinned memory
 INTEGER_FACTOR = 16  # tokens, masks and indices decide control flow, so larger ones keep their values
+INDEX_FACTOR = 256  # for the labels of a batch of large images
+INDEX_TYPES = (torch.int64, torch.int32)
 _KEYS = (
     "Python PythonTLSSnapshot AutocastCPU AutocastCUDA AutogradFunctionality AutogradOther ADInplaceOrView"
 ).split()
@@ -67,6 +71,11 @@ class Access(NamedTuple):
     def has_values(self) -> bool:
         return self.block is None or bool(self.block.has_values)
 
+    @property
+    def exact(self) -> bool:
+        """Whether it has values, and none of them stems from a skipped operation."""
+        return self.block is None or bool(self.block.has_values and not self.block.invented)
+
 
 @dataclass
 class Capture:
@@ -87,6 +96,7 @@ class Machine:
     flops:       of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
     communicators: the groups of NCCL that have been used
+    in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
     on_substitute: called once for each part of the program that is not run as on a GPU, and what runs instead
     """
@@ -112,6 +122,7 @@ class Machine:
         self.computed = self.skipped = self.flops = 0
         self.recorder = recording.Recorder()
         self.communicators: set[str] = set()
+        self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
         handlers = Handlers(
             self._allocate, self._move, self._is_pinned, self.record_stream, self._record, self._wait,
@@ -220,8 +231,11 @@ class Machine:
             if block is not None and stream != block.pool[0] and stream not in block.recorded_streams:
                 block.recorded_streams += (stream,)
 
-    def access(self, tensor: Tensor, writes: bool = False) -> Access:
-        """``tensor`` with its block. Raises RuntimeError if its storage has been freed."""
+    def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
+        """Return ``tensor`` with its block. Raises RuntimeError if its storage has been freed.
+
+        ``exact`` says that it gets the program's own values. Indices keep those up to a larger size.
+        """
         if not tensor.numel():
             return Access(tensor, None, writes)
         if not tensor.is_cuda:
@@ -231,7 +245,8 @@ class Machine:
             raise RuntimeError(f"CUDA error: illegal memory access: {list(tensor.shape)} has no storage")
         if block.has_values is None:
             inexact = tensor.dtype.is_floating_point or tensor.dtype.is_complex
-            block.has_values = block.requested <= self.compute_bytes * (1 if inexact else INTEGER_FACTOR)
+            factor = INDEX_FACTOR if exact and tensor.dtype in INDEX_TYPES else INTEGER_FACTOR
+            block.has_values = block.requested <= self.compute_bytes * (1 if inexact else factor)
         return Access(tensor, block, writes)
 
     # -- work ----------------------------------------------------------------------------------
@@ -320,6 +335,8 @@ class Machine:
             self._host_waits(recording.SYNC_STREAM, stream)
 
     def sync_device(self, device: int) -> None:
+        for collectives in list(self.in_flight):
+            collectives.finish()
         with self.lock, PlainTorch():
             for stream, clock in list(self.streams.clocks.items()):
                 if stream % MAX_DEVICES == device and not self.capturing(stream):

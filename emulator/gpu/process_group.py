@@ -1,7 +1,7 @@
 """The process group that a program gets for ``nccl`` or ``gloo`` on mock GPUs.
 
-As with NCCL, an asynchronous collective has a stream of its own, which ``wait`` joins. Unlike NCCL, the host
-stays in a collective until all ranks have called it.
+As with NCCL, an asynchronous collective has a stream of its own, which ``wait`` joins. Unlike with NCCL, the
+host stays in ``wait``, ``get_future`` and a synchronous collective until all ranks have called it.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any, TypeAlias
 
@@ -20,13 +21,15 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from ..timing import recording
 from ..timing import work as timing
 from .collectives import Collective, store
-from .exchange import POINT_TO_POINT, Exchange
+from .exchange import POINT_TO_POINT, Absent, Exchange, Message
+from .in_flight import InFlight
 from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
 from .refusals import check_for_nccl
 from .streams import Action
 
 Tensors: TypeAlias = list[Tensor]
+Finish: TypeAlias = Callable[[timedelta | None], object]  # gets the timeout of a wait
 _Group: Any = dist.ProcessGroup  # its stubs declare overloads that torch itself never calls
 _Work: Any = dist.Work
 TIMED_AS = {"reduce": "broadcast", "gather": "all_gather", "scatter": "reduce_scatter"}
@@ -39,23 +42,23 @@ class Work(_Work):  # type: ignore[misc]
         super().__init__()
         self.stream, self._outputs = stream, outputs
         self._event = None if stream is None else stream.record_event()
-        self.finish: Action = lambda: None
+        self.finish: Finish = lambda timeout: None
 
-    def wait(self, timeout: Any = None) -> bool:
-        self.finish()
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        self.finish(timeout)
         if self.stream is not None and self._event is not None:
             torch.accelerator.current_stream(self.stream.device).wait_event(self._event)
         return True
 
     def is_completed(self) -> bool:
-        self.finish()
+        self.finish(None)
         return self._event is None or self._event.query()
 
     def result(self) -> Tensors:
         return self._outputs
 
     def get_future(self) -> Any:
-        self.finish()
+        self.finish(None)
         future: Any = torch.futures.Future(devices=[self.stream.device] if self.stream else None)
         stream: Any = self.stream
         with torch.cuda.stream(stream):
@@ -75,7 +78,9 @@ class MockGroup(_Group):  # type: ignore[misc]
         self._name = self._description = ""
         self._streams: dict[torch.device, torch.Stream] = {}
         self._senders: defaultdict[int, ThreadPoolExecutor] = defaultdict(partial(ThreadPoolExecutor, 1))
-        self._receives: defaultdict[int, deque[Action]] = defaultdict(deque)
+        self._receives: defaultdict[int, deque[Finish]] = defaultdict(deque)
+        self._in_flight = InFlight()
+        machine.in_flight.add(self._in_flight)
 
     # -- what torch asks of a group ------------------------------------------------------------
 
@@ -119,6 +124,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     def shutdown(self) -> None:
         for sender in self._senders.values():
             sender.shutdown()
+        self._in_flight.finish()
 
     # -- streams -------------------------------------------------------------------------------
 
@@ -187,14 +193,26 @@ class MockGroup(_Group):  # type: ignore[misc]
         if stream is not None:
             self._machine.run_blocking(stream_key(stream), action)
         else:
-            with PlainTorch():
-                action()
+            _plainly(action)
 
     def _run(
         self, call: str, inputs: Tensors, outputs: Tensors, opts: Any, method: Callable[..., None], *args: Any
     ) -> Work:
         collective, work = self._enqueue(call, inputs, outputs, opts)
-        self._carry_out(work.stream, partial(method, collective, *args))
+        action = partial(method, collective, *args)
+        asynchronous = getattr(opts, "asyncOp", True) and len(self.exchange.weights) > 1
+        if not asynchronous or self._machine.capture:
+            self._in_flight.finish()
+            self._carry_out(work.stream, action)
+            return work
+        views = collective.inputs + collective.outputs
+        held = [tensor for tensor, view in zip(inputs + outputs, views, strict=True) if view is not None]
+
+        def start() -> None:
+            number = self._in_flight.start(f"{call} at {collective.place}", partial(_plainly, action), held)
+            work.finish = partial(self._in_flight.finish, number)
+
+        self._carry_out(work.stream, start)
         return work
 
     # -- collectives ---------------------------------------------------------------------------
@@ -276,8 +294,16 @@ class MockGroup(_Group):  # type: ignore[misc]
             self._machine.sync_stream(self._machine.backend.current_stream(-1))
         return self._run("barrier()", [], [], opts, Collective.gather)
 
-    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        self.barrier()
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Wait for all ranks. As with gloo, the timeout holds at the first. Only one late rank is named."""
+        self._in_flight.finish()
+        limit = (timeout if self._own == 0 else None) or self.exchange.timeout
+        try:
+            with PlainTorch():
+                self.exchange.collect(Message("monitored_barrier()", program_place(), [[]]), timeout=limit)
+        except Absent as error:
+            late = f"{'Ranks' if wait_all_ranks else 'Rank'} {error.rank}"
+            raise dist.DistBackendError(f"{late} failed to pass monitoredBarrier: {error}") from None
 
     def _check_count(self, name: str, whole: int, part: int) -> None:
         if whole != part * self._size:
@@ -312,15 +338,15 @@ class MockGroup(_Group):  # type: ignore[misc]
         pending = self._receives[process]
         stream = work.stream
 
-        def receive() -> None:
-            message = self.exchange.receive(process, expected, POINT_TO_POINT)
+        def receive(timeout: timedelta | None) -> None:
+            message = self.exchange.receive(process, expected, POINT_TO_POINT, timeout)
             if error := self.exchange.mismatch(expected, process, message):
                 raise dist.DistBackendError(error)
             store(own.outputs[0], message.parts[0][0])
 
-        def finish() -> None:
+        def finish(timeout: timedelta | None) -> None:
             while receive in pending:
-                self._carry_out(stream, pending.popleft())
+                self._carry_out(stream, partial(pending.popleft(), timeout))
             while arrivals:
                 waiting = self._machine.backend.current_stream(device)
                 self._machine.recorder.add_work(recording.ARRIVE, waiting, arrivals.pop())
@@ -331,6 +357,11 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
         raise Unsupported("recv from any rank", "name the source, as NCCL requires")
+
+
+def _plainly(action: Action) -> None:
+    with PlainTorch():
+        action()
 
 
 def _plain(tensor: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .calls import leaves
+from .calls import Call, leaves
 
 MISSING_DTYPES_FILE = Path(__file__).with_name("missing_dtypes.json")
 # For each group of arguments, the operators that need them in one type.
@@ -28,7 +28,7 @@ _ONE_DTYPE = {
     "self tensor other": "dot vdot linalg_cross",
     "input weight bias": "convolution native_layer_norm native_group_norm",
     "self weight": "nll_loss_forward nll_loss2d_forward _prelu_kernel",
-    "self target": "binary_cross_entropy",
+    "self target": "binary_cross_entropy huber_loss_backward",
     "self values": "_index_put_impl",
     "self source": "index_add index_copy index_reduce masked_scatter put",
     "self src": "scatter scatter_add scatter_reduce",
@@ -40,6 +40,8 @@ _ONE_DTYPE = {
 ONE_DTYPE = {name: group.split() for group, names in _ONE_DTYPE.items() for name in names.split()}
 ALONG_DIM = set("gather scatter scatter_add scatter_reduce index_select index_add index_copy".split())
 CHECKED_FLOATS = (torch.float16, torch.bfloat16, torch.float32)
+WRITE_A_NUMBER = ("fill_", "masked_fill_", "index_fill_", "scatter", "scatter_")
+FLOAT8 = (torch.float8_e4m3fn, torch.float8_e5m2)
 NCCL_LACKS = (torch.int16, torch.uint16)
 
 
@@ -67,30 +69,149 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
     first = leaves(result)[0]
     if len(dtypes) == 1 and isinstance(first, Tensor) and first.numel() and first.dtype in dtypes:
         if (dtype := _short(first.dtype)) in _missing_dtypes().get(name, "").split():
-            raise RuntimeError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
+            raise NotImplementedError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
     if name.startswith("nll_loss") and named["target"].dtype not in (torch.int64, torch.uint8):
         raise RuntimeError(f"{name}: expected a target of type int64, but found {named['target'].dtype}")
     if name in ("masked_fill", "masked_scatter") and named["mask"].dtype != torch.bool:
         raise RuntimeError(f"{name} only supports boolean masks, but got {named['mask'].dtype}")
-    if name == "convolution" and (
-        min(named["dilation"], default=1) < 1 or min(named["padding"], default=0) < 0
-    ):
-        found = f"dilation {named['dilation']} and padding {named['padding']}"
-        raise RuntimeError(
-            f"convolution: dilation must be positive and padding not negative, but got {found}"
-        )
+    if check := _RULES.get(name):
+        check(named)
     if torch.Tag.pointwise in op.tags and op._schema.is_mutable and name not in ("fill", "masked_fill"):
         check_writable(named.get("out", named.get("self")))
 
 
+def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
+    """Try a call with unusual types on tiny CPU tensors, and raise the errors that no size would avoid.
+
+    The CPU's kernels take the same integers as CUDA's. Operators that combine shapes in other ways than by
+    broadcasting are left out, because their tiny call may be invalid.
+    """
+    tensors = [leaf for leaf in leaves([*call.args, *call.kwargs.values()]) if isinstance(leaf, Tensor)]
+    pointwise = torch.Tag.pointwise in op.tags
+    computes = pointwise or torch.Tag.reduction in op.tags
+    integers = any(not (t.is_floating_point() or t.is_complex()) for t in tensors)
+    narrow = any(t.dtype in FLOAT8 for t in tensors) and computes
+    if not (integers or narrow or "linalg" in op._opname) or not (pointwise or len(tensors) == 1):
+        return
+    try:
+        call.on("cpu", _tiny).apply(kernel)
+    except (RuntimeError, IndexError, ValueError) as error:
+        if pointwise or isinstance(error, NotImplementedError):
+            raise
+
+
+def _tiny(tensor: Tensor) -> Tensor:
+    return torch.ones([min(size, 2) for size in tensor.shape], dtype=tensor.dtype, device="cpu")
+
+
+def _require(holds: object, message: str, kind: type[Exception] = RuntimeError) -> None:
+    if not holds:
+        raise kind(message)
+
+
+def _convolution(named: dict[str, Any]) -> None:
+    steps = {key: named[key] for key in ("stride", "dilation", "padding")}
+    valid = min(steps["stride"] + steps["dilation"], default=1) > 0 and min(steps["padding"], default=0) >= 0
+    _require(valid, f"convolution: stride and dilation must be positive, and padding not negative: {steps}")
+    shape = named["weight"].shape
+    groups = named["groups"]
+    given = f"Given groups={groups} and a weight of size {list(shape)}, expected"
+    _require(groups > 0 and len(shape) > 2 and not shape[0] % groups, f"{given} it to be divisible by groups")
+    taken, made = (shape[0], shape[1] * groups) if named["transposed"] else (shape[1] * groups, shape[0])
+    found = list(named["input"].shape)
+    _require(found[1:2] == [taken], f"{given} input{found} to have {taken} channels")
+    _require(named["bias"] is None or named["bias"].shape == (made,), f"{given} a bias of {made} elements")
+
+
+def _batch_norm(named: dict[str, Any]) -> None:
+    dtype = named["input"].dtype
+    allowed = (dtype, torch.float32) if dtype.itemsize == 2 else (dtype,)
+    if (weight := named["weight"]) is not None:
+        _require(weight.dtype in allowed, f"Expected weight to have type {dtype} but got {weight.dtype}")
+
+
+def _dim_in_range(named: dict[str, Any]) -> None:
+    count = max(1, named["self"].ndim)
+    dim = named.get("dim", -1)
+    expected = f"expected to be in range of [{-count}, {count - 1}], but got {dim}"
+    _require(-count <= dim < count, f"Dimension out of range ({expected})", IndexError)
+
+
+def _index_select(named: dict[str, Any]) -> None:
+    index = named["index"]
+    _require(index.ndim < 2, "index_select(): Index is supposed to be a vector", IndexError)
+    _require(index.dtype in (torch.int32, torch.int64), "index_select(): Expected dtype int32 or int64")
+
+
+def _index_put(named: dict[str, Any]) -> None:
+    indices = named["indices"]
+    check_masks(named["self"], indices)
+    if all(index is None or index.dtype in (torch.int32, torch.int64) for index in indices):
+        on_meta = Call((named["self"], indices), {}).on("meta", lambda t: torch.empty_like(t, device="meta"))
+        wanted = list(on_meta.apply(torch.ops.aten.index.Tensor).shape)
+        given = list(named["values"].shape)
+        fits = all(size in (1, other) for size, other in zip(given[::-1], wanted[::-1], strict=False))
+        _require(fits, f"shape mismatch: a value of shape {given} cannot be broadcast to {wanted}")
+
+
+def _multinomial(named: dict[str, Any]) -> None:
+    shape = named["self"].shape
+    count = named["num_samples"]
+    _require(len(shape) in (1, 2) and count > 0, "multinomial needs 1 or 2 dimensions, and n_sample > 0")
+    _require(named.get("replacement") or count <= shape[-1], f"cannot sample {count} without replacement")
+
+
+def _fills_floats(named: dict[str, Any]) -> None:
+    dtype = named["self"].dtype
+    _require(dtype.is_floating_point or dtype.is_complex, f"uniform_ not implemented for '{_short(dtype)}'")
+
+
+_RULES: dict[str, Callable[[dict[str, Any]], None]] = {
+    "convolution": _convolution,
+    "native_batch_norm": _batch_norm,
+    "index_select": _index_select,
+    "_index_put_impl": _index_put,
+    "multinomial": _multinomial,
+    "uniform": _fills_floats,
+    **dict.fromkeys(("_softmax", "_log_softmax", "sort"), _dim_in_range),
+}
+
+
+def check_masks(source: Tensor, indices: list[Tensor | None]) -> None:
+    """Raise IndexError if a mask among the indices has another shape than the dimensions that it covers."""
+    dim = 0
+    for index in indices:
+        is_mask = index is not None and index.dtype == torch.bool
+        if index is not None and is_mask and index.shape != source.shape[dim : dim + index.ndim]:
+            found = f"{list(index.shape)} does not match the shape of the indexed tensor {list(source.shape)}"
+            raise IndexError(f"The shape of the mask {found} at index {dim}")
+        dim += index.ndim if index is not None and is_mask else 1
+
+
 def check_numbers(name: str, named: dict[str, Any]) -> None:
     """Raise RuntimeError if a call has a number that its kernel refuses, such as -1e9 for float16."""
-    if name in ("fill_", "masked_fill_", "index_fill_") and isinstance(value := named["value"], int | float):
+    if name in WRITE_A_NUMBER and isinstance(value := named.get("value"), int | float):
         dtype = named["self"].dtype
         if dtype in CHECKED_FLOATS and torch.finfo(dtype).max < abs(value) < math.inf:
             raise RuntimeError(f"value cannot be converted to type {_short(dtype)} without overflow: {value}")
     elif name == "uniform_" and (low := named.get("from", 0)) > (high := named.get("to", 1)):
         raise RuntimeError(f"uniform_ expects to return a [from, to) range, but found from={low} > to={high}")
+    elif name == "random_" and named.get("to") is not None and (low := named.get("from", 0)) >= named["to"]:
+        raise RuntimeError(f"random_ expects 'from' to be less than 'to', but got {low} and {named['to']}")
+    elif name in ("bernoulli_", "native_dropout") and isinstance(share := named.get("p"), float):
+        _require(0 <= share <= 1, f"{name} expects p to be in [0, 1], but got p={share}")
+
+
+def check_overlap(target: Tensor, source: Tensor) -> None:
+    """Raise RuntimeError if a kernel would overwrite elements of ``source`` that it has yet to read."""
+    spans = [(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes) for tensor in (target, source)]
+    overlap = max(start for start, _ in spans) < min(end for _, end in spans)
+    same = spans[0] == spans[1] and target.stride() == source.stride()
+    if overlap and not same and _is_dense(target) and _is_dense(source):
+        raise RuntimeError(
+            "unsupported operation: some elements of the input tensor and the written-to tensor refer to a "
+            "single memory location: clone() the tensor first"
+        )
 
 
 def check_writable(target: Tensor | None) -> None:
@@ -131,6 +252,10 @@ def index_ranges(op: Any, named: dict[str, Any]) -> Iterator[IndexRange]:
         yield IndexRange(named["index"], -size if name == "index_fill" else 0, size)
     elif name in ("nll_loss_forward", "nll_loss2d_forward"):
         yield IndexRange(named["target"], 0, source.size(min(1, source.ndim - 1)), named["ignore_index"])
+    elif name == "multi_margin_loss":
+        yield IndexRange(named["target"], 0, source.size(-1) if source.ndim else 1)
+    elif name in ("max_unpool2d", "max_unpool3d"):
+        yield IndexRange(named["indices"], 0, math.prod(named["output_size"]))
     elif name in ("take", "put"):
         yield IndexRange(named["index"], -source.numel(), source.numel())
     elif name in ("_embedding_bag", "_embedding_bag_forward_only"):

@@ -88,7 +88,7 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
             access._replace(writes=bool(access.block and not access.block.written)) for access in accesses
         ]
         stream = machine.backend.current_stream(-1)
-        known = all(access.has_values and not (access.block and access.block.invented) for access in accesses)
+        known = all(access.exact for access in accesses)
         described = any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()]))
         if known and not described and not machine.capturing(stream):
             machine.streams.execute(machine.streams.clocks[stream])

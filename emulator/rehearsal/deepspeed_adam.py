@@ -22,7 +22,7 @@ def adapt_deepspeed(machine: Machine) -> None:
 
     def load() -> SimpleNamespace:
         machine.substitute("DeepSpeed's FusedAdam", "torch's fused Adam ran")
-        return SimpleNamespace(multi_tensor_adam=_multi_tensor_adam)
+        return SimpleNamespace(multi_tensor_adam=multi_tensor_adam)
 
     def adapt() -> None:
         replace(sys.modules[MODULE], FusedAdamBuilder=lambda: SimpleNamespace(load=load))
@@ -30,9 +30,10 @@ def adapt_deepspeed(machine: Machine) -> None:
     sys.meta_path.insert(0, AfterImport(MODULE, adapt))
 
 
-def _multi_tensor_adam(
+def multi_tensor_adam(
     chunk_size: int, overflow: Any, tensors: list[list[torch.Tensor]], *options: Any
 ) -> None:
+    """Take one step of Adam, with the arguments of DeepSpeed's kernel."""
     gradients, parameters, means, squares = tensors
     lr, beta1, beta2, eps, step, mode, corrects_bias, decay = options
     steps = [parameters[0].new_full((), step if corrects_bias else LATE_STEP, dtype=torch.float32)]

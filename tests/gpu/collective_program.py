@@ -40,6 +40,15 @@ def collectives():
     assert texts == ["", "x" * 5000]
 
 
+def asynchronous_collectives_leave_the_host_free():
+    groups = [dist.new_group(), dist.new_group()]
+    values = [cuda(1), cuda(2)]
+    for index in (rank, 1 - rank):
+        dist.all_reduce(values[index], group=groups[index], async_op=True)
+    torch.cuda.synchronize()
+    assert [value.item() for value in values] == [2, 4]
+
+
 def data_parallel():
     torch.manual_seed(0)
     host, data = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 3)), torch.randn(2, 6, 4)
@@ -76,12 +85,19 @@ def mistakes():
         dist.DistBackendError, match=r"rank 0 calls all_reduce\(1 x .*py:\d+, and rank 1 .*2 x"
     ):
         dist.all_reduce(torch.ones(1 + rank, device="cuda"))
-    group = dist.new_group()
+    group, late, on_host = dist.new_group(), dist.new_group(), dist.new_group(backend="gloo")
     if rank == 0:
+        work = dist.all_reduce(cuda(1), group=late, async_op=True)
+        with pytest.raises(dist.DistBackendError, match=r"did not join within 0\.01 s"):
+            work.wait(timedelta(seconds=0.01))
+        with pytest.raises(RuntimeError, match="Rank 1 failed to pass monitoredBarrier"):
+            dist.monitored_barrier(on_host, timedelta(seconds=0.01))
         group.set_timeout(timedelta(seconds=0.1))
         with pytest.raises(dist.DistBackendError, match=r"rank 1 did not join within the timeout of 0\.1 s"):
             dist.all_reduce(cuda(1), group=group)
     dist.barrier(device_ids=[rank])
+    if rank == 1:
+        dist.all_reduce(cuda(1), group=late)
 
 
 if __name__ == "__main__":
@@ -90,6 +106,7 @@ if __name__ == "__main__":
     dist.init_process_group("nccl", device_id=rank)
     assert dist.get_backend() == "nccl"
     collectives()
+    asynchronous_collectives_leave_the_host_free()
     data_parallel()
     batch_norm()
     mistakes()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import ctypes
 import io
+import itertools
 import os
 import re
 
@@ -20,10 +21,12 @@ from emulator.gpu.compilers import note_uncompiled
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.streams import Streams
+from emulator.rehearsal.deepspeed_adam import multi_tensor_adam
 from emulator.timing.costs import costs_of
 from emulator.timing.prediction import typical_steps
 from emulator.timing.work import Work, attention
 
+from . import refusal_cases
 from .cases import run_cases
 
 
@@ -131,80 +134,6 @@ def case_mistakes_are_errors_as_on_a_gpu():
         nn.Embedding(2, 2, sparse=True).cuda()(small.long()).sum().backward()
     with pytest.raises(Unsupported, match=r"torch\.cuda\.cudart"):
         torch.cuda.cudart()
-
-
-def refused_at_any_size(mistake, message):
-    for width in (8, 2048):
-        with pytest.raises(RuntimeError, match=message):
-            mistake(torch.ones(width, width, device="cuda"))
-
-
-def case_types_and_strides_that_cuda_refuses_are_refused_at_any_size():
-    for mistake in [
-        lambda x: F.linear(x.bfloat16(), x, x[0]),
-        lambda x: F.linear(x, x, x[0].half()),
-        lambda x: x[None] @ x[None].half(),
-        lambda x: x @ x[0].double(),
-        lambda x: F.conv1d(x.half(), x[:, :, None]),
-        lambda x: F.layer_norm(x.bfloat16(), x.shape[1:], x[0]),
-        lambda x: F.scaled_dot_product_attention(x.half(), x, x),
-        lambda x: x.index_add(0, x[0].long(), x.half()),
-    ]:
-        refused_at_any_size(mistake, "same dtype|should be the same")
-    refused_at_any_size(lambda x: x.long() @ x.long(), "not implemented for 'int64'")
-    refused_at_any_size(lambda x: torch.linalg.cholesky(x.half()), "not implemented|[Ll]ow precision")
-    refused_at_any_size(lambda x: x[:1].expand(x.shape).add_(x), "single memory location")
-    refused_at_any_size(lambda x: x[:1].expand(x.shape).copy_(x), "single memory location")
-    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.FLASH_ATTENTION):
-        refused_at_any_size(lambda x: F.scaled_dot_product_attention(x, x, x), "No available kernel")
-
-
-def case_numbers_that_a_kernel_cannot_take_are_refused_on_large_tensors():
-    scores = torch.empty(1, 1, 2048, 2048, dtype=torch.float16, device="cuda")
-    mask = torch.zeros(2048, dtype=torch.bool, device="cuda")
-    scores.masked_fill(mask, -torch.inf).masked_fill(mask, torch.finfo(torch.float16).min)
-    for call, message in (
-        (lambda: scores.masked_fill(mask, -1e9), "without overflow"),
-        (lambda: scores.uniform_(3, -1), "from=3"),
-        (lambda: F.conv2d(scores, scores[..., :3, :3], dilation=0), "dilation"),
-    ):
-        with pytest.raises(RuntimeError, match=message):
-            call()
-
-
-def case_mixed_types_that_cuda_takes_are_accepted():
-    for width in (8, 2048):
-        x = torch.ones(width, width, device="cuda", requires_grad=True)
-        with torch.autocast("cuda", torch.bfloat16):
-            F.layer_norm(F.linear(x.bfloat16(), x, x[0]), (width,), x[0]).sum().backward()
-        assert torch.mm(x.half(), x.half(), out_dtype=torch.float32).dtype == torch.float32
-        assert x.bool().bernoulli_(0.5).dtype == torch.bool
-        assert nn.BatchNorm1d(width).cuda()(x.half()).dtype == torch.float16
-        assert (x.half() + x).dtype == x.long().mean(dtype=torch.float32).dtype == torch.float32
-
-
-def case_an_index_out_of_range_is_a_device_side_assert_at_any_size():
-    def beyond(x):
-        return torch.full((len(x),), len(x), device="cuda")
-
-    for mistake in [
-        lambda x: F.cross_entropy(x, beyond(x)),
-        lambda x: F.cross_entropy(x[None], beyond(x)[None]),
-        lambda x: x.gather(1, beyond(x)[:, None]),
-        lambda x: x.scatter(1, beyond(x)[:, None], 1.0),
-        lambda x: x[:, beyond(x)],
-        lambda x: x.index_put_((-1 - beyond(x),), x),
-        lambda x: F.embedding_bag(beyond(x)[None], x),
-        lambda x: F.embedding(torch.full((4 * MIB,), len(x), device="cuda"), x),
-    ]:
-        refused_at_any_size(mistake, "device-side assert")
-
-
-def case_ignored_negative_and_invented_indices_are_accepted():
-    x = torch.ones(2048, 2048, device="cuda")
-    F.cross_entropy(x, torch.full((2048,), -100, device="cuda"))
-    assert x[torch.tensor([-2048], device="cuda")].shape == (1, 2048)
-    F.cross_entropy(x, (x > 0).sum(1) - x.argmax(1) - 1)
 
 
 def case_cuda_is_initialized_by_its_first_use_and_then_refused_in_forks():
@@ -357,6 +286,20 @@ def case_flash_attn_is_skipped_with_its_time_and_refuses_float32():
         kernels.fwd(q.float(), q, q, *options)
 
 
+def case_the_stand_in_for_deepspeeds_fused_adam_follows_its_formula():
+    rate, beta1, beta2, eps, decay = 0.1, 0.9, 0.99, 1e-3, 0.2
+    for decoupled, corrected in itertools.product((0, 1), repeat=2):
+        gradient, weight, mean, square = host = torch.rand(4, 5, generator=torch.Generator().manual_seed(0))
+        tensors = [[row.cuda()] for row in host]
+        multi_tensor_adam(2048, None, tensors, rate, beta1, beta2, eps, 3, decoupled, corrected, decay)
+        gradient = gradient + (1 - decoupled) * decay * weight
+        mean = mean.lerp(gradient, 1 - beta1)
+        square = square.lerp(gradient**2, 1 - beta2)
+        update = mean / (1 - corrected * beta1**3) / ((square / (1 - corrected * beta2**3)).sqrt() + eps)
+        expected = [[weight - rate * (update + decoupled * decay * weight)], [mean], [square]]
+        assert_close(tensors[1:], expected, check_device=False)
+
+
 def case_a_step_is_recorded_with_its_tokens_its_products_and_the_owners_of_its_memory():
     torch.set_float32_matmul_precision("high")
     with torch.device("cuda"):
@@ -479,4 +422,4 @@ def case_a_large_mask_of_placeholders_is_not_computed():
 
 if __name__ == "__main__":
     machine = install("h100:2")
-    run_cases(globals())
+    run_cases(globals() | vars(refusal_cases))
