@@ -69,7 +69,7 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
     first = leaves(result)[0]
     if len(dtypes) == 1 and isinstance(first, Tensor) and first.numel() and first.dtype in dtypes:
         if (dtype := _short(first.dtype)) in _missing_dtypes().get(name, "").split():
-            raise NotImplementedError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
+            raise RuntimeError(f"\"{name}\" not implemented for '{dtype}' on CUDA")
     if name.startswith("nll_loss") and named["target"].dtype not in (torch.int64, torch.uint8):
         raise RuntimeError(f"{name}: expected a target of type int64, but found {named['target'].dtype}")
     if name in ("masked_fill", "masked_scatter") and named["mask"].dtype != torch.bool:
@@ -83,8 +83,8 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
 def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
     """Try a call with unusual types on tiny CPU tensors, and raise the errors that no size would avoid.
 
-    The CPU's kernels take the same integers as CUDA's. Operators that combine shapes in other ways than by
-    broadcasting are left out, because their tiny call may be invalid.
+    The CPU's kernels take the same integers as CUDA's. Unless an operator is pointwise, its tiny call may be
+    invalid, so its error counts only if the same call works in float32.
     """
     tensors = [leaf for leaf in leaves([*call.args, *call.kwargs.values()]) if isinstance(leaf, Tensor)]
     pointwise = torch.Tag.pointwise in op.tags
@@ -93,11 +93,17 @@ def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
     narrow = any(t.dtype in FLOAT8 for t in tensors) and computes
     if not (integers or narrow or "linalg" in op._opname) or not (pointwise or len(tensors) == 1):
         return
+    error = _error_of(kernel, call.on("cpu", _tiny))
+    if error and (pointwise or not _error_of(kernel, call.on("cpu", lambda tensor: _tiny(tensor).float()))):
+        raise error
+
+
+def _error_of(kernel: Callable[..., Any], call: Call) -> Exception | None:
     try:
-        call.on("cpu", _tiny).apply(kernel)
+        call.apply(kernel)
     except (RuntimeError, IndexError, ValueError) as error:
-        if pointwise or isinstance(error, NotImplementedError):
-            raise
+        return error
+    return None
 
 
 def _tiny(tensor: Tensor) -> Tensor:

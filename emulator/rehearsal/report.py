@@ -75,7 +75,8 @@ Report: TypeAlias = Finding | Failure | Usage | Sizes | RealPart | Substitute | 
 
 
 def own_rank() -> str:
-    return "/".join(filter(None, (os.environ.get("FTHSDP_REPLICA"), os.environ.get("RANK", "0"))))
+    rank = os.environ.get("RANK") or os.environ.get("LOCAL_RANK", "0")  # Lightning sets only the latter
+    return "/".join(filter(None, (os.environ.get("FTHSDP_REPLICA"), rank)))
 
 
 def append_line(file: Path, content: object) -> None:

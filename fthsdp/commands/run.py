@@ -40,17 +40,17 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 @click.option("--replicas", type=COUNT, help="Launch a fault-tolerant job, and check it at the end.")
 @click.option("--fold", is_flag=True, help="Run the program only at the ranks that need it.")
 @click.option(
-    "--unfold", type=click.IntRange(0), multiple=True, metavar="RANK", help="With --fold: run it too."
+    "--unfold", type=click.IntRange(0), multiple=True, metavar="RANK", help="With --fold, run this rank too."
 )
 @click.option("--faults", type=PATH, metavar="FILE", help="A schedule of faults.")
-@click.option("--random-faults", type=click.IntRange(1, 10_000), help="So many, one every third step.")
-@click.option("--seed", default=0, help="Of the random faults.")
+@click.option("--random-faults", type=click.IntRange(1, 10_000), help="Draw N faults, three steps apart.")
+@click.option("--seed", default=0, help="The seed of --random-faults.")
 @click.option(
     "--on-gpu-loss", type=click.Choice(["restart", "shrink"]), default="restart",
     help="Only restart can be rehearsed; fthsdp launch and fthsdp emulate can shrink.",
 )  # fmt: skip
 @click.option("--order-seed", type=int, help="Delay GPU work, and interleave streams as this seed decides.")
-@click.option("--memory-gib", type=AMOUNT, help="Of each GPU, in place of the model's.")
+@click.option("--memory-gib", type=AMOUNT, help="The memory of each GPU, in place of its usual size.")
 @click.option(
     "--compute-mib", type=AMOUNT, default=COMPUTE_BYTES / MIB, show_default=True,
     help="Larger tensors have no values, and operations on them are skipped.",
@@ -64,8 +64,10 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 @click.option("--json", "json_file", type=PATH, metavar="FILE", help="Write the summary there too, as JSON.")
 @click.option("--steps", type=COUNT, help="End the program after so many steps of an optimizer.")
 @click.option("--trace", type=PATH, metavar="FILE", help="Write the predicted step there, for Perfetto.")
-@click.option("--tokens", type=COUNT, help="Of one step at all --ranks, if ranks share their batches.")
-@click.option("--network-gbps", type=AMOUNT, help="Between hosts, for each GPU.  [default: 400; A100: 200]")
+@click.option("--tokens", type=COUNT, help="Tokens in a step of all ranks, if ranks share their batches.")
+@click.option(
+    "--network-gbps", type=AMOUNT, help="Each GPU's bandwidth to other hosts.  [default: 400; A100: 200]"
+)
 @click.option(
     "--calibrate", type=PATH, metavar="FILE", help="A profiler trace from a real GPU of this model."
 )
