@@ -165,12 +165,12 @@ def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> I
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(search.jobs, context, obey_the_parent, max_tasks_per_child=1)
     try:
-        sound: set[int] = set()  # the small jobs that pass without a mutant
+        sound: dict[int, int] = {}  # by small job: the states that were explored without a mutant
         for found in (_confront_each if witnesses_first else _search_each)(pool, chosen, search):
             job = found.witness.job if found.witness else None
-            if job is not None and job not in sound:
-                _explore_unbent(context, search.states, job)
-                sound.add(job)
+            if job is not None and min(search.states, found.states) > sound.get(job, 0):
+                sound[job] = min(search.states, 2 * found.states)
+                _explore_unbent(context, sound[job], job)
             yield found
     finally:
         pool.shutdown(wait=True, cancel_futures=True)
