@@ -43,9 +43,7 @@ OUT_HELP = "Folder for the report and the failures; one that is there must be em
 @click.option(
     "--engine", type=click.Choice(ENGINES), default=LOCAL, show_default=True, help="Where they run."
 )
-@click.option(
-    "--seed", type=int, default=0, show_default=True, help="Of the campaign: equal seed, equal cases."
-)
+@click.option("--seed", type=int, default=0, show_default=True, help="The same seed draws the same cases.")
 @click.option(
     "--out", type=click.Path(path_type=Path), default=Path("fuzz"), show_default=True, help=OUT_HELP
 )

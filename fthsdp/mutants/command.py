@@ -44,7 +44,7 @@ class Search(NamedTuple):
     "--schedules", type=int, help=f"Begin with so many drawn cases.  [default: the witness, then {SCHEDULES}]"
 )
 @click.option(
-    "--states", type=int, default=STATES, show_default=True, help="Of each job that is explored; 0: none is."
+    "--states", type=int, default=STATES, show_default=True, help="States to explore in a job; 0 for none."
 )
 @click.option(
     "--count",
@@ -54,7 +54,7 @@ class Search(NamedTuple):
     metavar="SECONDS",
     help="Go on for so long with each, and count how many of the schedules fail.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Of the campaign, as of fthsdp fuzz.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Seed of the drawn cases.")
 @click.option("--jobs", type=int, default=1, show_default=True, help="Processes, each with one mutant.")
 @click.option(
     "--only", multiple=True, metavar="NAME", help="This mutant; may be given again.  [default: all]"
