@@ -34,6 +34,7 @@ EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
 HARMLESS: Final = ("evaluation", "store_lost_answer", "message_delay", "disk_slow")  # no replica leaves
+READ_AHEAD: Final = ("source", "workers")  # these feeds must read past the samples that an operator skips
 # The kinds that each cluster cannot have, and those that only it can show.
 IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
     "tcp": ("store_empty", "second_submission"),
@@ -115,6 +116,7 @@ class Trial(CrashTest):
         if recipe.shrinks:
             return ("gpu_repaired", "crash")
         kinds = TELLING.get(recipe.cluster, ("crash",) * (recipe.sums != "ring"))
+        kinds += ("order",) * (recipe.data in READ_AHEAD and "order" not in kinds)
         return ("pause", "hang", *kinds) if recipe.hasty else kinds
 
     def _fitted(self, case: Case) -> Case:
@@ -126,12 +128,10 @@ class Trial(CrashTest):
                 return msgspec.structs.replace(fault, duration=LONG_PAUSE_S)
             if isinstance(fault, v.JobKilled) and self.recipe.cluster in ("etcd", "torchrun"):
                 return msgspec.structs.replace(fault, folder="same")
-            if (
-                isinstance(fault, v.Order)
-                and fault.order == "skip"
-                and self.recipe.cluster in ("etcd", "tcp")
-            ):
-                return msgspec.structs.replace(fault, order="go_back")
+            if isinstance(fault, v.Order) and self.recipe.cluster in ("etcd", "tcp"):
+                return msgspec.structs.replace(fault, order="go_back") if fault.order == "skip" else fault
+            if isinstance(fault, v.Order) and self.recipe.data in READ_AHEAD:
+                return msgspec.structs.replace(fault, order="skip")
             return fault
 
         return tuple(map(fitted, case))
