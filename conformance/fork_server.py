@@ -113,7 +113,8 @@ def serve(descriptor: int) -> NoReturn:
             else:
                 connection.send(_signal(children, *request))
     for pid in list(children):
-        _signal(children, pid, signal.SIGKILL)
+        if os.getsid(pid) != pid:  # the leader of a session ends it itself when this process is gone
+            _signal(children, pid, signal.SIGKILL)
     os._exit(0)
 
 

@@ -88,6 +88,9 @@ def supervise(
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         confine(writable)
         os._exit(_run(command, launcher))
+    # The job is in a session of its own, so it would outlive a test that is killed.
+    signal.signal(signal.SIGHUP, lambda *_: kill_descendants(os.getpid()))
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGHUP)
     os.write(descriptor, str(child).encode())
     while (ended := os.wait())[0] != child:
         pass
