@@ -76,7 +76,7 @@ def test_copies_are_found_in_containers_objects_and_modules_but_freed_memory_is_
     freed = torch.zeros(13, 7)
     freed.untyped_storage().resize_(0)
     callback = SimpleNamespace(shadow=[torch.zeros(13, 7)], swa=AveragedModel(model), freed=freed)
-    trainer = SimpleNamespace(callbacks={"ema": callback})
+    trainer = SimpleNamespace(callbacks={"ema": callback}, norm=torch.nn.BatchNorm1d(91, affine=False))
     del callback
-    paths = [path for path, _ in copies_in_script({model.weight.shape}, [id(model.weight)])]
+    paths = [path for path, _ in copies_in_script({model.weight.shape, (91,)}, [id(model.weight)])]
     assert paths == [f"trainer.callbacks['ema'].{end}" for end in ("shadow[0]", "swa.module.weight")], trainer

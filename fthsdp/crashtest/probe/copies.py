@@ -17,6 +17,7 @@ SKIPPED: Final = re.compile(r"(ftruntime|emulator|fthsdp\.crashtest\.probe|torch
 DEPTH: Final = 8  # a trainer's handler of callbacks has a list, whose callback has an object with a list
 OBJECTS: Final = 20_000  # that are looked at in one search
 ITEMS: Final = 2_000  # a longer container holds data
+STATISTICS: Final = ("running_mean", "running_var")  # of BatchNorm: they are averages, but of the data
 PLAIN: Final = (str, bytes, int, float, type(None), type, ModuleType)
 
 
@@ -70,7 +71,8 @@ def _parts(value: Any) -> list[tuple[str, Any]]:
         return []
     for name in ("_parameters", "_buffers", "_modules") if is_module else ():
         attributes |= attributes.pop(name, {})
-    return [(f".{name}", part) for name, part in attributes.items() if not (is_module and "_hooks" in name)]
+    unwanted = [name for name in attributes if is_module and ("_hooks" in name or name in STATISTICS)]
+    return [(f".{name}", part) for name, part in attributes.items() if name not in unwanted]
 
 
 def _is_readable(tensor: Any) -> bool:

@@ -65,6 +65,8 @@ class StateFinder:
         """Add the script's other tensors of a parameter's shape to ``update``, for ``moving_averages``."""
         shapes = {param.shape for param in self._named if param.numel() >= FEWEST_ELEMENTS}
         known = [*(id(param) for one in optimizers for _, param in _parameters(one)), *map(id, optimizers)]
+        modules = (module for _, root in self._trained for _, module in _submodules(root()))
+        known += [id(buffer) for module in modules for buffer in module.buffers(recurse=False)]
         update.copies = {path: summarise(tensor) for path, tensor in copies_in_script(shapes, known)}
 
     def record_gradients(self, update: Update, optimizer: Any) -> None:
