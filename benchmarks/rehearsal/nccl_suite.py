@@ -95,6 +95,7 @@ def main() -> None:
     torch.set_num_threads(1)
     machine = install(f"h100:{RANKS}", compute_bytes=COMPUTE_BYTES, eager=True)
     suite = import_module("torch.testing._internal.distributed.distributed_test")
+    vars(suite)["HAS_TORCHVISION"] = False  # three tests would add a ResNet-50, too slow for a CPU
     machine.user_pid = 0  # the import has used CUDA, which its forks could then not
     case = type("Nccl", (suite.TestDistBackend, suite.DistributedTest._DistTestBase), {})
     file = Path(sys.argv[1])

@@ -66,7 +66,12 @@ def error_of(entry: Any, sample: Any) -> Exception | None:
 def compare(entry: Any) -> list[tuple[str, str]]:
     """Run the invalid and the valid calls of one operator, and return the outcome and a detail of each."""
     outcomes = []
-    for wrong in until_failure(lambda: entry.error_inputs("cuda") if entry.error_inputs_func else ()):
+    # torch turns its own test off where the database is wrong about the errors.
+    trusted = entry.error_inputs_func and not any(
+        getattr(each, "test_name", "") == "test_errors" and each.device_type in (None, "cuda")
+        for each in entry.decorators
+    )
+    for wrong in until_failure(lambda: entry.error_inputs("cuda") if trusted else ()):
         accepted = error_of(entry, wrong.sample_input) is None
         outcomes.append(
             ("invalid, accepted", str(wrong.error_regex)) if accepted else ("invalid, refused", "")

@@ -167,6 +167,12 @@ def _multinomial(named: dict[str, Any]) -> None:
     _require(named.get("replacement") or count <= shape[-1], f"cannot sample {count} without replacement")
 
 
+def _complex(named: dict[str, Any]) -> None:
+    if (out := named.get("out")) is not None:
+        fits = out.is_complex() and out.dtype.to_real() == named["real"].dtype
+        _require(fits, f"complex: out has the type {out.dtype}, but the parts have {named['real'].dtype}")
+
+
 def _fills_floats(named: dict[str, Any]) -> None:
     dtype = named["self"].dtype
     _require(dtype.is_floating_point or dtype.is_complex, f"uniform_ not implemented for '{_short(dtype)}'")
@@ -178,6 +184,7 @@ _RULES: dict[str, Callable[[dict[str, Any]], None]] = {
     "index_select": _index_select,
     "_index_put_impl": _index_put,
     "multinomial": _multinomial,
+    "complex": _complex,
     "uniform": _fills_floats,
     **dict.fromkeys(("_softmax", "_log_softmax", "sort"), _dim_in_range),
 }
