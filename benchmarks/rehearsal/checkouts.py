@@ -136,6 +136,9 @@ def _mnist(folder: Path) -> None:
 def _examples(folder: Path) -> None:
     _mnist(folder)
     _mnist(folder / "mnist_forward_forward")
+    papers = range(2000)
+    _write(folder / "gat/cora/cora.content", b"".join(b"%d 1 0 topic%d\n" % (n, n % 7) for n in papers))
+    _write(folder / "gat/cora/cora.cites", b"".join(b"%d %d\n" % (n, n // 2) for n in papers))
     for split in ("train", "valid", "test"):
         _write(
             folder / f"word_language_model/data/wikitext-2/{split}.txt",
