@@ -15,34 +15,46 @@ MAX_IN_FLIGHT = 1024  # NCCL also blocks the host when its queue is full
 
 
 class InFlight:
-    """Runs actions in their order on a thread. Errors are raised where the program waits."""
+    """Runs actions in their order on a thread. Errors are raised where the program waits for the group."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "mock-collectives")
         self._lock = threading.Lock()
-        self._open: deque[tuple[int, Future[object], str, object]] = deque()
-        self._started = 0
+        self._open: deque[Future[list[object]]] = deque()
 
-    def start(self, name: str, action: Action, held: object) -> int:
-        """Queue an action, and return its number. ``held`` stays alive until the program has waited."""
-        self.finish(self._started - MAX_IN_FLIGHT)
-        with self._lock:
-            self._started += 1
-            self._open.append((self._started, self._thread.submit(action), name, held))
-            return self._started
+    def start(self, action: Action, held: list[object]) -> Future[list[object]]:
+        """Queue an action. The tensors in ``held`` stay allocated until the program has waited for it."""
 
-    def finish(self, last: int | None = None, timeout: timedelta | None = None) -> None:
-        """Wait for the actions up to number ``last``, or for all. Raises DistBackendError."""
+        def run() -> list[object]:
+            action()
+            return held
+
+        if len(self._open) >= MAX_IN_FLIGHT:
+            self.finish()
         with self._lock:
-            due = [each for each in self._open if last is None or each[0] <= last]
-        for each in due:
-            _, future, name, _ = each
-            if timeout and not wait([future], timeout.total_seconds()).done:
-                late = f"the other ranks did not join within {timeout.total_seconds():g} s"
-                raise dist.DistBackendError(f"{name} caught collective operation timeout: {late}")
-            error = future.exception()
-            with self._lock:
-                if self._open and self._open[0] is each:
-                    self._open.popleft()
-            if error is not None:
-                raise error
+            self._open.append(future := self._thread.submit(run))
+        return future
+
+    def join(self, future: Future[list[object]], name: str, timeout: timedelta | None) -> None:
+        """Wait for one action, and so for those before it. Raises DistBackendError."""
+        if not wait([future], timeout.total_seconds() if timeout else None).done:
+            late = f"the other ranks did not join within {timeout and timeout.total_seconds():g} s"
+            raise dist.DistBackendError(f"{name} caught collective operation timeout: {late}")
+        with self._lock:
+            count = self._open.index(future) + 1 if future in self._open else 0
+            ended = [self._open.popleft() for _ in range(count)]
+        for each in (*ended, future):
+            each.result().clear()
+
+    def finish(self) -> None:
+        """Wait for all actions. Raises DistBackendError."""
+        for future in self._last():
+            self.join(future, "", None)
+
+    def settle(self) -> None:
+        """Wait for all actions, as a synchronization of the device does. It reports no error of NCCL."""
+        wait(self._last())
+
+    def _last(self) -> list[Future[list[object]]]:
+        with self._lock:
+            return [self._open[-1]] if self._open else []

@@ -336,7 +336,7 @@ class Machine:
 
     def sync_device(self, device: int) -> None:
         for collectives in list(self.in_flight):
-            collectives.finish()
+            collectives.settle()
         with self.lock, PlainTorch():
             for stream, clock in list(self.streams.clocks.items()):
                 if stream % MAX_DEVICES == device and not self.capturing(stream):

@@ -120,6 +120,8 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def abort(self) -> None:
         self.exchange.close()
+        self._machine.in_flight.discard(self._in_flight)
+        self._in_flight = InFlight()
 
     def shutdown(self) -> None:
         for sender in self._senders.values():
@@ -209,8 +211,8 @@ class MockGroup(_Group):  # type: ignore[misc]
         held = [tensor for tensor, view in zip(inputs + outputs, views, strict=True) if view is not None]
 
         def start() -> None:
-            number = self._in_flight.start(f"{call} at {collective.place}", partial(_plainly, action), held)
-            work.finish = partial(self._in_flight.finish, number)
+            future = self._in_flight.start(partial(_plainly, action), [*held])
+            work.finish = partial(self._in_flight.join, future, f"{call} at {collective.place}")
 
         self._carry_out(work.stream, start)
         return work

@@ -91,7 +91,8 @@ def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
     computes = pointwise or torch.Tag.reduction in op.tags
     integers = any(not (t.is_floating_point() or t.is_complex()) for t in tensors)
     narrow = any(t.dtype in FLOAT8 for t in tensors) and computes
-    if not (integers or narrow or "linalg" in op._opname) or not (pointwise or len(tensors) == 1):
+    unary = len(tensors) == 1 and any(first is tensors[0] for first in call.args[:1])
+    if not (integers or narrow or "linalg" in op._opname) or not (pointwise or unary):
         return
     error = _error_of(kernel, call.on("cpu", _tiny))
     if error and (pointwise or not _error_of(kernel, call.on("cpu", lambda tensor: _tiny(tensor).float()))):
