@@ -133,10 +133,38 @@ def test_the_scripts_references_into_its_state_stay_valid_when_a_state_is_loaded
     assert all(a is b for a, b in zip(state.values(), (counts, history, inner, averages), strict=True))
 
 
-def test_entries_that_began_as_one_object_are_loaded_with_their_own_values():
-    old, new = (script(best=both, last=both) for both in ([0], [0]))
+def test_an_object_that_an_update_has_replaced_is_not_overwritten_by_a_load():
+    constant = [0]
+    old, new = (script(best=both, last=both) for both in ([0], constant))
     old[0].content.objects[0].target["last"] = [5]
-    assert resume(old, new).content.objects[0].target == {"best": [0], "last": [5]}
+    (loaded,) = resume(old, new).content.objects
+    assert loaded.target == {"best": [0], "last": [5]} and loaded.target["best"] is constant
+    assert loaded.values == old[0].content.objects[0].values
+
+
+def test_a_chain_that_steps_once_an_epoch_is_replayed_by_its_own_count():
+    def chain(optimizer):
+        return schedulers.ChainedScheduler([schedulers.ExponentialLR(optimizer, 0.5)])
+
+    old, scheduler = by_hand(chain)
+    scheduler.step()
+    assert resume(old, by_hand(chain, 0.2)[0]).optimizers.param_groups[0]["lr"] == 0.1
+
+
+def test_a_plateau_keeps_its_state_and_its_rate_when_the_warm_up_changes():
+    def made(warm_up):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+        first = warm_up(optimizer, 0.5, total_iters=2)
+        plateau = schedulers.ReduceLROnPlateau(optimizer, patience=0)
+        trainee = TorchTrainee(model, optimizer, first, state={"plateau": plateau})
+        return (trainee, ScriptSettings(trainee, None, {})), plateau
+
+    old, plateau = made(schedulers.LinearLR)
+    plateau.step(1.0)
+    plateau.step(2.0)
+    new, plateau = made(schedulers.ConstantLR)
+    assert resume(old, new).optimizers.param_groups[0]["lr"] == pytest.approx(0.01) and plateau.best == 1.0
 
 
 @pytest.mark.parametrize("rates", [np.array([0.5]), torch.tensor([0.5]), torch.tensor(0.5), (0.5,)])

@@ -11,11 +11,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import inspect
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.replica_collectives import distinct
@@ -46,12 +47,11 @@ class ScriptSettings:
     def __init__(self, trainee: TorchTrainee, schedule: Schedule | None, more: Mapping[str, object]) -> None:
         self._trainee = trainee
         # Those whose rates follow from their number of steps, and can be replayed.
-        self._schedulers = [
-            one for one in _schedulers(trainee) if not isinstance(one.target, ReduceLROnPlateau)
-        ]
+        self._schedulers = [one for one in _schedulers(trainee) if not _needs_metric(one.target)]
         self._sets_rate = schedule is not None or bool(self._schedulers)
         self._options = [options(group) for group in trainee.optimizers.param_groups]
         self._objects = _plain_entries(trainee)
+        self._follows_metric = False  # whether a scheduler has moved the loaded rate by a metric
         self._fresh = [copy.deepcopy(_scheduler(one).state_dict()) for one in self._schedulers]
         self._reached: list[
             int | None
@@ -74,8 +74,14 @@ class ScriptSettings:
     def loading(self, before: Mapping[str, str]) -> Iterator[None]:
         """Load the state of a run with the settings ``before`` in this block. If that run had schedulers of
         other classes, whose state these cannot read, only their number of steps is kept."""
-        is_replaced = before.get(CLASSES) not in (None, self.values.get(CLASSES))
-        replaced = {one: one.target for one in _schedulers(self._trainee) if is_replaced}
+        classes = before.get(CLASSES, "")
+        is_replaced = classes not in ("", self.values.get(CLASSES))
+        replaced = {
+            one: one.target
+            for one in _schedulers(self._trainee)
+            if is_replaced and (one in self._schedulers or type(one.target).__name__ not in classes.split())
+        }
+        self._follows_metric = len(_schedulers(self._trainee)) > len({*replaced, *self._schedulers})
         stand_ins: dict[StateObject, dict[str, Any]] = {one: {} for one in replaced}
         for one, stand_in in stand_ins.items():
             one.target = stand_in
@@ -84,7 +90,7 @@ class ScriptSettings:
         finally:
             for one, target in replaced.items():
                 one.target = target
-        self._reached = [stand_ins[one].get("last_epoch") for one in self._schedulers if is_replaced]
+        self._reached = [_steps_in(stand_ins[one]) for one in self._schedulers if is_replaced]
 
     def impose(self, changed: Collection[str], step: int) -> None:
         """Give the script's values of the settings ``changed`` to the loaded state, which is of ``step``.
@@ -106,7 +112,11 @@ class ScriptSettings:
                 one.load(unpack(one.values) | edits)
         self._set_options(keys.__contains__)
         if CLASSES in changed or (reschedule and self._schedulers):
+            rates = [options(group).get("lr") for group in trainee.optimizers.param_groups]
             self._replay_schedulers(step)
+            if self._follows_metric and "initial_lr" not in keys:  # no replay can find that rate again
+                for group, rate in zip(trainee.optimizers.param_groups, rates, strict=True):
+                    set_options(group, {"lr": rate})
         trainee.content.commit()
 
     def _set_options(self, wanted: Callable[[str], bool]) -> None:
@@ -116,12 +126,12 @@ class ScriptSettings:
     def _replay_schedulers(self, step: int) -> None:
         """Reset the schedulers, and step them until they are as far as the loaded ones."""
         schedulers = [_scheduler(one) for one in self._schedulers]
-        reached = self._reached or [getattr(scheduler, "last_epoch", None) for scheduler in schedulers]
+        reached = self._reached or [_steps_in(scheduler.state_dict()) for scheduler in schedulers]
         self._set_options(_is_scheduled)
         counts = []
         for scheduler, fresh, last in zip(schedulers, self._fresh, reached, strict=True):
             scheduler.load_state_dict(copy.deepcopy(fresh))
-            counts.append((step if last is None else last) - getattr(scheduler, "last_epoch", 0))
+            counts.append((step if last is None else last) - (_steps_in(fresh) or 0))
         most = max(counts, default=0)
         with warnings.catch_warnings(action="ignore"):  # torch warns that the optimizer has not stepped
             try:
@@ -168,6 +178,21 @@ def _schedulers(trainee: TorchTrainee) -> list[StateObject]:
         for one in trainee.content.objects
         if isinstance(one.target, LRScheduler) or any(one.target is own for own in trainee.schedulers)
     ]
+
+
+def _needs_metric(scheduler: Any) -> bool:
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def _steps_in(state: Mapping[str, Any]) -> int | None:
+    """Return how often a scheduler with ``state`` has stepped. A chain leaves the counting to its members."""
+    inner = state.get("_schedulers")
+    steps: int | None = state.get("last_epoch", _steps_in(inner[0]) if inner else None)
+    return steps
 
 
 def _scheduler(one: StateObject) -> Any:

@@ -5,7 +5,7 @@ A state_dict is split into its tensors, which are copied like parameters, and th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -22,8 +22,8 @@ from .state_tensor import PER_RANK, Part
 # stand for them among the plain values
 TENSOR = b"\0fthsdp tensor"
 ARRAY = b"\0fthsdp array"
+REBOUND: Final = "\0fthsdp rebound"  # among the plain values of a dict, the names in ``_rebound``
 SEQUENCES: Final = (list, tuple)
-NUMBERS: Final = "biufc"  # the kinds of arrays that travel as tensors
 
 
 class Stateful(Protocol):
@@ -51,6 +51,10 @@ class StateObject:
             )
         self.name = name
         self.target = target
+        # The script may refer to what a dict holds at first, so that is restored in place. Where an update
+        # has put another object, the first may be a constant of the script, and must stay as it is (!).
+        self._first = dict(_mutables(target, name)) if isinstance(target, dict) else {}
+        self._rebound = set[str]()
         self._shapes = _shapes(self._split()[1])
         self.commit(set())
 
@@ -61,17 +65,23 @@ class StateObject:
             if isinstance(value, Tensor):
                 tensors[key] = value
                 return TENSOR
-            if isinstance(value, np.ndarray) and value.dtype.kind in NUMBERS:
+            if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
                 tensors[key] = torch.from_numpy(value.copy())  # it has no version that would show a change
                 return ARRAY
             return value
 
         content = self.target if isinstance(self.target, dict) else self.target.state_dict()
-        return pack(_mapped(content, self.name, take), self.name), tensors
+        values = _mapped(content, self.name, take)
+        if self._rebound:
+            values[REBOUND] = sorted(self._rebound)
+        return pack(values, self.name), tensors
 
     def commit(self, seen: set[int]) -> None:
         """Record ``target`` after an update. ``seen`` has the addresses of the state's other tensors, and
         this object's are added to it."""
+        if self._first.keys() - self._rebound:
+            now = dict(_mutables(self.target, self.name))
+            self._rebound |= {key for key, first in self._first.items() if now.get(key) is not first}
         self.values, tensors = self._split()
         if (shapes := _shapes(tensors)) != self._shapes:
             key = min(key for key, _ in shapes.items() ^ self._shapes.items())
@@ -80,12 +90,7 @@ class StateObject:
                 "give every tensor of the state its final shape before the Trainer is made"
             )
         self._read = {key: (tensor, tensor._version) for key, tensor in tensors.items()}
-        self.parts = []
-        self._shared = set[int]()  # the tensors, by id, that share memory with an earlier part of the state
-        for key in self._shapes:
-            if local(tensors[key]).data_ptr() in seen:
-                self._shared.add(id(tensors[key]))
-            self.parts.append(_part(key, tensors[key], seen))
+        self.parts = [_part(key, tensors[key], seen) for key in self._shapes]
 
     def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
@@ -111,42 +116,46 @@ class StateObject:
 
         content = _mapped(values, self.name, put)
         if isinstance(self.target, dict):
-            self._refill(self.target, content, set(self._shared))
+            self._rebound = set(content.pop(REBOUND, ()))
+            items = {key: self._filled(f"{self.name}.{key}", item) for key, item in content.items()}
+            self.target.clear()
+            self.target.update(items)
         else:
             self.target.load_state_dict(content)
 
-    def _refill(self, old: dict[Any, Any], new: dict[Any, Any], used: set[int]) -> None:
-        items = {key: self._filled(old.get(key), item, used) for key, item in new.items()}
-        old.clear()  # the order of the keys is part of the state
-        old.update(items)
-
-    def _filled(self, old: Any, new: Any, used: set[int]) -> Any:
-        """Return ``old`` with the content of ``new``, so that the script's references to it stay valid, or
-        else ``new``. What is ``used`` already holds another value."""
-        if old is new or type(old) is not type(new) or id(old) in used:
+    def _filled(self, key: str, new: Any) -> Any:
+        """Return the object that ``key`` had at first, with the content of ``new``, or else ``new``."""
+        if isinstance(new, dict):
+            for name, item in new.items():
+                new[name] = self._filled(f"{key}.{name}", item)
+        elif type(new) in SEQUENCES:
+            new = type(new)(self._filled(f"{key}[{index}]", item) for index, item in enumerate(new))
+        first = self._first.get(key)
+        if first is None or key in self._rebound or not isinstance(first, type(new)):
             return new
-        used.add(id(old))
-        if isinstance(old, dict):
-            self._refill(old, new, used)
-        elif type(old) in SEQUENCES:
-            items = [self._filled(*pair, used) for pair in zip(old, new, strict=False)] + list(
-                new[len(old) :]
-            )
-            if isinstance(old, tuple):
-                return tuple(items)
-            old[:] = items
-        elif (
-            isinstance(old, np.ndarray)
-            and old.dtype.kind in NUMBERS
-            and old.flags.owndata
-            and old.flags.writeable
-        ):
-            np.copyto(old, new)
-        elif isinstance(old, Tensor) and old._base is None and 0 not in old.stride():
-            old.detach().copy_(new)
+        if isinstance(first, dict):
+            first.clear()  # the order of the keys is part of the state
+            first.update(new)
+        elif isinstance(first, Tensor):
+            first.detach().copy_(new)
         else:
-            return new
-        return old
+            first[... if isinstance(first, np.ndarray) else slice(None)] = new
+        return first
+
+
+def _mutables(value: Any, key: str) -> Iterator[tuple[str, Any]]:
+    """Yield the dicts, lists and arrays inside ``value``, and the tensors of which the state holds a copy."""
+    if isinstance(value, dict):
+        items = [(f"{key}.{name}", item) for name, item in value.items()]
+    else:
+        items = [(f"{key}[{index}]", item) for index, item in enumerate(value)]
+    for name, item in items:
+        if isinstance(item, dict) or type(item) in SEQUENCES:
+            yield from _mutables(item, name)
+        is_array = isinstance(item, np.ndarray) and item.flags.writeable
+        is_copied = isinstance(item, Tensor) and not local(item).is_contiguous() and 0 not in item.stride()
+        if isinstance(item, dict | list) or is_array or is_copied:
+            yield name, item
 
 
 def same(one: Tensor, other: Tensor) -> bool:
