@@ -28,7 +28,7 @@ def install() -> Injector | None:
         from emulator import gpu
 
         if gpu.installed() is None:
-            gpu.install(settings.mock_gpu, compute_bytes=ALL_VALUES)
+            gpu.install(settings.mock_gpu, compute_bytes=ALL_VALUES, eager=True)
     recorder = Recorder(settings)
     injector = Injector(recorder)
     training = TrainingProbe(recorder, injector)
