@@ -492,7 +492,14 @@ class Orders:
         if catcher.holds:
             way.begin(plan)
             self.tap_lag = self.tap_lag.begun(self._config, plan.round, out)
-            self._watch_tap(head, way.incomplete(head) - 1, out)
+            late = way.incomplete(head) - 1
+            if self._config.catch_up.mode == "tap":
+                # It has applied what has come, and yet the plan finds it behind.
+                level = going and late > 0 and plan.base.step - self.held.step <= late + 1
+                self.tap_lag = self.tap_lag.trailed(
+                    self._config, head.round, level and fetch is not None, out
+                )
+            self._watch_tap(head, late, out)
         if fetch is None or fetch.lineage == self.held.lineage or going:
             return
         known = way.target is not None and way.target.lineage == fetch.lineage

@@ -6,7 +6,8 @@ the catcher has its sums. Waiting helps neither a frozen rank nor a dead link, s
 
     state     leaves to   when
     --------  ----------  -----------------------------------------------------------------------
-    KEEPS_UP  CALLING     the sums are ``served_rounds`` steps late, or a late tap broke
+    KEEPS_UP  CALLING     the sums are ``served_rounds`` steps late, a late tap broke, or it has
+                          trailed the others for ``TRAILING_ROUNDS``
     CALLING   AWAITED     every rank has answered a roll call
     AWAITED   OVERDUE     a round has lasted as long as the others wait, and no tap has delivered in it
               SILENT      a tap's source is lost
@@ -30,6 +31,7 @@ from .ids import Round
 
 LATE_STEPS: Final = 2
 WINDOWS: Final = 2
+TRAILING_ROUNDS: Final = 4
 
 
 class Lag(enum.IntEnum):
@@ -55,12 +57,14 @@ class TapLag(NamedTuple):
     named:  whether it was named
     until:  the last round whose commit may wait for it; 0 if it has not asked for that
     timed:  the round whose timer ``tap`` runs; 0 if a tap has delivered since it was set
+    trailing: the rounds in a row in which only late sums have kept it from training
     """
 
     state: Lag = Lag.KEEPS_UP
     named: bool = False
     until: Round = 0
     timed: Round = 0
+    trailing: int = 0
 
     def is_awaited(self, round: Round) -> bool:
         return self.state in (Lag.AWAITED, Lag.OVERDUE) and round <= self.until
@@ -76,6 +80,11 @@ class TapLag(NamedTuple):
         if broken or steps >= config.served_rounds:
             return self._moved(Lag.CALLING)._replace(named=True, until=round + rounds)
         return self._replace(named=True)
+
+    def trailed(self, config: JobConfig, round: Round, trails: bool, out: list[Effect]) -> TapLag:
+        """Note whether it ``trails`` in ``round``. Even a steady delay keeps it out for ever."""
+        lag = self._replace(trailing=self.trailing + 1 if trails else 0)
+        return lag.late(config, round, LATE_STEPS, True, out) if lag.trailing >= TRAILING_ROUNDS else lag
 
     def answered(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
         """Note that every rank has answered a roll call in ``round``."""

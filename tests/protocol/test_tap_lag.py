@@ -112,3 +112,12 @@ def test_a_lagging_catcher_that_has_stopped_reporting_delays_two_rounds():
         )
         returning.commit()
     assert waits == [True, True, False]
+
+
+@pytest.mark.parametrize(("rounds", "asks"), [("tttt", True), ("ttt-ttt", False)])
+def test_a_catcher_whose_delay_stays_small_asks_to_be_awaited_after_four_rounds(rounds, asks):
+    config = job(served_rounds=4)
+    lag = TapLag()
+    for round, mark in enumerate(rounds, start=1):
+        lag = lag.trailed(config, round, mark == "t", [])
+    assert lag.answered(config, len(rounds), []).is_awaited(len(rounds)) == asks
