@@ -61,12 +61,17 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
     network_gbps: float | None = None
     assumed: str = ""
     fitted: bool = False
+    other_gpu: bool = False
     variables: dict[str, str] = {}
 
     @property
     def step_seconds(self) -> float:
         assert self.tokens_per_s is not None
         return self.tokens / self.tokens_per_s
+
+    @property
+    def use(self) -> str:
+        return "**fitted**" if self.fitted else "**other GPU**" if self.other_gpu else "judged"
 
     def on_network(self, costs: Costs) -> Costs:
         return msgspec.structs.replace(costs, network_gbps=self.network_gbps or costs.network_gbps)
@@ -124,13 +129,13 @@ def time_table(runs: Sequence[Run]) -> Iterator[str]:
     for run in runs:
         step = predict(recordings(run.name), run.on_network(costs_of(run.gpu)), MODELS[run.gpu].peak_flops)
         error = step.seconds / run.step_seconds - 1
-        if not run.fitted:
+        if run.use == "judged":
             errors.append(abs(error))
             covered += step.low_seconds <= run.step_seconds <= step.high_seconds
         yield (
             f"| {run.name} | {run.gpus} x {run.gpu} | {run.step_seconds:.3g} | {step.seconds:.3g} "
             f"| {step.low_seconds:.3g} to {step.high_seconds:.3g} | {100 * error:+.1f} % "
-            f"| {'**fitted**' if run.fitted else 'judged'} | {run.source} | {run.assumed} |"
+            f"| {run.use} | {run.source} | {run.assumed} |"
         )
     yield ""
     yield f"The {len(errors)} judged runs have {_errors(errors)}. The interval holds {covered} of them."

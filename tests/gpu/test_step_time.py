@@ -179,7 +179,7 @@ def test_an_all_reduce_between_two_hosts_takes_what_aws_has_published(gpu, gbps,
 
 @pytest.mark.slow
 def test_the_published_runs_are_predicted_as_well_as_the_manual_says():
-    judged = [run for run in read_runs() if run.tokens_per_s and not run.fitted]
+    judged = [run for run in read_runs() if run.tokens_per_s and run.use == "judged"]
     errors = [abs(predicted_seconds(run, costs_of(run.gpu)) / run.step_seconds - 1) for run in judged]
     assert sum(errors) / len(errors) < 0.12 and max(errors) < 0.25
 
