@@ -97,7 +97,7 @@ class Kernel:
         device = self._device(read + written, named)
         stream = machine.backend.current_stream(device.index)
         refusals.check_numbers(self._name, named)
-        if self._pointwise or self._name == "kthvalue":
+        if self._pointwise:
             for target, source in itertools.product(written, read):
                 refusals.check_overlap(target, source)
         shapes = self._cached_shapes(call, named, read + written)
