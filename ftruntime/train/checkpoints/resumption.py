@@ -108,6 +108,7 @@ class Resumption:
         self._trainee = trainee
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
+        self._abandoned: Run | None = None  # a stopped run that has saved nothing, and that this one replaces
         self._number = 0
         self._began_with = "" if me.begin_with is None else me.begin_with.name
         # Buckets differ between ranks, and rank 0 describes a run. All ranks must decide alike (!).
@@ -260,7 +261,7 @@ class Resumption:
 
     def _begin(self) -> None:
         me = self._me
-        run = self._found.run
+        run = self._abandoned = self._found.run
         if run is not None:
             self._announce(self._changes(run))
         if me.begin_with is None:
@@ -461,6 +462,14 @@ class Resumption:
             if replace(config, **shared).digest() != run.config.digest():
                 changes = [c for c in config_changes(run.config, config, ()) if c.kind is Kind.STATE]
                 raise ConfigError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
+        if (
+            self._abandoned
+            and self._abandoned.config.initial_digest != config.initial_digest
+            and not me.position
+        ):
+            say(
+                f"replica {me.replica}: the job has saved no step, and begins anew with other weights or data"
+            )
         own = replace(config, replaces="")
         described = Run(own, self._script.values, self._number, self._began_with, self._model, feed)
         self.description = packed(described)
