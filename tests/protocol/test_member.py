@@ -271,7 +271,7 @@ def test_drop_frees_everything_and_changes_no_state():
     floor = alone()
     floor.buckets(2, (0, 0))
     outcome(floor, DROP, order=5)
-    assert floor.told() == [m.Done(5)]
+    assert floor.told() == [m.Done(5, stalled=True)], "two ranks are still computing"
     for at, member in floor.ranks.items():
         assert [e for e in floor.log[at] if isinstance(e, Abort | Drop)] == [Abort(2), Drop(2)]
         assert (member.step, member.shares) == (0, {})
