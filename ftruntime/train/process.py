@@ -103,6 +103,7 @@ class RankProcess:
         self.phase = script.phase or Phase(me)
         self._description = b""
         self._stateless = False
+        self._branched_at = 0
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
         """Create ``body``, ``config`` and ``drivers`` for ``trainee``."""
@@ -116,6 +117,7 @@ class RankProcess:
             self.drivers = []
             self.phase.pass_over(trainee)
             return
+        self._branched_at = self._resumption.branched_at
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
         trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
@@ -266,7 +268,11 @@ class RankProcess:
         return self._execution.works(self._works(until))
 
     def _works(self, until: int) -> Iterator[Work]:
-        self._resumption.check_end(until)
+        if 0 < until < self._branched_at:
+            raise ConfigError(
+                f"until is {until}, and the job begins at step {self._branched_at}, since steps count on "
+                f"from its checkpoint: to train {until} more, write until={self._branched_at + until}"
+            )
         yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)

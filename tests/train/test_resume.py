@@ -132,7 +132,7 @@ def test_a_branch_takes_its_own_rate_and_outlives_its_parent(history):
 
 
 def test_a_branch_that_would_end_before_it_begins_is_refused(history):
-    assert "to train 3 more, write until=13" in history.said("short", 2)
+    assert "to train 3 more, write until=13" in history.said("short", 1)
 
 
 def test_a_second_begin_with_is_refused(history):

@@ -407,14 +407,11 @@ class Resumption:
                 "train on other data, begin a job in another folder with a checkpoint of this (--begin-with)"
             )
 
-    def check_end(self, until: int) -> None:
-        """Refuse an end that lies before the other job's checkpoint with which this job has begun."""
-        first = self.config.origin.step
-        if self._began_with and not self._number and not self._phase.earlier and 0 < until < first:
-            raise ConfigError(
-                f"until is {until}, and the job begins at step {first}, since steps count on from its "
-                f"checkpoint: to train {until} more, write until={first + until}"
-            )
+    @property
+    def branched_at(self) -> int:
+        """The step of another job's checkpoint, if this run has begun with one, or else 0."""
+        is_first = not self._number and not self._phase.earlier
+        return self.config.origin.step if self._began_with and is_first else 0
 
     def take_initial_state(self, config: JobConfig) -> bool:
         """Load the joined run's initial state if ``config`` names another, as that of an unseeded script
