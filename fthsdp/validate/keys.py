@@ -5,6 +5,7 @@ python -m fthsdp.validate.keys > docs/job-file.md
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from collections.abc import Iterator
@@ -51,8 +52,8 @@ def meanings(kind: type[Section]) -> dict[str, str]:
     """What each key means: the docstring has "key:  meaning" on a line, which may go on below."""
     found: dict[str, str] = {}
     keys: list[str] = []
-    for line in (kind.__doc__ or "").splitlines()[1:]:
-        match = re.match(r"    ((?:[a-z_]+, )*[a-z_]+):\s+(.*)", line)
+    for line in inspect.cleandoc(kind.__doc__ or "").splitlines()[1:]:
+        match = re.match(r"((?:[a-z_]+, )*[a-z_]+):\s+(.*)", line)
         if match:
             keys = match[1].split(", ")
             found.update(dict.fromkeys(keys, match[2]))
