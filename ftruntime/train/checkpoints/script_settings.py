@@ -52,10 +52,10 @@ class ScriptSettings:
         self._options = [options(group) for group in trainee.optimizers.param_groups]
         self._objects = _plain_entries(trainee)
         self._follows_metric = False  # whether a scheduler has moved the loaded rate by a metric
-        self._fresh = [copy.deepcopy(_scheduler(one).state_dict()) for one in self._schedulers]
-        self._reached: list[
-            int | None
-        ] = []  # the steps of the checkpoint's schedulers, if others replace them
+        self._targets: list[Any] = [one.target for one in self._schedulers]
+        self._fresh = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._targets]
+        # The steps of the checkpoint's schedulers, if others replace them.
+        self._reached: list[int | None] = []
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
         self.values = _of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
@@ -125,7 +125,7 @@ class ScriptSettings:
 
     def _replay_schedulers(self, step: int) -> None:
         """Reset the schedulers, and step them until they are as far as the loaded ones."""
-        schedulers = [_scheduler(one) for one in self._schedulers]
+        schedulers = self._targets
         reached = self._reached or [_steps_in(scheduler.state_dict()) for scheduler in schedulers]
         self._set_options(_is_scheduled)
         counts = []
@@ -193,10 +193,6 @@ def _steps_in(state: Mapping[str, Any]) -> int | None:
     inner = state.get("_schedulers")
     steps: int | None = state.get("last_epoch", _steps_in(inner[0]) if inner else None)
     return steps
-
-
-def _scheduler(one: StateObject) -> Any:
-    return one.target
 
 
 def _with_inner(scheduler: object) -> list[object]:
