@@ -50,11 +50,10 @@ class EmbeddedClient:
         of: Address | None = None,
     ) -> None:
         self._loop, self._endpoint, self._token, self._who = loop, endpoint, token, who
-        self._callbacks, self._news, self._source = callbacks, WatchDelivery(callbacks), source
+        self._callbacks, self._news, self._source = callbacks, WatchDelivery(callbacks, self._send), source
         self._connection: Connection | None = None
         self._rest = FIRST_REST_S
         self._of, self._closed = of, False
-        self._seats: dict[Address, RankEndpoint] = {}
         self._unsent: list[StoreRequest] = []
         self.up = False
         self.reason = ""  # why it is not up
@@ -71,8 +70,10 @@ class EmbeddedClient:
             self._unsent.append(StoreRequest(call, request))
 
     def announce(self, seat: RankEndpoint) -> None:
-        """Publish a rank's endpoint, now and after every reconnection."""
-        self._seats[seat.replica, seat.position] = seat
+        """Publish a rank's endpoint, now and whenever the store has lost it."""
+        self._news.announce(seat)
+
+    def _send(self, seat: RankEndpoint) -> None:
         if self._connection is not None:
             self._connection.send(Frame(Announce(seat)))
 
@@ -99,8 +100,7 @@ class EmbeddedClient:
         self._connection, self._rest = connection, FIRST_REST_S
         self.up, self.reason = True, ""
         connection.send(Frame(Subscribe(self._callbacks.change is not None, self._of)))
-        for seat in self._seats.values():
-            connection.send(Frame(Announce(seat)))
+        self._news.announce_again()
         for ask in self._unsent:
             connection.send(Frame(ask))
         self._unsent.clear()

@@ -7,10 +7,12 @@ its full time again, because renewals may have been missed.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
 from ftruntime.observe import Board
+from ftruntime.protocol.ids import Address
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, Timer, decoder
 from ftruntime.wire.frames import MAX_BODY
 
@@ -21,7 +23,6 @@ from .messages import (
     Changed,
     CurrentState,
     Publish,
-    RankEndpoint,
     RankEndpoints,
     StatusReply,
     StatusRequest,
@@ -37,23 +38,22 @@ decode_requests = decoder(StoreRequest, Subscribe, Announce, Publish, StatusRequ
 
 
 class _Guest:
-    """One connection. ``subscribed``: it has been sent the current state; ``asked``: what it watches."""
+    """One connection. ``of`` is the only rank whose endpoint it watches."""
 
-    __slots__ = ("asked", "connection", "kind", "subscribed")
+    __slots__ = ("connection", "kind", "of")
 
     def __init__(self, connection: Connection, kind: str) -> None:
         self.connection, self.kind = connection, kind
-        self.subscribed, self.asked = False, Subscribe(False)
+        self.of: Address | None = None
 
-    def hears(self, reply: Reply) -> bool:
-        """Whether this client is subscribed to ``reply``."""
-        if isinstance(reply, Changed):
-            return self.subscribed and self.asked.changes
-        return self.subscribed and isinstance(reply, RankEndpoints) and bool(self.wanted(reply.seats))
 
-    def wanted(self, seats: Iterable[RankEndpoint]) -> tuple[RankEndpoint, ...]:
-        of = self.asked.of
-        return tuple(seat for seat in seats if of is None or (seat.replica, seat.position) == of)
+Outbox = dict[_Guest, list[Frame]]  # in order, for each client
+
+
+def _broadcast(reply: Reply, guests: Iterable[_Guest], out: Outbox) -> None:
+    frame = Frame(reply)  # encoded once
+    for guest in guests:
+        out[guest].append(frame.again())
 
 
 class EmbeddedStore:
@@ -75,8 +75,10 @@ class EmbeddedStore:
         self._loop = loop
         self._durable = DurableRegister(folder, history)
         self._durable.register.prolong(loop.now())
-        self._guests: dict[int, _Guest] = {}
-        self._met = 0
+        self._guests: set[_Guest] = set()
+        # By the rank that they watch, or None for all. At a job's start every rank is one of them.
+        self._watchers: dict[Address | None, set[_Guest]] = {}
+        self._register_watchers: set[_Guest] = set()
         self._board = Board()
         self._work: list[tuple[_Guest, Request]] = []
         self._timer: Timer | None = None
@@ -102,17 +104,27 @@ class EmbeddedStore:
     @property
     def in_use(self) -> bool:
         """Whether a rank is connected."""
-        return any(guest.kind == "rank" for guest in self._guests.values())
+        return any(guest.kind == "rank" for guest in self._guests)
 
     def _welcome(self, connection: Connection, who: PeerIdentity) -> None:
-        self._met += 1
-        number, guest = self._met, _Guest(connection, who.kind)
-        self._guests[number] = guest
+        guest = _Guest(connection, who.kind)
+        self._guests.add(guest)
         connection.payloads = 0  # no request has one
         connection.turn = TURN_BYTES
         connection.room = 2 * MAX_BODY  # a client that stops reading is dropped, and can connect again
         connection.on_message = lambda message, _: self._heard(guest, message)
-        connection.on_lost = lambda reason: self._guests.pop(number, None)
+        connection.on_lost = lambda reason: self._left(guest)
+
+    def _left(self, guest: _Guest) -> None:
+        self._guests.discard(guest)
+        self._unwatch(guest)
+
+    def _unwatch(self, guest: _Guest) -> None:
+        self._register_watchers.discard(guest)
+        watchers = self._watchers.get(guest.of, set())
+        watchers.discard(guest)
+        if not watchers:
+            self._watchers.pop(guest.of, None)
 
     def _heard(self, guest: _Guest, message: Request) -> None:
         if not self._work:
@@ -122,55 +134,52 @@ class EmbeddedStore:
     def _serve(self) -> None:
         """Execute all pending requests, make them durable, and only then send the replies, in order."""
         work, self._work = self._work, []
-        out: list[tuple[_Guest | None, Reply]] = []
+        out: Outbox = defaultdict(list)
         now = self._loop.now()
         for guest, message in work:
-            out += self._carry_out(guest, message, now)
+            self._carry_out(guest, message, now, out)
         self._durable.expire_due(now)
-        out += self._changes()
+        self._add_changes(out)
         self._durable.commit()
-        for guest, frames in self._addressed(out):
-            guest.connection.send_all(frames)
+        for guest, frames in out.items():
+            if guest in self._guests:
+                guest.connection.send_all(frames)
         self._arm()
 
-    def _carry_out(self, guest: _Guest, message: Request, now: float) -> list[tuple[_Guest | None, Reply]]:
-        """Execute ``message``. Returns (recipient, reply): the answer first, then changes for watchers
-        (None)."""
+    def _carry_out(self, guest: _Guest, message: Request, now: float, out: Outbox) -> None:
+        """Execute ``message``. Its answer goes into ``out`` before the changes that it has made."""
         if isinstance(message, StoreRequest):
             answer = self._durable.execute(message.request, now)
-            return [(guest, StoreReply(message.call, answer)), *self._changes()]
-        if isinstance(message, Announce):
-            return [(None, RankEndpoints((message.seat,)))] if self._durable.sit(message.seat) else []
-        if isinstance(message, Publish):
+            out[guest].append(Frame(StoreReply(message.call, answer)))
+            self._add_changes(out)
+        elif isinstance(message, Announce):
+            if self._durable.sit(seat := message.seat):
+                of_it = self._watchers.get((seat.replica, seat.position), ())
+                _broadcast(RankEndpoints((seat,)), (*self._watchers.get(None, ()), *of_it), out)
+        elif isinstance(message, Publish):
             self._board.put(message.report)
             if message.report.phase == "away":  # the launcher may end the job, and kill this process, next
                 write_pulse(self._folder, self._board.all())
-            return []
-        if isinstance(message, StatusRequest):
-            return [(guest, StatusReply(self._durable.register.view(), self._board.all()))]
-        guest.asked = message
-        view = self._durable.register.view() if message.changes else None
-        return [(guest, CurrentState(view, guest.wanted(self._durable.seats.values())))]
+        elif isinstance(message, StatusRequest):
+            out[guest].append(Frame(StatusReply(self._durable.register.view(), self._board.all())))
+        elif guest in self._guests:
+            out[guest].append(Frame(self._subscribed(guest, message)))
 
-    def _changes(self) -> list[tuple[_Guest | None, Reply]]:
-        return [(None, Changed(change)) for change in self._durable.take_changes()]
+    def _subscribed(self, guest: _Guest, asked: Subscribe) -> CurrentState:
+        """Make ``guest`` a watcher, and return what it must get before any change."""
+        self._unwatch(guest)
+        guest.of = asked.of
+        if asked.changes:
+            self._register_watchers.add(guest)
+        self._watchers.setdefault(asked.of, set()).add(guest)
+        seats = self._durable.seats
+        wanted = seats if asked.of is None else [asked.of] * (asked.of in seats)
+        view = self._durable.register.view() if asked.changes else None
+        return CurrentState(view, tuple(seats[address] for address in wanted))
 
-    def _addressed(self, out: Iterable[tuple[_Guest | None, Reply]]) -> Iterable[tuple[_Guest, list[Frame]]]:
-        """The frames for each client, in order; broadcasts are encoded once. A new subscriber gets the
-        current state before any change."""
-        heard: dict[int, list[Frame]] = {number: [] for number in self._guests}
-        numbers = {guest: number for number, guest in self._guests.items()}
-        for guest, reply in out:
-            frame = Frame(reply)
-            if guest is not None:
-                if guest in numbers:
-                    heard[numbers[guest]].append(frame)
-                    guest.subscribed |= isinstance(reply, CurrentState)
-                continue
-            for number, other in self._guests.items():
-                if other.hears(reply):
-                    heard[number].append(frame.again())
-        return [(guest, heard[number]) for number, guest in self._guests.items() if heard[number]]
+    def _add_changes(self, out: Outbox) -> None:
+        for change in self._durable.take_changes():
+            _broadcast(Changed(change), self._register_watchers, out)
 
     def _arm(self) -> None:
         """Wake up when the next lease ends."""
@@ -185,6 +194,6 @@ class EmbeddedStore:
         self._pulse_timer.cancel()
         write_pulse(self._folder, self._board.all())
         self._listener.close()
-        for guest in self._guests.values():
+        for guest in list(self._guests):
             guest.connection.close()
         self._durable.close()

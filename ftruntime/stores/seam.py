@@ -50,7 +50,7 @@ class Client(Protocol):
 
     def announce(self, seat: RankEndpoint) -> None:
         """Publish where a rank listens, and again whenever the store has restarted. The first rank of a
-        replica does this for all others."""
+        replica repeats this for all others, so what the store is known to have need not be sent."""
 
     def publish(self, report: Report) -> None:
         """Keep ``report`` for ``fthsdp status``; it may be lost."""

@@ -15,7 +15,6 @@ from typing import Final, Protocol
 
 from ftruntime.observe import Report
 from ftruntime.protocol import store
-from ftruntime.protocol.ids import Address
 from ftruntime.wire import Loop, Timer
 
 from .messages import Changed, CurrentState, RankEndpoint, RankEndpoints
@@ -53,15 +52,10 @@ class ThreadedClient:
     """Implements ``seam.Client`` on top of ``backend``."""
 
     def __init__(self, loop: Loop, callbacks: StoreCallbacks, backend: Backend) -> None:
-        self._loop, self._callbacks, self._backend, self._news = (
-            loop,
-            callbacks,
-            backend,
-            WatchDelivery(callbacks),
-        )
+        self._loop, self._callbacks, self._backend = loop, callbacks, backend
+        self._news = WatchDelivery(callbacks, self._send)
         self._asked: queue.SimpleQueue[tuple[float, type, Callable[[], object]] | None] = queue.SimpleQueue()
         self._met, self._closed = threading.Event(), threading.Event()
-        self._seats: dict[Address, RankEndpoint] = {}
         self.up = False
         self.reason = ""
         self._refused: type | None = None  # the kind of request that the store refuses although it is up
@@ -76,7 +70,9 @@ class ThreadedClient:
             self._later(type(request), lambda: self._answer(call, self._backend.execute(request)))
 
     def announce(self, seat: RankEndpoint) -> None:
-        self._seats[seat.replica, seat.position] = seat
+        self._news.announce(seat)
+
+    def _send(self, seat: RankEndpoint) -> None:
         self._later(RankEndpoint, lambda: self._backend.sit(seat))
 
     def publish(self, report: Report) -> None:
@@ -106,7 +102,7 @@ class ThreadedClient:
             return
         if not self.up:
             self.up, self.reason = True, ""
-            self._announce_all()  # a restarted store may have lost them
+            self._news.announce_again()
         elif isinstance(message, Changed) and isinstance(message.change, store.HeadChanged):
             self._done(store.Cas)  # this client may not need to repeat its own
         self._news.tell(message)
@@ -144,16 +140,12 @@ class ThreadedClient:
             self._refused, self.reason = kind, reason
             if self._retry is not None:
                 self._retry.cancel()
-            self._retry = self._loop.after(LAST_REST_S, self._announce_all)
+            self._retry = self._loop.after(LAST_REST_S, self._news.announce_again)
 
     def _done(self, kind: type) -> None:
         """A full store still answers reads, so only the kind of request that it refused shows a recovery."""
         if self.up and kind is self._refused:
             self._refused, self.reason = None, ""
-
-    def _announce_all(self) -> None:
-        for seat in list(self._seats.values()):
-            self.announce(seat)
 
     def _answer(self, call: int, answer: store.Answer) -> None:
         self._loop.call(lambda: None if self._closed.is_set() else self._callbacks.answer(call, answer))

@@ -2,24 +2,46 @@
 
 from __future__ import annotations
 
-from ftruntime.protocol import store
-from ftruntime.protocol.ids import MemberId
+from collections.abc import Callable
 
-from .messages import Changed, CurrentState, RankEndpoints
+from ftruntime.protocol import store
+from ftruntime.protocol.ids import Address, MemberId
+
+from .messages import Changed, CurrentState, RankEndpoint, RankEndpoints
 from .seam import StoreCallbacks
 
 
 class WatchDelivery:
-    """Forwards changes, and converts a ``CurrentState`` into changes, including leases that have ended."""
+    """Forwards changes, and converts a ``CurrentState`` into changes, including leases that have ended.
 
-    def __init__(self, callbacks: StoreCallbacks) -> None:
+    It also keeps the endpoints that the member has announced, and calls ``send`` for those that the store
+    lacks. A leader announces all of its replica, so sending them again would take a request for each rank.
+    """
+
+    def __init__(
+        self, callbacks: StoreCallbacks, send: Callable[[RankEndpoint], object] = lambda seat: None
+    ) -> None:
         self._callbacks = callbacks
+        self._send = send
+        self._announced: dict[Address, RankEndpoint] = {}
+        self._stored: dict[Address, RankEndpoint] = {}  # as far as the watch has shown
         self._leased: frozenset[MemberId] = frozenset()
+
+    def announce(self, seat: RankEndpoint) -> None:
+        self._announced[seat.replica, seat.position] = seat
+        if self._stored.get((seat.replica, seat.position)) != seat:
+            self._send(seat)
+
+    def announce_again(self) -> None:
+        """Send the endpoints that may not have arrived."""
+        for seat in list(self._announced.values()):
+            self.announce(seat)
 
     def tell(self, message: Changed | RankEndpoints | CurrentState) -> None:
         if isinstance(message, Changed):
             self._changed(message.change)
         elif isinstance(message, RankEndpoints):
+            self._stored.update(((seat.replica, seat.position), seat) for seat in message.seats)
             self._callbacks.seats(message.seats)
         else:
             self._stands(message)
@@ -35,6 +57,10 @@ class WatchDelivery:
 
     def _stands(self, message: CurrentState) -> None:
         """Deliver the whole current state as changes, which covers anything that was missed."""
+        before, self._stored = self._stored, {(seat.replica, seat.position): seat for seat in message.seats}
+        for address, seat in list(self._announced.items()):
+            if before.get(address) == seat:  # the others were sent with the connection
+                self.announce(seat)
         view = message.view
         if view is not None:
             if view.head is not None:

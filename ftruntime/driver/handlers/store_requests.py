@@ -60,9 +60,7 @@ class StoreRequests:
         self._replica = settings.replica
         self._leads = settings.position == 0
         self._parent_position = parent(settings.position, settings.config.fan_out)
-        self.children = ChildLinks(
-            settings.position, settings.config.fan_out, self._announce, self.pass_to_leader
-        )
+        self.children = ChildLinks(settings.position, settings.config.fan_out, self.pass_to_leader)
         self.wait_of_rank = ""
         self._client: Client | None = None
         self.handlers: Handlers = {f.StoreCall: self.store_call}
@@ -84,7 +82,7 @@ class StoreRequests:
             self._absent,
         )
         self._client = self._connected()
-        self._announce(RankEndpoint(*address, settings.life, parts.links.endpoint))
+        self._client.announce(RankEndpoint(*address, settings.life, parts.links.endpoint))
         if self._leads and settings.observe.publish_s > 0:
             parts.loop.after(settings.observe.publish_s, self._publish)
 
@@ -103,10 +101,6 @@ class StoreRequests:
     def _dialled(self, loop: Loop, callbacks: StoreCallbacks, of: Address | None = None) -> Client:
         token, who, source = self._access
         return connect(loop, self._parts.settings.store, token, who(), callbacks, source, of)
-
-    def _announce(self, endpoint: RankEndpoint) -> None:
-        assert self._client is not None, "a rank announces its endpoint before its children can connect"
-        self._client.announce(endpoint)
 
     def store_call(self, effect: f.StoreCall) -> None:
         assert self._client is not None and isinstance(effect.request, s.Request)
@@ -162,6 +156,11 @@ class StoreRequests:
             self._parts.handle(e.Watched(change))
 
     def _endpoints_changed(self, endpoints: tuple[RankEndpoint, ...]) -> None:
+        if self._leads and self._client is not None:
+            life = (self._replica, self._parts.settings.life)
+            for endpoint in endpoints:
+                if endpoint.position and (endpoint.replica, endpoint.life) == life:
+                    self._client.announce(endpoint)  # for a store that loses it: its rank leaves the store
         self._parts.links.update_endpoints(endpoints)
         self._assembly.update_endpoints(endpoints)
         self.children.update_endpoints(endpoints)

@@ -1,8 +1,9 @@
 """Relays endpoints along a replica's tree, so that only its first rank stays connected to the store.
 
-A rank looks up its parent's endpoint in the store once, and disconnects. It then announces its own endpoint
-to the parent, and gets those of other ranks from it. A parent forwards its children's announcements, and
-sends each child the endpoints that its subtree needs: those of the same positions in all replicas.
+A rank looks up its parent's endpoint in the store, connects to the parent, and only then announces its own
+endpoint. So when the leader has seen all endpoints, the tree stands. A parent sends each child the endpoints
+that its subtree needs: those of the same positions in all replicas. A rank leaves the store when its own
+endpoint has come down the tree, because from then on the leader would restore it to a store that lost it.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Position
 from ftruntime.protocol.tree import parent
 from ftruntime.stores import Client, RankEndpoint, StoreCallbacks
-from ftruntime.stores.messages import Announce, Publish, RankEndpoints
+from ftruntime.stores.messages import Publish, RankEndpoints
 from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, decoder
 
 CHILD: Final = "child"  # the kind of a connection to the parent
 REST_S: Final = 0.2  # before a parent that hung up is dialled again
-_decode_up = decoder(Announce, Publish)
+_decode_up = decoder(Publish)
 _decode_down = decoder(RankEndpoints)
 Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store that watches one rank's endpoint
 
@@ -31,7 +32,7 @@ class ParentLink:
 
     me:      this rank's identity, of the kind ``CHILD``
     source:  the address to dial from
-    lookup:  the connection to the store, until the parent is found
+    lookup:  the connection to the store, until the leader knows this rank
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class ParentLink:
         self._callbacks = callbacks
         self._source = source
         self._parent_address: Address = (me.replica, above)
-        self._endpoints: dict[Address, RankEndpoint] = {}
+        self._own: RankEndpoint | None = None
         self._parent: RankEndpoint | None = None
         self._connection: Connection | None = None
         self.up = False
@@ -65,7 +66,6 @@ class ParentLink:
             if (endpoint.replica, endpoint.position, endpoint.life) == (*self._parent_address, self._me.life):
                 if self._parent is None:
                     self._parent = endpoint
-                    self._loop.soon(self._hang_up)
                     self._callbacks.seats((endpoint,))
                     self._dial()
 
@@ -88,13 +88,18 @@ class ParentLink:
         )
 
     def _met(self, connection: Connection, who: PeerIdentity) -> None:
-        connection.on_message = lambda message, _: self._callbacks.seats(message.seats)
+        connection.on_message = lambda message, _: self._relayed(message.seats)
         connection.on_lost = self._lost
         self._connection = connection
         self.up = True
         self.reason = ""
-        for endpoint in self._endpoints.values():
-            connection.send(Frame(Announce(endpoint)))
+        if self._own is not None:
+            self.announce(self._own)
+
+    def _relayed(self, endpoints: tuple[RankEndpoint, ...]) -> None:
+        if self.lookup is not None and self._own in endpoints:
+            self._hang_up()
+        self._callbacks.seats(endpoints)
 
     def _lost(self, reason: str) -> None:
         """Redial. A live parent accepts at once; a dead one ends the replica, as the links report."""
@@ -104,9 +109,10 @@ class ParentLink:
         self._loop.after(REST_S, self._dial)
 
     def announce(self, endpoint: RankEndpoint) -> None:
-        self._endpoints[endpoint.replica, endpoint.position] = endpoint
-        if self._connection is not None:
-            self._connection.send(Frame(Announce(endpoint)))
+        """Publish this rank's own ``endpoint``, once the parent is connected."""
+        self._own = endpoint
+        if self._connection is not None and self.lookup is not None:
+            self.lookup.announce(endpoint)
 
     def ask(self, call: int, request: s.Request) -> None:
         raise AssertionError("only the first rank of a replica asks the store")
@@ -126,19 +132,11 @@ class ParentLink:
 
 
 class ChildLinks:
-    """Serves the children of the rank at ``position``, and passes their messages up through ``announce`` and
-    ``waiting``."""
+    """Serves the children of the rank at ``position``, and passes what they wait for to ``waiting``."""
 
-    def __init__(
-        self,
-        position: Position,
-        fan_out: int,
-        announce: Callable[[RankEndpoint], object],
-        waiting: Callable[[str], object],
-    ) -> None:
+    def __init__(self, position: Position, fan_out: int, waiting: Callable[[str], object]) -> None:
         self._position = position
         self._fan_out = fan_out
-        self._announce = announce
         self._waiting = waiting
         self._children: dict[Position, Connection] = {}
         self._endpoints: dict[Address, RankEndpoint] = {}  # of positions below this one
@@ -148,18 +146,12 @@ class ChildLinks:
         subtree."""
         self._children[child] = connection
         connection.decode = _decode_up
-        connection.on_message = self._received
+        connection.on_message = lambda message, _: self._waiting(message.report.waiting)
         connection.on_lost = lambda reason: self._gone(child, connection)
         known = tuple(
             endpoint for endpoint in self._endpoints.values() if self._towards(endpoint.position) == child
         )
         connection.send(Frame(RankEndpoints(known)))
-
-    def _received(self, message: Announce | Publish, payload: object) -> None:
-        if isinstance(message, Announce):
-            self._announce(message.seat)
-        else:
-            self._waiting(message.report.waiting)
 
     def _gone(self, child: Position, connection: Connection) -> None:
         if self._children.get(child) is connection:
