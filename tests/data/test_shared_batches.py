@@ -14,6 +14,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.train.feeds import SampleError, Share, agreement, feed_of
+from ftruntime.train.model import replica_collectives
 from tests.data.fed import FedJob
 from tests.data.jobs import ToldSource
 
@@ -59,7 +60,14 @@ def second_batches(monkeypatch):
         with ThreadPoolExecutor(2) as ranks:
             return [ranks.submit(read, rank, dataset, max_damaged) for rank, dataset in enumerate(datasets)]
 
-    monkeypatch.setattr(agreement, "gathered", gathered)
+    def reported(value):
+        run.gathers += 1
+        return gathered(value)
+
+    run.gathers = 0
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda own: own.copy_(sum(gathered(own.clone()))))
+    monkeypatch.setattr(replica_collectives, "_device", lambda group: "cpu")
+    monkeypatch.setattr(agreement, "gathered", reported)
     monkeypatch.setattr(agreement, "largest", lambda value: max(gathered(value)))
     return run
 
@@ -67,6 +75,7 @@ def second_batches(monkeypatch):
 def test_a_sample_that_neither_rank_can_read_is_skipped(second_batches):
     one, other = (rank.result() for rank in second_batches(Cropped(5, 5), Cropped(5, 5), max_damaged=1))
     assert one.damaged == other.damaged == (5,) and torch.equal(one.content, other.content)
+    assert second_batches.gathers == 0, "ranks that agree need no value from each other"
 
 
 def test_a_sample_that_only_one_rank_can_read_stops_both(second_batches):

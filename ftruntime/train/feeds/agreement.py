@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ftruntime.data import SampleId
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.replica_collectives import gathered, largest
+from ftruntime.train.model.replica_collectives import gathered, held_in_groups, largest
 
 from .content import fingerprint
 from .damage import SampleError
@@ -27,14 +27,16 @@ class _Read(NamedTuple):
 
 
 class Agreement:
-    """Compares the batches of all ranks that train the same ``part`` of the replica's batch.
+    """Compares the batches of all ranks that train the same ``part`` of the replica's batch. ``sharers`` is
+    their number, or 0 if the parts differ in it.
 
     It compares their content in the first step. If ranks ``may_skip`` unreadable samples, it also compares
     the skipped samples in every step in which a rank skips any.
     """
 
-    def __init__(self, part: int, may_skip: bool) -> None:
+    def __init__(self, part: int, sharers: int, may_skip: bool) -> None:
         self._part = part
+        self._sharers = sharers
         self._may_skip = may_skip
         self._first = True
 
@@ -45,8 +47,11 @@ class Agreement:
             return
         content = fingerprint([batch.content for batch in batches if batch.samples]) if self._first else ""
         self._first = False
+        own = _Read(self._part, [batch.damaged for batch in batches], content)
+        if self._sharers and held_in_groups(repr(own).encode(), self._sharers):
+            return  # only a mismatch is worth a value from every rank
         firsts: dict[int, tuple[int, _Read]] = {}
-        for rank, read in enumerate(gathered(_Read(self._part, [b.damaged for b in batches], content))):
+        for rank, read in enumerate(gathered(own)):
             first, expected = firsts.setdefault(read.part, (rank, read))
             ranks = f"ranks {first} and {rank} train the same samples"
             for one, other in zip(expected.damaged, read.damaged, strict=True):

@@ -124,7 +124,8 @@ class IndexedFeed(Feed):
         super().open(config, share)
         shared = config.ranks_per_replica > share.ranks
         max_damaged = self._limit.max_damaged
-        self._agreement = Agreement(share.part, max_damaged > 0) if shared else None
+        sharers, uneven = divmod(config.ranks_per_replica, share.ranks)
+        self._agreement = Agreement(share.part, 0 if uneven else sharers, max_damaged > 0) if shared else None
         reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._total, shared)
         self._prefetcher = Prefetcher(
             reader, self._loader, config.samples_per_step // share.ranks // self.batch

@@ -114,6 +114,17 @@ def replica_digest(own: bytes) -> str:
     return "".join(f"{part & 0xFFFFFFFF:08x}" for part in parts)
 
 
+def held_in_groups(own: bytes, size: int) -> bool:
+    """Return whether each value of ``own`` is held by a multiple of ``size`` ranks. All ranks must call it.
+
+    Each bit of the values' digests is counted, and is then set at a multiple of ``size`` ranks too.
+    """
+    digest = int.from_bytes(hashlib.blake2b(own, digest_size=16).digest())
+    counts = torch.tensor([digest >> bit & 1 for bit in range(128)], dtype=torch.int64, device=_device(None))
+    dist.all_reduce(counts)
+    return not any(count % size for count in counts.tolist())
+
+
 def at_first_rank(position: int, act: Callable[[], T]) -> T:
     """Run ``act`` at rank 0 only, and return its result, or raise its OSError or ValueError, at every
     rank."""
