@@ -71,7 +71,7 @@ class Node:
         self.name = f"{socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
-        self._contact_at = self._warn_at = loop.now()
+        self._contact_at = self._warn_at = self._reported_at = loop.now()
         self._meeting: MeetingPoint | None = None  # the TCPStore of the present assignment
         self._next_meeting: MeetingPoint | None = None
         self._sponsor: Sponsor | None = None  # admits this node's ranks to the TCPStore of another node
@@ -148,6 +148,7 @@ class Node:
             self.name, self._next_meeting.endpoint, self._assignment, pids, tuple(self._exits), self._leaving
         )
         self._connection.send(Frame(report))
+        self._reported_at = self._loop.now()
 
     def _received(self, message: NodeOrder | JobOver, payload: object) -> None:
         if isinstance(message, JobOver):
@@ -208,6 +209,8 @@ class Node:
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
         say(f"node {self.name} runs replica {work.replica}, life {work.life}, from rank {work.first}")
         for position in work.positions:
+            if self._loop.now() >= self._reported_at + HEARTBEAT_S:
+                self._report()  # starting many ranks takes so long that the node would count as silent
             try:
                 if work.serves_meeting and (self._meeting is None or self._meeting.endpoint != work.meeting):
                     raise OSError(f"{work.meeting} was used by an earlier life")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
+import time
 
 import pytest
 from click.testing import CliRunner
@@ -127,6 +128,17 @@ def test_nodes_that_were_given_notice_are_not_used_again_and_a_replica_says_what
     assert "waits for nodes: " in capsys.readouterr().err
     site.join("f")
     site.expect("eeff", "ccdd")
+
+
+def test_a_node_reports_between_the_starts_of_ranks_that_are_slow_to_start(site, monkeypatch):
+    """A node that started 16 ranks on a busy host was silent meanwhile, and lost them in every life."""
+    spare, seen = site.nodes["e"], []
+    start, report = spare._warm.start, spare._report
+    monkeypatch.setattr(spare._warm, "start", lambda *given: time.sleep(node.HEARTBEAT_S) or start(*given))
+    monkeypatch.setattr(spare, "_report", lambda: seen.append(len(spare._alive)) or report())
+    site.ranks_on("a")[1].kill()
+    site.expect("bbee", "ccdd")
+    assert 1 in seen
 
 
 def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site):
