@@ -33,6 +33,7 @@ from ftruntime.observe.start_phases import failed_at
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
@@ -114,6 +115,8 @@ class Driver:
         self.address: Address = (settings.replica, settings.position)
         self.rank = _rank_of(settings)
         self.loop = Loop()
+        # A failed handshake ends the replica, so a job that allows its ranks more time allows it there too.
+        self.loop.patience = min(max(1.0, self.config.timeouts.seal / Timeouts().seal), 1e3)
         self.worker = worker or Worker()
         begins = beginning(self.config)
         place = place or OnHost()

@@ -147,7 +147,7 @@ class Dial:
         if not found:
             self._fail(reason)
             return
-        self._left, self._share = found, DIAL_S / len(found)
+        self._left, self._share = found, DIAL_S * self._loop.patience / len(found)
         self._try()
 
     def _try(self) -> None:

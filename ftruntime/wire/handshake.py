@@ -131,7 +131,8 @@ class Handshake:
         self._asked = b""
         connection.decode, connection.limit, connection.payloads = decode_handshake, LIMIT, 0
         connection.on_lost = self._fail
-        self._timer = connection.loop.after(PATIENCE_S, self._late)
+        self._patience_s = PATIENCE_S * connection.loop.patience
+        self._timer = connection.loop.after(self._patience_s, self._late)
 
     def accept(self) -> None:
         self._connection.on_message = self._hello
@@ -192,7 +193,7 @@ class Handshake:
         self._refuse("others came after it")
 
     def _late(self) -> None:
-        self._refuse(f"no handshake within {PATIENCE_S:g} s")
+        self._refuse(f"no handshake within {self._patience_s:g} s")
 
     def _refuse(self, reason: str) -> None:
         self._connection.on_lost = _early  # its ``on_lost`` call may be queued already

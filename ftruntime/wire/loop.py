@@ -56,6 +56,7 @@ class Loop:
         self._mark = (self.now(), 0.0)  # when timers last fired, and the thread's CPU time then
         self._was_late = False
         self.on_pause: Act = _nothing  # called when the process resumes after being stopped
+        self.patience = 1.0  # multiplies the time limits of dialling and of handshakes
 
     now = staticmethod(time.monotonic)
 

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.wire import Frame, checked_token, local_address, resolve
+from ftruntime.wire import Dial, Frame, Listener, Loop, PeerIdentity, checked_token, local_address, resolve
 from ftruntime.wire import handshake as h
 from ftruntime.wire.frames import HEADER
 
@@ -60,6 +60,19 @@ def test_a_silent_peer_is_disconnected(monkeypatch):
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as silent:
         silent.setblocking(False)
         pair.until(lambda: _is_over(silent))
+
+
+def test_a_patient_loop_waits_longer_for_a_handshake(monkeypatch):
+    monkeypatch.setattr(h, "PATIENCE_S", 5e-5)
+    loop, ended = Loop(), []
+    loop.patience = 4e5
+    who = PeerIdentity("rank", "job")
+    listener = Listener(loop, "127.0.0.1", 0, b"t" * 16, lambda: who, print, lambda *_: None)
+    Dial(loop, listener.endpoint, b"t" * 16, who, print, lambda *_: ended.append(""), ended.append)
+    while not ended:
+        loop.turn()
+    listener.close()
+    assert ended == [""]
 
 
 def test_a_long_body_is_not_read_before_authentication():
