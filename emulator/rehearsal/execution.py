@@ -18,6 +18,7 @@ from faultinject import kind_of
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.ftar import backends
+from ftruntime.ftar.waiting import Pace
 from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
@@ -34,6 +35,8 @@ from .network import Network
 from .report import RealPart, Sizes, report
 from .settings import Rehearsal
 from .striking import StrikingDriver
+
+POLL_SHARE_S = 0.5e-3  # between idle polls, for each rank on a core: polls then fill about a tenth of it
 
 
 class RehearsedExecution(Execution):
@@ -96,6 +99,7 @@ class RehearsedExecution(Execution):
         from .mock_ftar import MockPlatform  # needs Triton
 
         network = Network(self.rehearsal)
+        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * self.rehearsal.timeout_factor)
 
         def delay_s(peer: int) -> float:
             return network.delay_s((peer, position), (replica, position))

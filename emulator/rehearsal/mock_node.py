@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import tempfile
 from collections.abc import Iterator
 from functools import partial
@@ -31,6 +32,8 @@ def mock_ranks(gpus: str, command: tuple[str, ...]) -> Iterator[StartRank]:
         machine = prepare(Hosts(gpus, replicas=1, ranks=1, slowdown=1.0).rehearsal(command, link))
         with contextlib.closing(Children()) as children:
             preload(command)
+            with contextlib.suppress(ImportError):  # the ranks then use another all-reduce
+                importlib.import_module(".mock_ftar", __package__)
             with contextlib.closing(ForkServer(partial(run_rank, machine=machine))) as server:
 
                 def start(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:

@@ -7,7 +7,6 @@ counters are first replayed into the protocol's ring, which then decides as if i
 from __future__ import annotations
 
 import zlib
-from typing import Final
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
@@ -19,9 +18,7 @@ from .device.sum_buffers import offsets
 from .exchange import Exchange, RoundSpec
 from .native.loop import NativeLoop, Progress, Setup, chunk_table
 from .transport.wire import Gone, Heard, Wire, WireEvent
-from .waiting import failure, flush_failed
-
-SUPERVISE_S: Final = 2e-3  # between turns: how long it takes to notice that a round was given up
+from .waiting import Pace, failure, flush_failed
 
 
 class NativeExchange(Exchange):
@@ -129,7 +126,8 @@ class NativeExchange(Exchange):
 
     def rest(self, idle: int) -> None:
         expects_gradient = self._engine.on_host and self.ready < len(self._geometry.buckets)
-        self._progress = self._loop.wait(SUPERVISE_S / 4 if expects_gradient else SUPERVISE_S)
+        # This is also how long it takes to notice that the round was given up.
+        self._progress = self._loop.wait(Pace.idle_s * (0.5 if expects_gradient else 2))
 
     def replay(self, now: float) -> None:
         """Bring the protocol's ring up to date with the loop's counters. The events get the time of the

@@ -12,7 +12,14 @@ from ftruntime.seams import Failure, Summing
 
 __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line", "is_there", "rest"]
 
-BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30 + (1e-3,)  # between idle polls
+BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30  # between the first idle polls
+
+
+class Pace:
+    """How often waiting threads poll. Each has a core on a real host. A rehearsal has many ranks for each
+    core, which their polls alone would fill, so it sets a longer ``idle_s``."""
+
+    idle_s = 1e-3
 
 
 def failure(kind: ErrorClass, reason: str, accused: tuple[Replica, ...] = ()) -> Failure:
@@ -64,5 +71,5 @@ def first_line(error: BaseException) -> str:
 def rest(idle: int) -> int:
     """Sleep after ``idle`` consecutive polls that found nothing, and return ``idle + 1``. The first sleeps
     are short; later ones are longer, to free the core."""
-    time.sleep(BACKOFF_S[min(idle, len(BACKOFF_S) - 1)])
+    time.sleep(BACKOFF_S[idle] if idle < len(BACKOFF_S) else Pace.idle_s)
     return idle + 1

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import torch
 
+from ..waiting import Pace
 from . import flags as f
 from .checksum import checksum
 
 SPIN: Final = 200  # polls of TAIL before the thread begins to sleep between them
 SLEEP_S: Final = 20e-6
-LONG_SLEEP_S: Final = 1e-3
 
 
 class CpuStream:
@@ -109,7 +109,7 @@ def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
         elif time.monotonic_ns() - since_ns > words[f.DEADLINE]:
             words[f.EXPIRED] = epoch
         looks += 1
-        time.sleep(0 if looks < SPIN else SLEEP_S if looks < 2 * SPIN else LONG_SLEEP_S)
+        time.sleep(0 if looks < SPIN else SLEEP_S if looks < 2 * SPIN else Pace.idle_s)
 
 
 def _result(

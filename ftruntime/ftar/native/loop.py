@@ -17,6 +17,7 @@ import torch
 from ftruntime.ftar.device import flags
 from ftruntime.ftar.transport.nixl_wire import agent_name, c_library
 from ftruntime.ftar.transport.wire import WireError
+from ftruntime.ftar.waiting import Pace
 from ftruntime.native import build_library
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Round
@@ -112,6 +113,7 @@ class NativeLoop:
     """A polling thread with a transport of its own. Make one with ``on_nixl`` or ``in_memory``."""
 
     def __init__(self, handle: int, device_index: int = 0) -> None:
+        _call("pace", int(Pace.idle_s * 1e9))
         self._handle = handle
         self.device_index = device_index  # by which the transport knows the registered memory
         self._registered: dict[int, Any] = {}  # memory that the thread may touch, by address

@@ -20,7 +20,8 @@ using namespace std::chrono_literals;
 // After a move the thread spins briefly, then sleeps for a quarter of the time that it has been idle. That
 // adds little to any wait, and leaves the core to a neighbour or a data loader that needs it.
 constexpr auto SPIN = 40us;
-constexpr auto LONG_SLEEP = 1ms;  // also between rounds: over TCP a neighbour's writes land only in a turn
+// The longest sleep also holds between rounds: over TCP a neighbour's writes land only in a turn.
+std::atomic<std::chrono::nanoseconds> longest_sleep{1ms};
 constexpr auto STALLED = 100ms;
 
 // The CUDA context of the constructing thread, if it has one. UCX needs it to handle GPU memory.
@@ -146,9 +147,9 @@ class Loop {
     while (links_) {
       auto idle = timed_turn();
       if (waiting_ || !round_ || round_->finished() || round_->waits_for_gradient())
-        wake_.wait_for(lock, LONG_SLEEP);
+        wake_.wait_for(lock, longest_sleep.load());
       else if (idle > SPIN)
-        wake_.wait_for(lock, std::min<Clock::duration>(idle / 4, LONG_SLEEP));
+        wake_.wait_for(lock, std::min<Clock::duration>(idle / 4, longest_sleep.load()));
     }
   }
 
@@ -263,6 +264,7 @@ void ftar_wait(Loop* loop, int64_t timeout_ns, Progress* progress) {
 }
 void ftar_costs(Loop* loop, Costs* costs) { *costs = loop->costs(); }
 void ftar_end(Loop* loop) { loop->end(); }
+void ftar_pace(int64_t idle_ns) { longest_sleep = std::chrono::nanoseconds(idle_ns); }
 int64_t ftar_outcome(Loop* loop, int64_t round) { return loop->outcome(round); }
 
 }  // extern "C"
