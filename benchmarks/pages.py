@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-BEGIN = "<!-- measured -->\n"
 END = "\n<!-- end -->"
 
 
-def write_measured(page: Path, text: str) -> None:
-    """Replace what stands between the two markers of ``page`` with ``text``."""
-    before, _, rest = page.read_text(encoding="utf-8").partition(BEGIN)
+def write_measured(page: Path, text: str, marker: str = "measured") -> None:
+    """Replace what stands between ``marker`` and the next end marker of ``page`` with ``text``."""
+    before, begin, rest = page.read_text(encoding="utf-8").partition(f"<!-- {marker} -->\n")
     after = rest[rest.index(END) :]
-    page.write_text(before + BEGIN + text.strip() + after, encoding="utf-8")
+    page.write_text(before + begin + text.strip() + after, encoding="utf-8")

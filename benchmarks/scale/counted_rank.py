@@ -1,7 +1,8 @@
 """The training script of ``rank_costs.py``. Each rank counts what it uses, and writes that to FOLDER/counts.
 
 Its first life starts, takes a step, saves, and dies. The second restores the checkpoint, and takes a step.
-With ``--as-large``, a replica of a few ranks takes the code paths of a very large one.
+With ``--as-large``, a replica of a few ranks takes the code paths of a very large one. With
+``--no-shards-sent``, FSDP's all-gather and reduce-scatter move nothing, as on a mock GPU.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, replica_mesh
 from ftruntime.driver.handlers.store_requests import StoreRequests
+from ftruntime.stores import client
 from ftruntime.train.checkpoints import dcp_storage
 from ftruntime.train.model import replica_collectives
 from ftruntime.wire.descriptors import internet_sockets
@@ -57,19 +59,13 @@ def audit(event: str, arguments: tuple[Any, ...]) -> None:
             add("index bytes", os.stat(arguments[0]).st_size)
 
 
-def count_requests(client: Any, *_: object) -> None:
-    add("store requests")  # the connection
-    for name in ("ask", "announce", "publish"):
-        after(client, name, lambda *_: add("store requests"))
-
-
 def count_objects(result: None, values: list[object], *_: object) -> None:
     add("object bytes", sum(len(pickle.dumps(value)) for value in values))
 
 
 def begin_counting() -> None:
     sys.addaudithook(audit)
-    after(StoreRequests, "_dialled", count_requests)
+    after(client, "Frame", lambda *_: add("store requests"))  # all that is sent to the store
     after(StoreRequests, "_endpoints_changed", lambda _, __, found: add("addresses received", len(found)))
     after(dist, "all_gather_object", count_objects)
     after(dist, "broadcast_object_list", count_objects)
@@ -102,6 +98,16 @@ def die_once_saved() -> None:
     time.sleep(1000)
 
 
+class NotSent:
+    """Stands for one of FSDP's collectives. For 256 ranks, gloo's rings fill two cores for 100 s a step."""
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        return torch.ones(*size, dtype=dtype, device=device)
+
+    def __call__(self, *_: object, **__: object) -> None:
+        """Leave the output as it is."""
+
+
 def main() -> None:
     if "--as-large" in sys.argv:
         vars(replica_collectives)["FEW_RANKS"] = 1
@@ -109,7 +115,10 @@ def main() -> None:
     begin_counting()
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 256), torch.nn.Linear(256, 2))
-    fully_shard(model, mesh=replica_mesh())
+    sharded: Any = fully_shard(model, mesh=replica_mesh())
+    if "--no-shards-sent" in sys.argv:
+        sharded.set_custom_all_gather(NotSent())
+        sharded.set_custom_reduce_scatter(NotSent())
     data = DataLoader(torch.randn(8192, 4), 1)  # type: ignore[arg-type, var-annotated]
     patient = {"chunk": 100.0, "round": 400.0, "seal": 100.0, "close": 500.0, "lease": 500.0}
     optimizer = torch.optim.AdamW(model.parameters())

@@ -1,8 +1,12 @@
-"""Counts what one rank uses at its start, in a step, in a save and in a restart, as its replica grows.
+"""Measures what grows with a replica, in three parts. The last needs root.
 
-    python -m benchmarks.scale.rank_costs --out FOLDER --ranks 16 64 --write
+    python -m benchmarks.scale.rank_costs --out FOLDER --write
 
-Sizes that FOLDER has already are not run again. 256 ranks need 12 GiB, and about 20 minutes on two cores.
+counts     what one rank uses at its start, in a step, in a save and in a restart
+store      the store and a leader at the start of 12 replicas of up to 8,192 ranks
+rehearsal  a job on mock GPUs and on hosts made of network namespaces, which loses a rank and a host
+
+Counts that FOLDER has already are not taken again. The default sizes need 20 GiB.
 """
 
 from __future__ import annotations
@@ -15,8 +19,13 @@ import sys
 from pathlib import Path
 
 from benchmarks.pages import write_measured
+from benchmarks.scale import store_start
+from benchmarks.scale.rehearsed_hosts import rehearse
+from ftruntime.protocol.errors import ConfigError
 
+PARTS = ("counts", "store", "rehearsal")
 SIZES = [16, 64, 256]
+STORE_SIZES = (512, 2048, 8192)
 PHASES = ("start", "step", "save", "restart")
 USED = ("store requests", "addresses received", "files opened", "index bytes", "object bytes")
 HELD = ("sockets", "gloo's sockets", "threads", "private MiB")
@@ -94,26 +103,56 @@ def plot(by_size: dict[int, Costs], file: Path) -> None:
     figure.savefig(file, metadata={"Date": None})
 
 
+def count(options: argparse.Namespace) -> str:
+    by_size = {}
+    for ranks in options.ranks:
+        folder = options.out / str(ranks)
+        if costs(folder, ranks) is None:
+            print(f"counting at {ranks} ranks", file=sys.stderr)
+            run(folder, ranks, "--no-shards-sent")
+        if (found := costs(folder, ranks)) is None:
+            sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output'}")
+        by_size[ranks] = found
+    if options.write:
+        plot(by_size, Path(__file__).with_suffix(".svg"))
+    return table(by_size)
+
+
+def play_store(options: argparse.Namespace) -> str:
+    rows = [store_start.row(12, ranks) for ranks in STORE_SIZES]
+    return "\n".join([store_start.HEADER, "|---|--:|--:|--:|--:|", *rows])
+
+
+def play_rehearsal(options: argparse.Namespace) -> str:
+    shutil.rmtree(options.out / "rehearsal", ignore_errors=True)
+    lines = []
+    for line in rehearse(options.out / "rehearsal", *options.rehearse):
+        print(line, file=sys.stderr)
+        lines.append(f"- {line[0].upper()}{line[1:]}.")
+    return "\n".join(lines)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--out", type=Path, required=True, help="the folder for the jobs")
-    parser.add_argument("--ranks", type=int, nargs="+", default=SIZES)
+    parser.add_argument("--only", choices=PARTS)
+    parser.add_argument("--ranks", type=int, nargs="+", default=SIZES, help="for the counts")
+    parser.add_argument(
+        "--rehearse", type=int, nargs=3, default=(4, 64, 64), metavar=("REPLICAS", "RANKS", "RANKS_PER_NODE")
+    )
     parser.add_argument("--write", action="store_true", help="rank_costs.md and rank_costs.svg")
     options = parser.parse_args()
-    by_size = {}
-    for ranks in options.ranks:
-        folder = options.out.absolute() / str(ranks)
-        if costs(folder, ranks) is None:
-            run(folder, ranks)
-        if (found := costs(folder, ranks)) is None:
-            sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output'}")
-        by_size[ranks] = found
-    print(table(by_size))
-    if options.write:
-        write_measured(Path(__file__).with_suffix(".md"), table(by_size))
-        plot(by_size, Path(__file__).with_suffix(".svg"))
+    options.out = options.out.absolute()
+    for part, measure in zip(PARTS, (count, play_store, play_rehearsal), strict=True):
+        if options.only in (None, part):
+            try:
+                print(text := measure(options), flush=True)
+            except ConfigError as error:
+                parser.error(str(error))
+            if options.write:
+                write_measured(Path(__file__).with_suffix(".md"), text, part)
 
 
 if __name__ == "__main__":

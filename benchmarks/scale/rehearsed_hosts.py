@@ -1,17 +1,14 @@
 """Rehearses a CUDA job on hosts made of network namespaces. It loses a rank and then a host. Needs root.
 
-    python -m benchmarks.scale.rehearsed_hosts --folder FOLDER --replicas 4 --ranks 256 --ranks-per-node 64
-
-Each rank is a process that runs examples/rehearse.py on a mock GPU, and there is one spare host. The results
-are on the page rank_costs.md. A size that cannot fit into memory is refused.
+Each rank is a process that runs examples/rehearse.py on a mock GPU, and there is one spare host. A size that
+cannot fit into memory is refused. ``rank_costs.py`` runs it.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
+import os
 import statistics
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,6 +25,8 @@ PATIENCE_S = 3600.0
 
 def rehearse(folder: Path, replicas: int, ranks: int, on_node: int) -> Iterator[str]:
     """Run the rehearsal, and yield a line for each stage. Raises ConfigError and AssertionError."""
+    if replicas < 2 or on_node < 1 or ranks % on_node:
+        raise ConfigError("a rehearsal needs at least two replicas, each of a whole number of nodes")
     nodes = replicas * ranks // on_node + 1
     check_memory(replicas * ranks, nodes)
     folder.mkdir(parents=True)
@@ -36,6 +35,8 @@ def rehearse(folder: Path, replicas: int, ranks: int, on_node: int) -> Iterator[
         job.patience_s = PATIENCE_S
         with contextlib.closing(job):
             shape = [f"--replicas={replicas}", f"--ranks={ranks}", f"--ranks-per-node={on_node}"]
+            cores = len(os.sched_getaffinity(0))  # all hosts share them
+            shape.append(f"--slowdown={max(1, replicas * ranks / cores)}")
             began = time.monotonic()
             launcher = job.start(
                 *hosts[0].enter, *FTHSDP, "launch", *shape, "--interface=eth0", "--folder=run"
@@ -82,28 +83,3 @@ def _memory(hosts: list[Host]) -> str:
     own_mib = statistics.median(size.uss for size in sizes) / 2**20
     all_gib = sum(size.pss for size in sizes) / 2**30
     return f"the median process holds {own_mib:.0f} MiB of its own, and all together {all_gib:.1f} GiB"
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--folder", type=Path, required=True, help="a new one")
-    parser.add_argument("--replicas", type=int, default=4)
-    parser.add_argument("--ranks", type=int, default=256)
-    parser.add_argument("--ranks-per-node", type=int, default=64)
-    options = parser.parse_args()
-    if options.folder.exists() or options.replicas < 2:
-        parser.error("name a --folder that does not exist, and at least two --replicas")
-    try:
-        for line in rehearse(
-            options.folder.absolute(), options.replicas, options.ranks, options.ranks_per_node
-        ):
-            print(line, flush=True)
-    except ConfigError as error:
-        parser.error(str(error))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -46,7 +46,7 @@ def test_twice_the_ranks_use_no_more(jobs, name):
 
 def test_only_the_leader_uses_the_store_after_the_start_and_a_step_uses_no_file_or_object(jobs):
     found = rank_costs.costs(jobs / str(MORE), MORE)
-    assert found["start", "store requests"][1] <= 2 and found["step", "store requests"][1] == 0
+    assert found["start", "store requests"][1] == 2 and found["step", "store requests"][1] == 0
     assert found["step", "object bytes"] == found["step", "index bytes"] == (0, 0)
 
 
