@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, indexes_in
+from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, format_of
 from ftruntime.checkpoints.inventory import ELSEWHERE, Entry, checkpoints_of, inventory
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.observe.stderr import plain
@@ -74,7 +74,7 @@ def _indexed(entry: Entry) -> str:
     from ftruntime.train.checkpoints.restore import whole_index
 
     try:
-        if not ((folder := files_of(entry.path)) / METADATA).exists() and indexes_in(folder):
+        if not ((folder := files_of(entry.path)) / METADATA).exists() and format_of(folder).indexes:
             write_index(folder, whole_index(entry.path))
     except (OSError, BadCheckpoint) as error:
         return str(error)

@@ -20,13 +20,15 @@ checkpoint appear whole or not at all.
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import hashlib
+import itertools
 import math
 import os
 import re
 import secrets
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -48,10 +50,13 @@ POINTER_FORMAT = 1
 SHARD = b"FTSHARD"  # begins a raw state; the number of the format follows, as a digit
 SHARD_FORMAT = 1
 NUMBER = "format.json"
+LAYOUT = "layout.json"
 # Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
 # 3 adds the optimizers' own numbers to the plain values.
 # 4 has an index for each rank, and may lack the one for all. Other checkpoints are still written as 3.
-FORMAT = 4
+# 5 adds the layout to 4, and renames the ranks' indexes. Under torch's names, ``dcp.load`` takes one of them
+# if that for all is missing, and then loads only a part of each tensor without an error (!).
+FORMAT = 5
 ONE_INDEX_FORMAT = 3
 HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its readers compare the checksums
 
@@ -76,8 +81,19 @@ class Pointer(msgspec.Struct, frozen=True):
     format: int = POINTER_FORMAT
 
 
-class _Format(msgspec.Struct):
+class Format(msgspec.Struct, frozen=True):
+    """The format of a checkpoint. ``indexes`` is the number of its ranks if each has an index of its own."""
+
+    format: int = FORMAT
     indexes: int = 0
+
+    @property
+    def has_layout(self) -> bool:
+        return self.format >= 5
+
+    def index_of(self, rank: int) -> str:
+        """Return the name of the index that lists only what ``rank`` has written."""
+        return f"index-{rank:05d}{METADATA}" if self.has_layout else f"__{rank}{METADATA}"
 
 
 def folder_of(checkpoints: Path, root: Lineage) -> Path:
@@ -188,8 +204,36 @@ def recorded(path: Path) -> list[Path]:
     withdrawn. Raises OSError."""
     if (path / RECORDED).exists():
         return [path]
-    markers = [*path.glob(f"*/{RECORDED}"), *path.glob(f"*/*/{RECORDED}")]
-    return [file.parent for file in markers if not (file.parent / WITHDRAWN).exists()]
+    return [one for one in below(path, 2) if holds(one, RECORDED) and not (one / WITHDRAWN).exists()]
+
+
+def below(folder: Path, levels: int) -> Iterator[Path]:
+    """Yield the paths up to ``levels`` below ``folder``, but none in a checkpoint, which has files for each
+    rank. Raises OSError."""
+    for path in folder.glob("*"):
+        yield path
+        if levels > 1 and not re.match(r"step-\d+-|initial($|\.)", path.name) and not holds(path, RECORDED):
+            yield from below(path, levels - 1)
+
+
+def holds(folder: Path, name: str) -> bool:
+    """Whether ``folder`` has a file ``name`` that this user may see. Some versions of ``glob`` would list the
+    folder for that. Raises OSError."""
+    try:
+        return (folder / name).exists()
+    except PermissionError:
+        return False
+
+
+def sizes_in(folder: Path) -> dict[str, int]:
+    """Return the size of each file in ``folder`` by name, from one listing. Raises OSError."""
+    if (remote := as_object(folder)) is not None:
+        return remote.sizes()
+    sizes = {}
+    for file in folder.iterdir():
+        with contextlib.suppress(FileNotFoundError):  # a temporary file
+            sizes[file.name] = file.stat().st_size
+    return sizes
 
 
 def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoint: ()) -> Path:
@@ -221,33 +265,49 @@ def damage(path: Path, hashed_bytes: float = math.inf) -> str:
         if (path / RECORDED).exists():
             manifest(path)
         folder = files_of(path)
-        shards = sorted(folder.glob("rank-*.shard"))
-        for shard in shards:
-            read_shard(shard)
-        return "" if shards else _torch_damage(folder, hashed_bytes)
+        sizes = sizes_in(folder)
+        shards = sorted(fnmatch.filter(sizes, "rank-*.shard"))
+        for shard in shards[: _fitting([sizes[name] for name in shards], hashed_bytes)]:
+            read_shard(folder / shard)
+        return "" if shards else _torch_damage(folder, sizes, hashed_bytes)
     except FileNotFoundError as error:
         return f"{error.filename or error} is missing"
     except (OSError, BadCheckpoint) as error:
         return str(error)
 
 
-def _torch_damage(folder: Path, hashed_bytes: float) -> str:
+def _fitting(sizes: Sequence[int], budget: float) -> int:
+    """Return how many of the first ``sizes`` fit into ``budget``."""
+    return sum(total <= budget for total in itertools.accumulate(sizes))
+
+
+def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> str:
     """The metadata is a pickle, so it is searched for the names of files and never loaded."""
-    sums: dict[str, str] = {}
-    for file in folder.glob("sums-*.json"):
-        try:
-            sums |= msgspec.json.decode(file.read_bytes(), type=dict[str, str])
-        except ValueError as error:
-            return f"{file} is damaged: {error}"
-    named = {index_of(rank) for rank in range(indexes_in(folder))}
-    if not named:
+    stored = format_of(folder)
+    of_ranks = [(sums_of(rank), stored.index_of(rank), data_of(rank)) for rank in range(stored.indexes)]
+    for name in itertools.chain(*of_ranks):
+        if name not in sizes:
+            return f"{folder / name} is missing"
+    if of_ranks:
+        read = of_ranks[: max(1, _fitting([sizes[data] for _, _, data in of_ranks], hashed_bytes))]
+        files = [names[0] for names in read]
+        named = {name for names in read for name in names[1:]}
+    else:
+        files = fnmatch.filter(sizes, "sums-*.json")
         found = re.findall(rb"__\d+_\d+\.distcp", (folder / METADATA).read_bytes())
-        named = {METADATA, *(name.decode() for name in found)}
-    for name in sorted({*named, *(file.name for file in folder.glob("*.distcp"))} - sums.keys()):
+        named = {METADATA, *(name.decode() for name in found), *fnmatch.filter(sizes, "*.distcp")}
+    sums: dict[str, str] = {}
+    for name in files:
+        try:
+            sums |= msgspec.json.decode((folder / name).read_bytes(), type=dict[str, str])
+        except ValueError as error:
+            return f"{folder / name} is damaged: {error}"
+    for name in sorted(named - sums.keys()):
         return f"{folder / name} has no checksum: a file sums-*.json is missing"
     for name, expected in sums.items():
-        size = (folder / name).stat().st_size
-        hashed_bytes -= size
+        if name not in sizes:
+            return f"{folder / name} is missing"
+        hashed_bytes -= sizes[name]
         if hashed_bytes >= 0 and checksum(folder / name) != expected:
             return f"{folder / name} is damaged: its checksum does not fit"
     return ""
@@ -277,19 +337,19 @@ def write_format(path: Path, indexes: int = 0) -> None:
     durable(path / NUMBER, msgspec.json.encode(content))
 
 
-def indexes_in(folder: Path) -> int:
-    """Return the ``indexes`` that ``write_format`` got for ``folder``. Raises OSError, BadCheckpoint."""
+def format_of(folder: Path) -> Format:
+    """Return what ``write_format`` has written into ``folder``. Raises OSError, BadCheckpoint."""
     try:
-        return msgspec.json.decode((folder / NUMBER).read_bytes(), type=_Format).indexes
+        return msgspec.json.decode((folder / NUMBER).read_bytes(), type=Format)
     except FileNotFoundError:  # the first release wrote none
-        return 0
+        return Format(1)
     except ValueError as error:
         raise BadCheckpoint(f"{folder / NUMBER} is damaged: {error}") from None
 
 
-def index_of(rank: int) -> str:
-    """Return the name of the index that lists only what ``rank`` has written."""
-    return f"__{rank}{METADATA}"
+def data_of(rank: int) -> str:
+    """Return the name that torch gives the file with the tensors of ``rank``."""
+    return f"__{rank}_0.distcp"
 
 
 def check_format(path: Path) -> None:
@@ -308,6 +368,11 @@ def checksum(file: Path) -> str:
     """Return the BLAKE2b checksum of a file's content, in hexadecimal. Raises OSError."""
     with file.open("rb") as content:
         return hashlib.file_digest(content, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
+
+
+def checksum_of(content: bytes) -> str:
+    """Return the ``checksum`` of a file that has ``content``."""
+    return hashlib.blake2b(content, digest_size=16).hexdigest()
 
 
 def manifest(path: Path) -> Manifest:

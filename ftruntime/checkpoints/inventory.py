@@ -9,7 +9,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import RECORDED, UPLOAD, WITHDRAWN, durable, files_of
+from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, durable, files_of, sizes_in
 from .notes import read_note, write_note
 from .object_path import is_url, location
 
@@ -75,7 +75,8 @@ def _claim_place(folder: Path, place: Path) -> None:
 
 def inventory(place: Path) -> list[Entry]:
     """Return the checkpoint at ``place``, or those up to two levels below it, by step. Raises OSError."""
-    paths = [place] if (place / RECORDED).exists() else [*place.glob("step-*"), *place.glob("*/step-*")]
+    is_one = (place / RECORDED).exists()
+    paths = [place] if is_one else [path for path in below(place, 2) if path.name.startswith("step-")]
     used = {files_of(path) for path in paths if UPLOAD not in path.name}
     shown = (path for path in paths if UPLOAD not in path.name or path not in used)
     return sorted(filter(None, map(_entry, shown)), key=lambda entry: (entry.step, entry.written))
@@ -84,10 +85,13 @@ def inventory(place: Path) -> list[Entry]:
 def _entry(path: Path) -> Entry | None:
     """Describe the checkpoint at ``path``, or return None if a running job has just deleted it."""
     try:
-        stats = [file.stat() for file in files_of(path).iterdir() if file.name != WITHDRAWN]
+        folder = files_of(path)
+        sizes = {name: size for name, size in sizes_in(folder).items() if name != WITHDRAWN}
+        dated = [name for name in (RECORDED, NUMBER) if name in sizes] or list(sizes)  # written last
+        written = (folder / dated[0]).stat().st_mtime if dated else 0.0
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if not stats and not (path / RECORDED).exists():
+    if not sizes and not (path / RECORDED).exists():
         return None
     state = "milestone" if path.name.endswith(MILESTONE) else "recorded"
     if (path / WITHDRAWN).exists():
@@ -95,6 +99,4 @@ def _entry(path: Path) -> Entry | None:
     elif not (path / RECORDED).exists():
         state = "unrecorded"
     number = path.name.removeprefix("step-").partition("-")[0]
-    size = sum(stat.st_size for stat in stats)
-    written = max((stat.st_mtime for stat in stats), default=0.0)
-    return Entry(path, int(number) if number.isdecimal() else 0, state, size, written)
+    return Entry(path, int(number) if number.isdecimal() else 0, state, sum(sizes.values()), written)

@@ -100,13 +100,17 @@ class ObjectPath:
             return [self / key.rpartition("/")[2] for key in sorted(keys)]
         return []
 
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each object directly below this prefix by name, without a request for each."""
+        with contextlib.suppress(FileNotFoundError), self._store() as store:
+            own = store._strip_protocol(self.url)
+            found = {entry["name"].rstrip("/"): entry["size"] for entry in store.ls(self.url, detail=True)}
+            return {key.rpartition("/")[2]: size or 0 for key, size in found.items() if key != own}
+        return {}
+
     def glob(self, pattern: str) -> Iterator[ObjectPath]:
         """Match one level at a time, so that the files of all checkpoints need not be listed."""
         first, _, rest = pattern.partition("/")
-        if first == "**":
-            yield from self.glob(rest)
-            yield from self.glob(f"*/{pattern}")
-            return
         if set(first) & set("*?["):
             matches = [child for child in self.iterdir() if fnmatch.fnmatchcase(child.name, first)]
         else:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL, era, last_saved
@@ -95,7 +96,9 @@ def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:
     """Whether ``given`` means the ``chosen`` checkpoint, which may have been moved or deleted since."""
     if str(given) == given_before or given.resolve() in (chosen, *chosen.parents):
         return True
-    return bool(chosen.name) and (given.name == chosen.name or any(given.glob(f"**/{chosen.name}")))
+    return bool(chosen.name) and (
+        given.name == chosen.name or any(path.name == chosen.name for path in below(given, 3))
+    )
 
 
 def _text(file: Path) -> str:

@@ -75,5 +75,5 @@ def test_another_number_of_ranks_restores_from_the_ranks_own_indexes(jobs):
 
 def test_a_missing_index_of_one_rank_is_named(jobs):
     saved = newest(jobs / str(FEW) / "run" / "checkpoints")
-    (saved / "__1.metadata").unlink()
-    assert damage(saved).endswith("__1.metadata is missing")
+    (saved / "index-00001.metadata").unlink()
+    assert damage(saved).endswith("index-00001.metadata is missing")

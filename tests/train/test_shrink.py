@@ -26,8 +26,8 @@ from ftruntime.protocol.ledger import SampleRange  # noqa: E402
 from ftruntime.train import Sharded, Trainer  # noqa: E402
 from ftruntime.train.feeds import Share, feed_of  # noqa: E402
 from ftruntime.train.membership.environment import environment  # noqa: E402
+from ftruntime.train.model.boxes import Axis, Sharding, Split, shardings_of  # noqa: E402
 from ftruntime.train.shrink import reshard, rules, whole_layout  # noqa: E402
-from ftruntime.train.shrink.boxes import Axis, Sharding, Split, shardings_of  # noqa: E402
 from ftruntime.train.shrink.equivalence import check_gradients, named_parameters, typical_sizes  # noqa: E402
 from ftruntime.train.shrink.hooks import watched  # noqa: E402
 

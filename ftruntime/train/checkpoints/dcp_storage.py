@@ -24,34 +24,40 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
+    LAYOUT,
     METADATA,
     NUMBER,
     PART,
     POINTER,
     UPLOAD,
+    Format,
     check_format,
     checksum,
+    checksum_of,
+    data_of,
     delete,
     durable,
     flush,
-    index_of,
+    holds,
     publish_upload,
     settle,
     sums_of,
     write_format,
 )
-from ftruntime.checkpoints.object_path import OPTIONS, ObjectPath
+from ftruntime.checkpoints.object_path import OPTIONS, ObjectPath, as_object
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
-from ftruntime.train.model.replica_collectives import first_given, largest
+from ftruntime.train.model.replica_collectives import distinct, first_given, largest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
 from ftruntime.train.torch_internals import FsspecWriter
 
-from .indexes import write_index
-from .restore import first_line, read_state, whole_index
+from .indexes import write_alone, write_index
+from .reader import first_line
+from .restore import read_state, whole_index
+from .shard_search import Stage
 from .state_dicts import Names
 
 EXISTS = "exists"  # status of a checkpoint that needs no writing
@@ -87,7 +93,7 @@ class TorchShelf:
         self._ranks = ranks
         self._writer = writer
         self._creates = creates
-        self._indexes = ranks if ranks > ONE_INDEX_RANKS else 0
+        self._indexes = indexes_for(ranks)
         self._names = Names(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0:
@@ -172,56 +178,54 @@ class TorchShelf:
     def _content(self, state: Bytes) -> dict[str, Any]:
         return content_of(self._names, state, self._position)
 
+    def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
+        """Return the content of each position for which this process writes a file and an index."""
+        return {self._position: self._content(state)}
+
     def _save(self, folder: Path, state: Bytes) -> None:
-        content = self._content(state)
-        # The tensors are on the host. Copying ahead would create a context on GPU 0.
-        writer = (
-            FsspecWriter(str(folder), sync_files=False, per_thread_copy_ahead=0, **OPTIONS)
-            if self._uploads
-            else FileSystemWriter(folder, per_thread_copy_ahead=0)
-        )
         if self._indexes:
-            self._save_alone(folder, content, writer)
+            self._save_alone(folder, self._contents(state))
             return
         try:
-            dcp.save(content, storage_writer=writer, process_group=self._group, no_dist=self._group is None)
+            dcp.save(
+                self._content(state),
+                storage_writer=writer_for(folder),
+                process_group=self._group,
+                no_dist=self._group is None,
+            )
         except CheckpointException as error:
             raise OSError(first_line(error)) from None
-        self._agree(self._write_checksums(folder, [METADATA] if self._position == 0 else []))
+        self._agree(write_checksums(folder, self._position))
 
-    def _save_alone(self, folder: Path, content: dict[str, Any], writer: FileSystemWriter) -> None:
-        """Write this rank's file and index. These are the steps of ``dcp.save(use_collectives=False)``, which
-        would leave the other ranks waiting if it failed."""
+    def _save_alone(self, folder: Path, contents: dict[int, dict[str, Any]]) -> None:
+        """Write a file and an index for each of ``contents``, and with all ranks the layout."""
+        failure = ""
         try:
-            planner = dcp.DefaultSavePlanner()
-            planner.set_up_planner(content, writer.storage_meta())
-            writer.set_up_storage_writer(False, rank=self._position, use_collectives=False)
-            (plan,), index = planner.create_global_plan(
-                [writer.prepare_local_plan(planner.create_local_plan())]
-            )
-            writer.finish(index, [writer.write_data(planner.finish_plan(plan), planner).wait()])
-            failure = self._write_checksums(folder, [index_of(self._position)])
+            written = [write_alone(folder, writer_for(folder), one, at) for at, one in contents.items()]
         except Exception as error:
             failure = str(error).partition("\n")[0] or type(error).__name__
         self._agree(failure)
-        if self._position == 0 and len(index.storage_data) * self._ranks <= JOINED_ENTRIES:
+        layout = self._layout([stage for stage, _ in written])
+        failures = (write_checksums(folder, position, self._indexes, layout) for position in contents)
+        self._agree(next(filter(None, failures), ""))
+        if self._position == 0 and written[0][1] * self._indexes <= JOINED_ENTRIES:
             try:
                 write_index(folder, whole_index(folder))
             except BadCheckpoint as error:
                 raise OSError(str(error)) from None
 
-    def _write_checksums(self, folder: Path, indexes: list[str]) -> str:
-        """Write the checksums of this rank's files. Returns why that has failed, or ""."""
-        try:
-            names = [f"__{self._position}_0.distcp", *indexes]  # torch writes one file for each rank
-            if self._position == 0:
-                write_format(folder, self._indexes)
-                names.append(NUMBER)
-            sums = {name: checksum(folder / name) for name in names}
-            durable(folder / sums_of(self._position), msgspec.json.encode(sums))
-        except OSError as error:
-            return str(error)
-        return ""
+    def _layout(self, own: list[Stage]) -> list[Stage]:
+        """Return the stages of all ranks, given the ``own``. Ranks compare only digests."""
+        by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
+        if self._group is None:
+            return list(by_digest.values())
+        layout: list[Stage] = []
+        for held in distinct(list(by_digest), self._group):
+            offer = msgspec.json.encode(list(by_digest.values())) if held.first == self._position else b""
+            given = first_given(offer.decode(), self._group)
+            assert given is not None
+            layout += msgspec.json.decode(given.value, type=list[Stage])
+        return layout
 
     def read(self, name: str, size: int) -> Bytes:
         """Read this rank's part of checkpoint ``name``, which has ``size`` bytes. Raises BadCheckpoint."""
@@ -231,6 +235,38 @@ class TorchShelf:
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
         settle(self.folder, recorded, kept)
+
+
+def indexes_for(ranks: int) -> int:
+    """Return ``ranks`` if each of so many writes an index of its own, and otherwise 0."""
+    return ranks if ranks > ONE_INDEX_RANKS else 0
+
+
+def writer_for(folder: Path) -> FileSystemWriter:
+    """Return torch's writer for a checkpoint in ``folder``."""
+    # The tensors are on the host. Copying ahead would create a context on GPU 0.
+    if as_object(folder) is not None:
+        return FsspecWriter(str(folder), sync_files=False, per_thread_copy_ahead=0, **OPTIONS)
+    return FileSystemWriter(folder, per_thread_copy_ahead=0)
+
+
+def write_checksums(folder: Path, position: int, indexes: int = 0, layout: Sequence[Stage] = ()) -> str:
+    """Write the checksums of the files of ``position``, and for position 0 the format and the ``layout``.
+
+    ``indexes`` is the number of ranks if each has an index of its own. Returns why it has failed, or "".
+    """
+    try:
+        names = [data_of(position), *([Format().index_of(position)] if indexes else [])]
+        if position == 0:
+            write_format(folder, indexes)
+            if indexes:
+                durable(folder / LAYOUT, msgspec.json.encode(layout))
+            names += [LAYOUT if indexes else METADATA, NUMBER]
+        sums = {name: checksum(folder / name) for name in names}
+        durable(folder / sums_of(position), msgspec.json.encode(sums))
+    except OSError as error:
+        return str(error)
+    return ""
 
 
 def content_of(names: Names, state: Bytes, position: int) -> dict[str, Any]:
@@ -246,8 +282,9 @@ def _refuse_newer(folder: Path) -> None:
     The job could not continue from that checkpoint, and an older one would lose the steps in between.
     """
     try:
-        for path in folder.glob(f"*/{NUMBER}"):
-            check_format(path.parent)
+        for path in folder.glob("*"):
+            if holds(path, NUMBER):
+                check_format(path)
     except BadCheckpoint as error:
         raise ConfigError(str(error)) from None
 

@@ -273,9 +273,8 @@ class Resumption:
         try:
             if path.name != INITIAL and not (path / RECORDED).exists():
                 # A life that starts later might find another one to be the newest.
-                raise ConfigError(
-                    f"{path} is no checkpoint: name one, the newest there is {newest(path, era)}"
-                )
+                other = at_first_rank(me.position, lambda: str(newest(path, era)))
+                raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
             self._continue_from(path, origin_of(path), read_run(path.parent))
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot begin with {error}") from None

@@ -6,11 +6,13 @@ whatever reads such checkpoints reads these.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import functools
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from ftruntime.memory import Bytes
@@ -44,10 +46,11 @@ class Names:
     def parts(self, state: Bytes) -> Iterator[Part]:
         """Yield the parts of the state, with tensors that are views of the bytes in ``state``."""
         at = 0
+        on_host = functools.cache(host_mesh)  # a mesh lists its ranks, so tensors share one
         for part in self._parts:
             shard = local(part.tensor)
             size = shard.numel() * shard.element_size()
-            yield part._replace(tensor=_shaped(state[at : at + size], part.tensor, shard))
+            yield part._replace(tensor=_shaped(state[at : at + size], part.tensor, shard, on_host))
             at += size
 
     def whole(self, state: Bytes, position: int) -> dict[str, Any]:
@@ -74,14 +77,18 @@ class Names:
 def nested(parts: Iterable[Part], position: int) -> dict[str, Any]:
     """Arrange ``parts``, which belong to the rank at ``position``, as the nested dicts of a checkpoint."""
     found: dict[str, Any] = {"model": {}, "optimizer": {"state": {}}}
-    for _, (*folders, key), tensor in parts:
-        if folders[0] == PER_RANK:
-            folders.insert(1, str(position))
+    for part in parts:
+        *folders, key = keys_of(part, position)
         into = found
         for folder in folders:
             into = into.setdefault(folder, {})
-        into[key] = tensor
+        into[key] = part.tensor
     return found
+
+
+def keys_of(part: Part, position: int) -> tuple[str, ...]:
+    """Return the keys under which the rank at ``position`` stores ``part``."""
+    return (PER_RANK, str(position), *part.path[1:]) if part.path[0] == PER_RANK else part.path
 
 
 def _without_memory(tensor: Tensor) -> Tensor:
@@ -110,7 +117,7 @@ def _groups_key(params: list[str]) -> str:
     return f"param_groups_of_rank_{first}" if first else "param_groups"
 
 
-def _shaped(block: Bytes, like: Tensor, shard: Tensor) -> Tensor:
+def _shaped(block: Bytes, like: Tensor, shard: Tensor, on_host: Callable[[DeviceMesh], DeviceMesh]) -> Tensor:
     """View the bytes ``block`` as a tensor with the type, shape and sharding of ``like``, whose local part is
     ``shard``."""
     tensor = torch.from_numpy(block).view(shard.dtype) if len(block) else torch.empty(0, dtype=shard.dtype)
@@ -119,7 +126,7 @@ def _shaped(block: Bytes, like: Tensor, shard: Tensor) -> Tensor:
     )
     if not isinstance(like, DTensor):
         return tensor
-    mesh = host_mesh(like.device_mesh)
+    mesh = on_host(like.device_mesh)
     return DTensor.from_local(
         tensor, mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()
     )

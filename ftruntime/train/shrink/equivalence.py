@@ -15,12 +15,12 @@ from ftruntime.data.order import random_bits
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.failure_report import LayoutError
+from ftruntime.train.model.boxes import Sharding
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.process import Script
 from ftruntime.train.state.trainee import TorchTrainee
 
-from .boxes import Sharding
 from .whole_layout import DIGEST_BYTES
 
 PROBED_ELEMENTS: Final = 32  # sampled from each gradient matrix

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ftruntime.train.model.boxes import Sharding
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.layout import ReplicaLayout
 
-from .boxes import Sharding
 from .masters import Masters, is_sharded, state_like
 from .reshard import Reshard, Side
 

@@ -16,10 +16,10 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess, Script
 
-from .boxes import shardings_of
 from .equivalence import constants, described, digest_of, gradient_shards, named_parameters, probed
 from .masters import unsharded_views
 from .rules import obstacles, rules_of, shrinking_dim

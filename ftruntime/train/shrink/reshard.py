@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .boxes import Box, Sharding
+from ftruntime.train.model.boxes import Box, Sharding
 
 BATCH_ELEMENTS: Final = 16 << 20  # for each rank and collective; this bounds the staging memory
 Shards = Callable[[int, int], Tensor]  # returns a shard, given the number of the tensor and a rank

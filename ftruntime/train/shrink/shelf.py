@@ -1,5 +1,5 @@
 """Writes and reads the checkpoints of a shrunk replica. They hold the same shards as those of a whole
-replica, in fewer files."""
+replica, and if that is small, in fewer files."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, Wri
 
 from ftruntime.memory import Bytes
 from ftruntime.protocol.head import Checkpoint
-from ftruntime.train.checkpoints.dcp_storage import TorchShelf, content_of
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf, content_of, indexes_for
 from ftruntime.train.checkpoints.restore import read_state
 from ftruntime.train.checkpoints.state_dicts import Names
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.boxes import Sharding
 from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 
-from .boxes import Sharding
 from .masters import Masters, is_sharded, parameters_of_parts
 
 BARRIER_TIMEOUT_S: Final = 1800.0  # as long as gloo waits for the other processes
@@ -32,6 +32,7 @@ class _Shards(Tensor):
     """Presents any number of shards of one tensor, keyed by offset, to torch.distributed.checkpoint."""
 
     shards: dict[Size, Tensor]
+    stored_sharding: Sharding  # for the checkpoint's layout
 
     def __create_chunk_list__(self) -> list[ChunkStorageMetadata]:
         return [ChunkStorageMetadata(offset, shard.shape) for offset, shard in self.shards.items()]
@@ -52,6 +53,7 @@ class _Shards(Tensor):
 def _placed(shard: Tensor, sharding: Sharding, position: int) -> Tensor:
     placed = shard.new_empty(()).expand(sharding.shape).as_subclass(_Shards)
     placed.shards = {Size(sharding.box(position).starts): shard} if shard.numel() else {}
+    placed.stored_sharding = sharding
     return placed
 
 
@@ -85,8 +87,8 @@ class JointShelf(TorchShelf):
 
     def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
         super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
-        self._indexes = 0  # a process writes for several positions, so its file is of no single one
         self._positions = masters.whole.ranks
+        self._indexes = indexes_for(self._positions)
         self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
         self._barrier = threading.Barrier(len(masters.positions), self._write_all)
         self._states: dict[int, Bytes] = {}
@@ -115,10 +117,13 @@ class JointShelf(TorchShelf):
         self._states = {}
         self._why = ""
 
+    def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
+        return {at: content_of(names, self._states[at], at) for at, names in self._names_at.items()}
+
     def _content(self, state: Bytes) -> dict[str, Any]:
         content: dict[str, Any] = {}
-        for position, names in self._names_at.items():
-            _merge(content, content_of(names, self._states[position], position))
+        for more in self._contents(state).values():
+            _merge(content, more)
         return content
 
     def read_position(self, position: int, name: str, size: int) -> Bytes:

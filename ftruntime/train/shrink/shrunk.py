@@ -22,12 +22,12 @@ from ftruntime.shrink_rules import read_rules
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError
+from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess, Script
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import ShrunkBody
-from .boxes import shardings_of
 from .equivalence import check_equal, constants, described, digest_of, named_parameters
 from .hooks import watched
 from .masters import Masters

@@ -13,8 +13,7 @@ from ftruntime.formats import HEADER_BYTES, header, refusal_of_blocks
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.train.membership.failure_report import LayoutError
-
-from .boxes import Sharding
+from ftruntime.train.model.boxes import Sharding
 
 FORMAT: Final = 1
 FILE: Final = "whole-layout.bin"

@@ -8,12 +8,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import local
-from ftruntime.train.model.layout import Dim, dims_of
 from ftruntime.train.torch_internals import StridedShard
+
+from .bucket_groups import local
+from .layout import Dim, dims_of
 
 
 class Box(NamedTuple):
@@ -32,6 +34,19 @@ class Box(NamedTuple):
 
     def overlap(self, other: Box) -> Box:
         return Box(tuple(map(max, self.starts, other.starts)), tuple(map(min, self.ends, other.ends)))
+
+    def without(self, other: Box) -> list[Box]:
+        """Return disjoint boxes that have the elements of this one which ``other`` lacks."""
+        inner = self.overlap(other)
+        if not inner.numel:
+            return [self]
+        rest = []
+        for dim in range(len(self.starts)):
+            starts = inner.starts[:dim] + self.starts[dim:]
+            ends = inner.ends[:dim] + self.ends[dim:]
+            rest.append(Box(starts, (*ends[:dim], inner.starts[dim], *ends[dim + 1 :])))
+            rest.append(Box((*starts[:dim], inner.ends[dim], *starts[dim + 1 :]), ends))
+        return [box for box in rest if box.numel]
 
     def within(self, outer: Box) -> tuple[slice, ...]:
         """Return the slices that select this box from a tensor that holds the box ``outer``."""
@@ -117,14 +132,19 @@ def axis_of(dim: Dim) -> Axis:
     return axis
 
 
+def axes_of(mesh: DeviceMesh) -> dict[int, Axis]:
+    """Return the ``Axis`` of each dimension of ``mesh`` that has several ranks. Raises ConfigError."""
+    return {index: axis_of(dim) for index, dim in enumerate(dims_of(mesh)) if len(dim.ranks) > 1}
+
+
 def shardings_of(params: dict[str, Tensor], rank: int) -> list[Sharding]:
     """Return the ``Sharding`` of each parameter. Raises ConfigError if the local shard of a parameter is not
     the box that its sharding gives for ``rank``, the calling rank."""
     meshes = {param.device_mesh for param in params.values() if isinstance(param, DTensor)}
-    axes = {mesh: {i: axis_of(d) for i, d in enumerate(dims_of(mesh)) if len(d.ranks) > 1} for mesh in meshes}
+    axes = {mesh: axes_of(mesh) for mesh in meshes}
     found = []
     for name, param in params.items():
-        splits = _splits(name, param, axes[param.device_mesh]) if isinstance(param, DTensor) else ()
+        splits = splits_of(name, param, axes[param.device_mesh]) if isinstance(param, DTensor) else ()
         found.append(Sharding(tuple(param.shape), splits))
         if type(local(param)) is not Tensor:
             raise ConfigError(f"parameter {name} is a {type(local(param)).__name__}: use plain tensors")
@@ -135,9 +155,9 @@ def shardings_of(params: dict[str, Tensor], rank: int) -> list[Sharding]:
     return found
 
 
-def _splits(name: str, param: DTensor, axes: dict[int, Axis]) -> tuple[Split, ...]:
+def splits_of(name: str, param: DTensor, axes: dict[int, Axis]) -> tuple[Split, ...]:
     """Convert a DTensor's placements to splits. FSDP's strided shard comes last, because it divides the shard
-    that tensor parallelism has made."""
+    that tensor parallelism has made. Raises ConfigError."""
     splits: list[Split] = []
     placed = [(param.placements[index], axis) for index, axis in axes.items()]
     for placement, axis in sorted(placed, key=lambda pair: isinstance(pair[0], StridedShard)):

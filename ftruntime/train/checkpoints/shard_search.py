@@ -1,0 +1,129 @@
+"""Finds the stored shards that overlap a rank's own, in as few indexes as possible.
+
+A checkpoint with an index for each rank also has a layout, which says how each tensor was cut, and does not
+grow with the ranks. It only says where to look first. What counts is that the shards which were really found
+cover those of the rank, because torch would leave the rest as it is without a word (!).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Size, Tensor
+from torch.distributed.checkpoint.metadata import (
+    ChunkStorageMetadata,
+    Metadata,
+    MetadataIndex,
+    TensorProperties,
+    TensorStorageMetadata,
+)
+from torch.distributed.tensor import DTensor
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.boxes import Box, Sharding, axes_of, splits_of
+
+
+class Stage(NamedTuple):
+    """The part of a layout for all ranks that hold the same ``tensors``. ``rank`` is one of them."""
+
+    rank: int
+    tensors: dict[str, Sharding]
+
+
+def shardings_in(content: Mapping[str, Any]) -> dict[str, Sharding]:
+    """Return how each tensor in the flat ``content`` is cut. A cut that cannot be described is left out."""
+    axes = functools.cache(axes_of)
+
+    def sharding(key: str, tensor: Tensor) -> Sharding:
+        if not isinstance(tensor, DTensor):
+            return getattr(tensor, "stored_sharding", Sharding(tuple(tensor.shape)))
+        try:
+            return Sharding(tuple(tensor.shape), splits_of(key, tensor, axes(tensor.device_mesh)))
+        except ConfigError:
+            return Sharding(tuple(tensor.shape))
+
+    return {key: sharding(key, value) for key, value in sorted(content.items()) if isinstance(value, Tensor)}
+
+
+def has_shards(index: Metadata, tensors: Mapping[str, Tensor]) -> bool:
+    """Return whether ``index`` lists each local shard of ``tensors`` as it is."""
+    for key, tensor in tensors.items():
+        stored = getattr(index.state_dict_metadata.get(key), "chunks", ())
+        if not set(_boxes(tensor)) <= set(map(_box, stored)):
+            return False
+    return True
+
+
+class ShardSearch:
+    """Collects in ``found`` the entries of indexes that the flat ``tensors`` need, and no others.
+
+    missing:  the parts that have not been found, by key. A key stays until its shape is known
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        self.found = Metadata({}, storage_data={})
+        self.missing = {key: _boxes(tensor) for key, tensor in tensors.items()}
+        self._shapes = {key: tensor.shape for key, tensor in tensors.items()}
+        self._seen_at: dict[str, int] = {}
+
+    def take(self, index: Metadata, rank: int) -> None:
+        """Keep what is missing of ``index``, which ``rank`` has written."""
+        for key in list(self.missing):
+            entry = index.state_dict_metadata.get(key)
+            if not isinstance(entry, TensorStorageMetadata):
+                continue
+            self._seen_at.setdefault(key, rank)
+            kept = self._entry(key, entry.size)
+            for chunk in entry.chunks if key in self.missing else ():
+                place = MetadataIndex(key, chunk.offsets)
+                box = _box(chunk)
+                wanted = self.missing.get(key, ())
+                if any(part.overlap(box).numel for part in wanted) and place not in self.found.storage_data:
+                    kept.chunks.append(chunk)
+                    self.found.storage_data[place] = index.storage_data[place]
+                    self.missing[key] = [rest for part in wanted for rest in part.without(box)]
+            if not self.missing.get(key):
+                self.missing.pop(key, None)
+
+    def _entry(self, key: str, shape: Size) -> TensorStorageMetadata:
+        """Return the entry of ``key`` in ``found``. The search for it ends if it needs no data, or if the
+        stored ``shape`` is another, which torch reports."""
+        entries = self.found.state_dict_metadata
+        entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
+        assert isinstance(entry, TensorStorageMetadata)
+        if shape != self._shapes[key] or not self.missing[key]:
+            entry.size = shape
+            del self.missing[key]
+        return entry
+
+    def holders(self, layout: Sequence[Stage]) -> Iterator[int]:
+        """Yield ranks that hold something that is still missing, according to ``layout``. Keys that it lacks
+        are given up."""
+        places = {key: (stage.rank, cut) for stage in layout for key, cut in stage.tensors.items()}
+        for key in list(self.missing):
+            if key in places:
+                self._entry(key, Size(places[key][1].shape))
+            else:
+                del self.missing[key]
+        # Uncut tensors come last, since the ranks that are read for the others have them too.
+        for key in sorted(self.missing, key=lambda key: -len(places[key][1].splits)):
+            first, sharding = places[key]
+            for wanted in self.missing.get(key, ()):
+                for rank, box in sharding.holders(wanted, self._seen_at.get(key, first)):
+                    if any(part.overlap(box).numel for part in self.missing.get(key, ())):
+                        yield rank
+
+
+def _box(chunk: ChunkStorageMetadata) -> Box:
+    return Box(tuple(chunk.offsets), tuple(map(sum, zip(chunk.offsets, chunk.sizes, strict=True))))
+
+
+def _boxes(tensor: Tensor) -> list[Box]:
+    """Return the local shards of ``tensor`` that have elements, as torch's checkpoints see them."""
+    if isinstance(tensor, DTensor) and tensor.device_mesh.get_coordinate() is None:
+        return []
+    chunks = getattr(tensor, "__create_chunk_list__", None)
+    boxes = [Box((0,) * tensor.ndim, tuple(tensor.shape))] if chunks is None else map(_box, chunks())
+    return [box for box in boxes if box.numel]
