@@ -19,6 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from benchmarks.frameworks.crashes import FTHSDP, crash_test
 from benchmarks.frameworks.exports import exported_weights
 
 # Each edit is a regular expression that matches once, and its replacement.
@@ -47,7 +48,7 @@ REPAIRS: Edits = {
     r", shuffle=True": "",
     r"( +)model_parallel_cuda_manual_seed\(123\)": r"\1torch.manual_seed(123)\n\g<0>",
     r"num_layers=2,": r"\g<0> hidden_dropout=0.0, attention_dropout=0.0,",
-    r"range\(5\)": "range(8)",
+    r"range\(5\)": "range(12)",
     # These only save time: fewer documents, and no helper process that imports the script again.
     r"\n\ndef initialize_distributed": (
         "\nfrom megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset\n"
@@ -93,8 +94,8 @@ CONVERSION: Edits = {
     r"    forward_backward_func: .*?\n\n": (
         "    job = MegatronJob(gpt_model, optim, train_iterator, save_every=3)\n\n"
     ),
-    r"for iteration in range\(8\):.*?optim.step\(\)\n": (
-        "for step in job.steps(until=8):\n"
+    r"for iteration in range\(12\):.*?optim.step\(\)\n": (
+        "for step in job.steps(until=12):\n"
         "        losses_reduced = job.forward_backward(step, forward_step_func, "
         "seq_length=_SEQUENCE_LENGTH)\n"
     ),
@@ -108,7 +109,6 @@ SAVE_INITIAL: Edits = {
     )
 }
 KILL = {"schema": 1, "faults": [{"kind": "crash", "rank": [1, 1], "step": 3, "phase": "ftar"}]}
-FTHSDP = [sys.executable, "-m", "fthsdp"]
 
 
 def edited(text: str, edits: Edits) -> str:
@@ -136,9 +136,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("example", type=Path)
     parser.add_argument("layout", choices=LAYOUTS)
-    parser.add_argument("--crashtest", type=int, default=0, metavar="CASES")
+    parser.add_argument("--crashtest", action="store_true")
     parser.add_argument("--folder", type=Path, help="keep the runs here, and skip those that are there")
-    given, more = parser.parse_known_args()
+    given = parser.parse_args()
     stock = edited(edited(given.example.read_text(), REPAIRS), LAYOUTS[given.layout])
     tolerant = edited(stock, CONVERSION)
     with tempfile.TemporaryDirectory() as temporary:
@@ -155,9 +155,7 @@ def main() -> int:
         if given.crashtest:
             (folder / "crashed").mkdir(exist_ok=True)
             (folder / "crashed" / "train.py").write_text(tolerant)
-            test = [*FTHSDP, "crashtest", "--mock-gpu=h100:4", f"--cases={given.crashtest}", *more]
-            launch = "fthsdp launch --replicas 2 --ranks 2 -- train.py".split()
-            subprocess.run([*test, "--", *launch], cwd=folder / "crashed", check=True)
+            crash_test(folder / "crashed", ["train.py"], mock_gpu=True)
     return int(not error < 1e-3)
 
 

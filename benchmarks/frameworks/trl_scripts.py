@@ -1,7 +1,7 @@
 """Runs one of TRL's own scripts with one line changed, and compares it with the unchanged script.
 
     python -m benchmarks.frameworks.trl_scripts sft                 two replicas of two ranks, and four ranks
-    python -m benchmarks.frameworks.trl_scripts dpo --crashtest 3   also three cases of the crash test
+    python -m benchmarks.frameworks.trl_scripts dpo --crashtest     also the crash test
     python -m benchmarks.frameworks.trl_scripts sft --mock-gpu --fsdp true
 
 Other flags go to the script. The model is a tiny Llama, and the text is that of Python's help. The error
@@ -24,13 +24,14 @@ from pydoc_data.topics import topics
 import torch
 from safetensors.torch import load_file
 
+from benchmarks.frameworks.crashes import FTHSDP, crash_test
+
 FLAGS = (
-    "--model_name_or_path model --dataset_name data --dtype float32 --bf16 false --max_steps 8 "
+    "--model_name_or_path model --dataset_name data --dtype float32 --bf16 false --max_steps 12 "
     "--per_device_train_batch_size 2 --learning_rate 0.01 --train_sampling_strategy sequential "
     "--max_length 32 --report_to none "
     "--save_steps 3 --logging_steps 2 --disable_tqdm true --activation_checkpointing false --output_dir"
 ).split()
-FTHSDP = [sys.executable, "-m", "fthsdp"]
 
 
 def write_inputs(folder: Path, kind: str) -> None:
@@ -66,7 +67,7 @@ def weights(folder: Path) -> torch.Tensor:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("kind", choices=["sft", "dpo"])
-    parser.add_argument("--crashtest", type=int, default=0, metavar="CASES")
+    parser.add_argument("--crashtest", action="store_true")
     parser.add_argument("--mock-gpu", action="store_true")
     parser.add_argument("--folder", type=Path, help="keep the runs here, and skip those that are there")
     given, more = parser.parse_known_args()
@@ -95,8 +96,7 @@ def main() -> int:
         print(f"{given.kind}: one line changed and one import added; error {error:.1e}", flush=True)
         print(f"a weight differs by {difference.abs().max():.1e} at most", flush=True)
         if given.crashtest:
-            test = [*FTHSDP, "crashtest", "--cases", str(given.crashtest), "--", "fthsdp", *launch[3:]]
-            subprocess.run([*test, "tolerant.py", *flags, "crashed"], cwd=folder, check=True)
+            crash_test(folder, ["tolerant.py", *flags, "crashed"], given.mock_gpu)
     return int(not error < 1e-3)
 
 

@@ -39,7 +39,9 @@ from .session import CASES, CrashTest
 )
 @click.option("--only", default="", metavar="KINDS", help="Draw only these kinds of faults, with commas.")
 @click.option("--without", default="", metavar="KINDS", help="Do not draw these kinds.")
-@click.option("--faults", metavar="JSON|FILE", help="Run this one case instead of drawn ones.")
+@click.option(
+    "--faults", metavar="JSON|FILE", multiple=True, help="Run this case instead of drawn ones. Repeatable."
+)
 @click.option(
     "--tolerance",
     type=click.FloatRange(0, 1),
@@ -85,7 +87,7 @@ def _test(options: dict[str, Any]) -> int:
         parse_gpus(options["mock_gpu"])
     only, without = ([kind for kind in options[name].split(",") if kind] for name in ("only", "without"))
     check_kinds([*only, *without])
-    cases = options["cases"] if options["faults"] is None else [read_case(options["faults"])]
+    cases = [read_case(case) for case in options["faults"]] or options["cases"]
     job = Job(
         command=options["command"],
         resume=options["resume"],

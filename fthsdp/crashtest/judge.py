@@ -36,6 +36,7 @@ class Verdict:
     findings: list[Finding] = field(default_factory=list)
     exercised: Counter[Aspect] = field(default_factory=Counter)
     steps_redone: int = 0
+    steps_caught_up: int = 0  # that a replica has applied without computing them
 
 
 def last_error(run: Run) -> str:
@@ -58,6 +59,11 @@ def why_unfinished(run: Run) -> str:
     if last.status and not last.cut:
         return f"the job exits with status {last.status}: {last_error(run)}"
     return ""
+
+
+def _was_caught_up(step: Step) -> bool:
+    updates = (view.first for view in step.views.values())
+    return any(update.shares and update.replica not in update.shares for update in updates)
 
 
 def newest_save(run: Run) -> int:
@@ -87,6 +93,7 @@ class Judge:
         history = history_of(run.records, self.expected)
         verdict = Verdict(steps_redone=len(history.all_steps) - len(history.steps))
         recovered = self._recovered_steps(run, history)
+        verdict.steps_caught_up = sum(map(_was_caught_up, recovered))
         verdict.findings += self._losses(run, history, verdict)
         verdict.findings += self._unequal_replicas(history, recovered, verdict)
         comparable = self._comparable(run, history)

@@ -221,8 +221,9 @@ class CrashTest:
         report.unstruck_cases += struck < len(outcome.case)
         if outcome.aspects:
             return f"FAILED ({', '.join(sorted(outcome.aspects))})"
-        redone = f", steps redone: {outcome.verdict.steps_redone}" if outcome.verdict.steps_redone else ""
-        return f"passed{redone}" if struck else "never struck"
+        steps = {"redone": outcome.verdict.steps_redone, "caught up": outcome.verdict.steps_caught_up}
+        counts = "".join(f", steps {what}: {count}" for what, count in steps.items() if count)
+        return f"passed{counts}" if struck else "never struck"
 
     def _shrunk(self, outcome: Outcome, menu: Menu) -> Outcome:
         self._say(f"shrinking {describe(outcome.case)}")

@@ -23,7 +23,7 @@ from typing import Final
 LIBRARIES: Final = frozenset(
     (
         *"fthsdp ftruntime torch torchvision torchtitan torchdata numpy scipy pandas".split(),
-        *"transformers datasets accelerate peft lightning pytorch_lightning diffusers timm".split(),
+        *"transformers datasets accelerate peft trl lightning pytorch_lightning diffusers timm".split(),
     )
 )
 ALWAYS_LIBRARIES: Final = ("fthsdp", "ftruntime", "torch", "numpy")  # wherever they are installed

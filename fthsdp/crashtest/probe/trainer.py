@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any, ClassVar, Final
 
+import psutil
+
 from emulator.rehearsal.settings import Rehearsal
 from emulator.rehearsal.striking import StrikingDriver
 from faultinject import AnyFault
@@ -34,6 +36,9 @@ from .training import TrainingProbe, wrap
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
 # catching up, each step takes this much longer. The last value is for one that may never return.
 ABSENT_S: Final = (0.1, 0.25, 0.5, 1.0, 2.0, 2.0, 2.0, 0.25)
+# These times suit a rank that starts within so many seconds. For a slower one they grow, up to this factor.
+QUICK_START_S: Final = 4.0
+MOST_SLOWDOWN: Final = 8.0
 CATCHING_UP_S: Final = 0.03
 # For the same reason, the second step after a save waits this long at most for the save to end.
 SAVING_S: Final = 2.0
@@ -120,6 +125,13 @@ class TrainerProbe:
         self.recorder.write(update)
 
 
+def absent_seconds(steps: int, start_s: float) -> float:
+    """Return how long to delay a step that follows so many ``steps`` without a replica."""
+    if steps >= len(ABSENT_S) - 1:
+        return ABSENT_S[-1]
+    return ABSENT_S[steps] * min(max(start_s / QUICK_START_S, 1.0), MOST_SLOWDOWN)
+
+
 def _plain(ranges: Ranges) -> tuple[Range, ...]:
     return tuple((each.stream, each.start, each.count) for each in ranges)
 
@@ -190,6 +202,7 @@ class ObservedExecution(Execution):
 
     _driver: ObservedDriver | None = None
     _absent_steps = 0
+    _start_s = 0.0  # from this process's start to its first step
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
@@ -207,9 +220,10 @@ class ObservedExecution(Execution):
             yield work
 
     def _pace(self, plan: Plan) -> None:
+        self._start_s = self._start_s or time.time() - psutil.Process().create_time()
         ObservedDriver.probe.injector.wait_for_operator()
         if len(plan.contributors) + len(plan.catchers) < self.config.replicas:
-            time.sleep(ABSENT_S[min(self._absent_steps, len(ABSENT_S) - 1)])
+            time.sleep(absent_seconds(self._absent_steps, self._start_s))
             self._absent_steps += 1
         elif plan.catchers:
             time.sleep(CATCHING_UP_S)
