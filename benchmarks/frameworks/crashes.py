@@ -1,6 +1,6 @@
 """Crash-tests a program as two replicas of two ranks, with the cases that every adapter must pass.
 
-    python -m benchmarks.frameworks.crashes -m benchmarks.training.titan_script
+    python -m benchmarks.frameworks.crashes -m benchmarks.training.titan_recipes
 
 The program trains 12 steps, and saves every third.
 """

@@ -1,6 +1,6 @@
 """Converts NVIDIA's example of Megatron-Core, and compares two replicas of two ranks with its own four ranks.
 
-    git clone --depth 1 --branch core_v0.16.1 https://github.com/NVIDIA/Megatron-LM
+    git clone --depth 1 --branch core_v0.19.0 https://github.com/NVIDIA/Megatron-LM
     python -m benchmarks.frameworks.megatron_example Megatron-LM/examples/run_simple_mcore_train_loop.py moe
 
 Both run on mock GPUs, and one replica is killed. The example trains nothing as it is published, because
@@ -25,10 +25,8 @@ from benchmarks.frameworks.exports import exported_weights
 # Each edit is a regular expression that matches once, and its replacement.
 Edits = dict[str, str]
 REPAIRS: Edits = {
-    # The package has its helpers compiled, and no megatron.training.
+    # The package has its helpers compiled.
     r"    if torch.distributed.is_available.*?\n\n": "",
-    r"from megatron.training.*?\n": "from megatron.core.tokenizers import MegatronTokenizer\n",
-    r"_NullTokenizer\(": 'MegatronTokenizer.from_pretrained(metadata_path={"library": "null"}, ',
     r"from torch.optim import Adam": (
         "from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer"
     ),
@@ -49,15 +47,10 @@ REPAIRS: Edits = {
     r"( +)model_parallel_cuda_manual_seed\(123\)": r"\1torch.manual_seed(123)\n\g<0>",
     r"num_layers=2,": r"\g<0> hidden_dropout=0.0, attention_dropout=0.0,",
     r"range\(5\)": "range(12)",
-    # These only save time: fewer documents, and no helper process that imports the script again.
-    r"\n\ndef initialize_distributed": (
-        "\nfrom megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset\n"
-        "from megatron.core.dist_checkpointing.strategies import filesystem_async\n"
-        r"MockGPTLowLevelDataset.size = 100\g<0>"
-    ),
-    r"    dist_checkpointing.save": (
-        r"    filesystem_async._results_queue = torch.multiprocessing.get_context('fork').Manager().Queue()"
-        r"\n\g<0>"
+    # This only saves time.
+    r"\ndef initialize_distributed": (
+        "from megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset\n"
+        r"MockGPTLowLevelDataset.size = 100\n\g<0>"
     ),
 }
 LAYOUTS: dict[str, Edits] = {
@@ -81,11 +74,7 @@ LAYOUTS: dict[str, Edits] = {
         ),
         r"get_gpt_layer_local_spec\(\)": "get_gpt_layer_local_spec(num_experts=4)",
         r"module=gpt_model,": "module=Float16Module(config, gpt_model),",
-        r"\n_SEQUENCE_LENGTH: ": (
-            "from megatron.core.transformer.module import Float16Module\n"
-            "from megatron.core.transformer.moe import moe_utils\n\n"
-            r"moe_utils.te_general_gemm = None  # which is undefined without Transformer Engine\g<0>"
-        ),
+        r"\n_SEQUENCE_LENGTH: ": r"from megatron.core.transformer.module import Float16Module\n\g<0>",
     },
 }
 CONVERSION: Edits = {
@@ -114,7 +103,7 @@ KILL = {"schema": 1, "faults": [{"kind": "crash", "rank": [1, 1], "step": 3, "ph
 def edited(text: str, edits: Edits) -> str:
     for pattern, replacement in edits.items():
         text, count = re.subn(pattern, replacement, text, flags=re.DOTALL)
-        assert count == 1, f"{pattern} matches {count} times: is this the example of core_v0.16.1?"
+        assert count == 1, f"{pattern} matches {count} times: is this the example of core_v0.19.0?"
     return text
 
 

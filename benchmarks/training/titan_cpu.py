@@ -1,4 +1,9 @@
-"""Configures the debug models of torchtitan 0.3 for CPUs. Import it before the rest of torchtitan."""
+"""Configures the debug models of torchtitan 0.3 for CPUs.
+
+    fthsdp launch --replicas 2 --ranks 2 -- -m benchmarks.training.titan_cpu
+
+That runs ``fthsdp.titan`` with the recipe ``llama3``. Import this module before the rest of torchtitan.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,8 @@ from torchtitan.components.metrics import BaseLogger as BaseLogger
 from torchtitan.config import ConfigManager
 from torchtitan.hf_datasets import DatasetConfig, text_datasets
 from torchtitan.models.common.attention import FlexAttention
+
+from fthsdp.titan import main
 
 _TEXT = Dataset.from_dict({"text": TEXTS})
 text_datasets.DATASETS["python"] = DatasetConfig("", lambda path: _TEXT, lambda sample: sample["text"])
@@ -46,3 +53,12 @@ def case_config(
     return debug_config(
         model, layers, [*words, "--checkpoint.enable", "--checkpoint.last_save_model_only", *flags]
     )
+
+
+def llama3() -> Any:
+    """Return a recipe of 12 steps with checkpoints and an export, which writes to the folder ``outputs``."""
+    return case_config("llama3", {}, 1, 12, Path("outputs"), ["--checkpoint.interval=3"])
+
+
+if __name__ == "__main__":
+    main(["--module", "__main__", "--config", "llama3"])

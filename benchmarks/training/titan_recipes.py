@@ -55,8 +55,8 @@ def case_config(
 
 
 def llama3() -> Any:
-    """Return a recipe of 8 steps with checkpoints and an export, which writes to the folder ``outputs``."""
-    return case_config("llama3", {}, layers=1, steps=8, folder=Path("outputs"), flags=[])
+    """Return a recipe of 12 steps with checkpoints and an export, which writes to the folder ``outputs``."""
+    return case_config("llama3", {}, layers=1, steps=12, folder=Path("outputs"), flags=[])
 
 
 if __name__ == "__main__":

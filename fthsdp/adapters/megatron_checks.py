@@ -40,6 +40,9 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
         raise ConfigError(f"grad_norm_skip_threshold {OWN_CLIPPING}")
     if any(getattr(param, "grad_norm_group", None) for chunk in chunks for param in chunk.parameters()):
         raise ConfigError(f"a parameter's grad_norm_group, as with mtp_detach_heads, {OWN_CLIPPING}")
+    for of in ("", "expert_"):
+        if getattr(model, f"{of}gtp_weight_remat_size", 1) > 1:
+            raise ConfigError(f"{of}tensor_parallel_num_weight_shards is untested: leave it out")
     if model.fp8 and model.fp8_recipe == "delayed":
         raise ConfigError("fp8_recipe delayed has scales of one replica's history: choose another recipe")
     if getattr(model, "cuda_graph_impl", "none") != "none":

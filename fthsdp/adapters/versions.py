@@ -14,7 +14,7 @@ from ftruntime.train.membership.failure_report import FailureReport
 TESTED: Final = {
     "transformers": ((5, 27), (5, 27), "huggingface"),
     "trl": ((1, 20), (1, 20), "huggingface"),
-    "megatron-core": ((0, 16), (0, 16), "megatron"),
+    "megatron-core": ((0, 16), (0, 21), "megatron"),
     "torchtitan": ((0, 3), (0, 4), "torchtitan"),
 }
 

@@ -31,6 +31,7 @@ def test_experts_under_the_distributed_optimizer_train_as_with_megatrons_own_ste
     [
         {"fp16": True},
         {"grad_norm_skip_threshold": 5.0},
+        {"tensor_parallel_num_weight_shards": 2, "gtp_weight_remat_size": 2},
         {"fp8_recipe": "delayed", "fp8": "hybrid"},
         {"moe_router_load_balancing_type": ["aux_loss", "global_aux_loss"]},
     ],
