@@ -16,9 +16,10 @@ from unittest.mock import patch
 import torch
 
 from ftruntime.train import ConfigError, Step, Trainer, Update, job_size
+from ftruntime.train.feeds.samplers import order_of
 
 from .adapters.evaluations import read_evaluations, write_evaluation
-from .adapters.huggingface_checks import check_trainer
+from .adapters.huggingface_checks import AFTER_BEST, NOT_CALLED, check_trainer
 from .adapters.options import with_options
 from .adapters.versions import require
 
@@ -37,8 +38,9 @@ def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
     """
     if not (isinstance(trainer_class, type) and issubclass(trainer_class, transformers.Trainer)):
         raise ConfigError("give fault_tolerant the class of the trainer: fault_tolerant(Trainer)(model=...)")
-    if cast(Any, trainer_class)._inner_training_loop is not transformers.Trainer._inner_training_loop:
-        raise ConfigError(f"{trainer_class.__name__} has a loop of its own: override training_step instead")
+    for name, remedy in NOT_CALLED.items():
+        if getattr(trainer_class, name) is not getattr(transformers.Trainer, name):
+            raise ConfigError(f"{trainer_class.__name__} overrides {name}, which a job never calls: {remedy}")
     return cast(type[T], type(trainer_class.__name__, (_Replica, trainer_class), {"job_options": options}))
 
 
@@ -56,9 +58,6 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         self._ignore_keys = ignore_keys_for_eval
         model = self._join()
         self._began_s = time.time()
-        self._initial_num_input_tokens_seen = 0
-        self._event("on_train_begin")
-        self._event("on_epoch_begin")
         self.control.should_evaluate = self.args.eval_on_start
         for step in self.job.steps(until=self.state.max_steps):
             self._at_step(step.number)
@@ -80,14 +79,18 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         size = job_size(loader, args.gradient_accumulation_steps)
         if args.max_steps <= 0 and not size.steps_per_epoch:
             raise ConfigError(f"max_steps is {args.max_steps}, and the data has no length: set max_steps")
-        self._epoch_steps = len(loader.dataset) / size.global_batch if size.steps_per_epoch else math.inf
-        steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self._epoch_steps)
+        self._epoch_steps = order_of(loader).size / size.global_batch if size.steps_per_epoch else math.inf
+        rounded = math.floor if args.dataloader_drop_last else math.ceil
+        steps = args.max_steps if args.max_steps > 0 else rounded(args.num_train_epochs * self._epoch_steps)
         whole_epochs = args.max_steps <= 0 and args.num_train_epochs % 1 == 0
         self._samples = steps * size.global_batch
         self._init_training_state(steps, 0, math.ceil(steps / self._epoch_steps), None, None)
         with patch.object(self.accelerator, "prepare", partial(self._prepare, self.accelerator.prepare)):
             model, _ = self._prepare_for_training(steps, loader, None)
         self._train_mode()
+        self._initial_num_input_tokens_seen = self._initial_global_step = self._total_loss_scalar = 0
+        self._event("on_train_begin")  # before the job is made, since a callback may change the model
+        self._event("on_epoch_begin")
         self._loss = {"total": 0.0, "logged": 0.0, "logged_step": 0}
         own = {
             "epochs": int(args.num_train_epochs) if whole_epochs and not args.dataloader_drop_last else None,
@@ -136,7 +139,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     def _train_microbatch(self, model: Any, step: Step, inputs: Any) -> None:
         """Run the trainer's own ``training_step`` for a mean loss, whose backward pass goes to ``step``."""
         self.current_gradient_accumulation_steps = 1
-        with patch.object(self.args, "average_tokens_across_devices", False):
+        with patch.multiple(self.args, average_tokens_across_devices=False, gradient_accumulation_steps=1):
             _, items = self.get_batch_samples(iter([inputs]), 1, self.args.device)
             weight = None if self.loss_is_scaled_for_ga is False else items
             with patch.object(self.accelerator, "backward", lambda loss: step.backward(loss, weight)):
@@ -184,24 +187,24 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             write_evaluation(self)
 
     def _finish(self) -> Any:
-        """Evaluate, save and load the best model at the main replica, which may have just restarted."""
+        """Evaluate and save at the main replica, which may have just restarted. All load the best model."""
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
         if self.args.load_best_model_at_end:
-            self.job._refuse_next_phase(
-                "load_best_model_at_end, which changes the model at one replica only: begin the next phase "
-                "in a launch of its own, with from_pretrained"
-            )
+            self.job._refuse_next_phase(AFTER_BEST)
         if self._writes:
             self.control.should_evaluate = self.args.eval_strategy != "no"
             self.control.should_save = self.args.save_strategy != "no"
             self._evaluate_and_save()
-        else:
-            self.state.best_model_checkpoint = None
+        elif self.args.load_best_model_at_end:  # it cannot wait for the main replica, which may die
+            read_evaluations(self)
+            if self._determine_best_metric(self._evaluate(None, self._ignore_keys), None):
+                self.state.best_model_checkpoint = None
         self._tr_loss = torch.tensor(self._loss["total"])
-        self._total_loss_scalar = 0.0
-        self._initial_global_step = 0
-        return self._finalize_training(None, self._samples, self._began_s)
+        with patch.object(
+            self.args, "save_total_limit", self.args.save_total_limit if self._writes else None
+        ):
+            return self._finalize_training(None, self._samples, self._began_s)
 
     def _train_mode(self) -> None:
         """Undo an evaluation's swap of weights by a schedule-free optimizer."""
@@ -217,6 +220,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     def _event(self, name: str) -> None:
         self.control: Any = getattr(self.callback_handler, name)(self.args, self.state, self.control)
+        if self.control.should_epoch_stop and not self.control.should_training_stop:
+            raise ConfigError("a callback sets should_epoch_stop, but a job skips no samples: leave it out")
 
     def is_world_process_zero(self) -> bool:
         return self._writes and bool(super().is_world_process_zero())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,18 +32,24 @@ def write_evaluation(trainer: Any) -> None:
 
 
 def read_evaluations(trainer: Any) -> None:
-    """Load the newest file from before the trainer's step. Later ones were cut off by a rollback."""
-    steps = [int(file.stem) for file in _folder(trainer).glob("*.json") if file.stem.isdigit()]
-    if not (earlier := [step for step in steps if step < trainer.state.global_step]):
-        return
-    file = _folder(trainer) / f"{max(earlier)}.json"
+    """Load the files from before the trainer's step. Later ones were cut off by a rollback.
+
+    The best result may be in any of them, because two replicas can evaluate at the same time.
+    """
+    files = {int(file.stem): file for file in _folder(trainer).glob("*.json") if file.stem.isdigit()}
+    earlier = [_read(files[step]) for step in sorted(files) if step < trainer.state.global_step]
+    results = [content["best"] for content in earlier if content["best"]["best_metric"] is not None]
+    choose = max if trainer.args.greater_is_better else min
+    vars(trainer.state).update(choose(results, key=itemgetter("best_metric"), default={}))
+    for name, callback in _stateful(trainer).items() if earlier else ():
+        vars(callback).update(earlier[-1]["callbacks"].get(name, {}))
+
+
+def _read(file: Path) -> Any:
     text = file.read_bytes()
     if why := refusal_of_json(text, FORMAT):
         raise ConfigError(f"{file}: {why}")
-    content = json.loads(text)
-    vars(trainer.state).update(content["best"])
-    for name, callback in _stateful(trainer).items():
-        vars(callback).update(content["callbacks"].get(name, {}))
+    return json.loads(text)
 
 
 def _folder(trainer: Any) -> Path:

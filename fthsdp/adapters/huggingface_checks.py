@@ -11,15 +11,23 @@ from ftruntime.protocol.errors import ConfigError
 from .versions import require
 
 LEAVE_OUT = "leave it out"
+KEEPS_SAMPLES = "means that samples are generated and kept between steps: use SFT or DPO"
 # Arguments that must be false or absent, each with the reason and the remedy.
 REFUSED = {
     "fp16": "needs a loss scale, which would differ between replicas: use bf16",
     "deepspeed": "keeps gradients and updates to itself: use FSDP2",
     "auto_find_batch_size": "would give replicas different batches: set per_device_train_batch_size",
     "enable_jit_checkpoint": f"is not needed, since a job saves when it gets a notice: {LEAVE_OUT}",
-    "num_generations": "means that samples are generated and kept between steps: use SFT or DPO",
+    "num_generations": KEEPS_SAMPLES,
     "sync_ref_model": f"changes a model that a returning replica would not get: {LEAVE_OUT}",
 }
+# Methods of the stock loop that a subclass must not override, each with the remedy.
+NOT_CALLED = {
+    "_inner_training_loop": "override training_step instead",
+    "_run_epoch": "override training_step instead",
+    "_clip_grad_norm": "change the gradients in a callback's on_pre_optimizer_step",
+}
+AFTER_BEST = "load_best_model_at_end, whose model is not the job's: launch it by itself, with from_pretrained"
 
 
 def check_trainer(trainer: Any, resume_from_checkpoint: object, trial: object) -> None:
@@ -31,6 +39,8 @@ def check_trainer(trainer: Any, resume_from_checkpoint: object, trial: object) -
             "resume_from_checkpoint is set: leave it out, since a job continues by itself; to begin with "
             "those weights, load them with from_pretrained"
         )
+    if hasattr(trainer, "_buffered_inputs"):
+        raise ConfigError(f"{type(trainer).__name__} {KEEPS_SAMPLES}")
     if trial is not None:
         raise ConfigError("hyperparameter_search runs several jobs: launch one for each trial")
     for problem in (*_of_arguments(trainer.args), *_of_parallelism(trainer)):

@@ -9,6 +9,7 @@ import peft
 import pytest
 import torch
 import transformers
+from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Job
 from fthsdp.adapters.evaluations import read_evaluations, write_evaluation
@@ -95,6 +96,49 @@ def test_weights_logs_callbacks_and_checkpoints_equal_those_of_the_stock_trainer
         )
 
 
+class OwnStep(transformers.Trainer):
+    def training_step(self, model, inputs, num_items_in_batch=None):
+        loss = model(inputs["input_ids"], labels=inputs["input_ids"]).loss
+        self.accelerator.backward(loss / self.args.gradient_accumulation_steps)
+        return loss.detach()
+
+    def _get_num_items_in_batch(self, *unused):
+        return None
+
+
+class OwnBatches(transformers.Trainer):
+    def get_train_dataloader(self):
+        batches = [range(start, start + 6) for start in range(0, 24, 6)]
+        loader = DataLoader(self.train_dataset, batch_sampler=batches, collate_fn=self.data_collator)
+        return self.accelerator.prepare(loader)
+
+
+class PreparesModel(transformers.TrainerCallback):
+    def on_train_begin(self, args, state, control, model, **more):
+        model.lm_head.weight.requires_grad_(False).mul_(2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        (OwnStep, {"max_steps": 2}),
+        (OwnBatches, {"num_train_epochs": 1}),
+        (transformers.Trainer, {"max_steps": 2, "callbacks": [PreparesModel]}),
+        (transformers.Trainer, {"max_steps": 3, "optim": "adafactor", "learning_rate": 0.001}),
+        (
+            transformers.Trainer,
+            {"num_train_epochs": 1, "per_device_train_batch_size": 5, "dataloader_drop_last": True},
+        ),
+    ],
+    ids=["own step", "batch sampler", "callback", "adafactor", "drop_last"],
+)
+def test_a_customised_trainer_trains_as_the_stock_one(tmp_path, kind, given):
+    given = {"optim": "sgd", "learning_rate": 0.3, "max_grad_norm": 0, "save_strategy": "no"} | given
+    stock, tolerant = (trainer_of(one, tmp_path, **given) for one in (kind, fault_tolerant(kind)))
+    assert tolerant.train().global_step == stock.train().global_step
+    assert_equal_weights(tolerant.model, stock.model)
+
+
 def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
     model = peft.get_peft_model(llama(), peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
     stock = trainer_of(transformers.Trainer, tmp_path / "stock", copy.deepcopy(model), max_steps=3)
@@ -120,6 +164,22 @@ def test_early_stopping_ends_the_job_and_the_best_model_is_loaded_but_no_phase_m
         next_phases[-1]()
 
 
+@pytest.mark.parametrize(("greater_is_better", "best"), [(True, 2), (False, 4)])
+def test_another_replica_than_the_main_one_also_ends_with_the_best_model_and_writes_nothing(
+    tmp_path, monkeypatch, greater_is_better, best
+):
+    monkeypatch.setattr(Job, "in_main_replica", False)
+    settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
+    settings |= {"greater_is_better": greater_is_better, "metric_for_best_model": "loss", "max_steps": 4}
+    trainer = trainer_of(TolerantTrainer, tmp_path, save_total_limit=1, **settings)
+    trainer.train()
+    losses = {
+        entry["step"]: entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry
+    }
+    assert losses[2] > losses[4] and trainer.evaluate()["eval_loss"] == losses[best]
+    assert [folder.name for folder in tmp_path.glob("checkpoint-*")] == ["checkpoint-2"]
+
+
 def test_a_job_that_saves_the_best_model_has_a_checkpoint_for_each_evaluation(tmp_path):
     settings = {"save_strategy": "best", "metric_for_best_model": "loss", "eval_strategy": "steps"}
     trainer = trainer_of(TolerantTrainer, tmp_path, eval_steps=3, max_steps=1, **settings)
@@ -132,13 +192,14 @@ def test_the_next_replica_to_evaluate_gets_the_results_from_before_its_step(tmp_
         stopping = transformers.EarlyStoppingCallback()
         stopping.early_stopping_patience_counter = counter
         return SimpleNamespace(
-            args=SimpleNamespace(output_dir=tmp_path),
+            args=SimpleNamespace(output_dir=tmp_path, greater_is_better=False),
             job=SimpleNamespace(config=SimpleNamespace(random_key="", initial_digest="a")),
             state=transformers.TrainerState(global_step=step, best_metric=best),
             callback_handler=SimpleNamespace(callbacks=[stopping]),
         )
 
-    for written in (replica(2, 0.9), replica(10, 0.5, counter=3), replica(12, 0.1)):
+    # Step 10 was evaluated while another replica was still evaluating step 4.
+    for written in (replica(2, 0.9), replica(4, 0.5), replica(10, 0.7, counter=3), replica(12, 0.1)):
         write_evaluation(written)
     reader = replica(12)
     read_evaluations(reader)
@@ -163,6 +224,30 @@ def test_an_argument_that_cannot_work_is_refused_by_name(tmp_path, given):
 
 
 def test_resuming_from_a_checkpoint_of_transformers_is_refused(tmp_path):
-    trainer_of(transformers.Trainer, tmp_path, max_steps=1).train()
+    (tmp_path / "checkpoint-1").mkdir()
+    llama().save_pretrained(tmp_path / "checkpoint-1")
+    transformers.TrainerState().save_to_json(tmp_path / "checkpoint-1/trainer_state.json")
     with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is set"):
         trainer_of(TolerantTrainer, tmp_path).train(resume_from_checkpoint=True)
+
+
+@pytest.mark.parametrize("name", ["_run_epoch", "_clip_grad_norm"])
+def test_a_subclass_that_overrides_a_part_of_the_stock_loop_is_refused(name):
+    with pytest.raises(ConfigError, match=f"^Mine overrides {name},"):
+        fault_tolerant(type("Mine", (transformers.Trainer,), {name: print}))
+
+
+def test_a_trainer_that_keeps_generated_samples_between_steps_is_refused(tmp_path):
+    """TRL's DistillationTrainer does, and has no num_generations."""
+    kind = type("Distiller", (transformers.Trainer,), {"_buffered_inputs": None})
+    with pytest.raises(ConfigError, match=r"^Distiller "):
+        trainer_of(fault_tolerant(kind), tmp_path).train()
+
+
+def test_a_callback_that_ends_an_epoch_early_is_refused(tmp_path):
+    class Skips(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **more):
+            control.should_epoch_stop = True
+
+    with pytest.raises(ConfigError, match="sets should_epoch_stop"):
+        trainer_of(TolerantTrainer, tmp_path, callbacks=[Skips]).train()
