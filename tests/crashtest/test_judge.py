@@ -10,6 +10,7 @@ from fthsdp.crashtest.faults import FOLDERS, ORDERS, Menu, as_json, read_case
 from fthsdp.crashtest.history import View, history_of
 from fthsdp.crashtest.judge import Judge
 from fthsdp.crashtest.probe.tensors import row_digests, summarise
+from fthsdp.crashtest.probe.trainer import absent_seconds
 from fthsdp.crashtest.records import (
     LOG,
     Attempt,
@@ -83,6 +84,19 @@ def test_rollback_to_the_newest_checkpoint_holds(judged):
     verdict = judged(records, Submission(137, [KILLED]), Submission())
     assert verdict.findings == [] and verdict.steps_redone == 2
     assert verdict.exercised[Aspect.WEIGHTS] == 4 and verdict.exercised[Aspect.LOSS] == 1
+
+
+def test_steps_that_a_replica_applies_without_computing_them_are_counted(judged):
+    alone = step(3, replicas=(0,))
+    caught_up = msgspec.structs.replace(alone[-1], pid=1, replica=1, start="0/1")
+    verdict = judged([*steps(range(2)), STRUCK, *step(2, replicas=(0,)), *alone, caught_up, *step(4)])
+    assert verdict.steps_caught_up == 1
+
+
+def test_the_others_wait_longer_for_a_replica_that_starts_slowly_but_not_for_ever():
+    waits = [sum(absent_seconds(n, start_s) for n in range(7)) for start_s in (0.5, 4, 20, 1000, 2000)]
+    assert waits[0] == waits[1] < 20 < waits[2] < waits[3] == waits[4]
+    assert absent_seconds(100, 20) == absent_seconds(100, 0.5)
 
 
 def test_rollback_beyond_the_newest_checkpoint_is_a_loss(judged):

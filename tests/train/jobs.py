@@ -83,12 +83,43 @@ def example(command, folder):
 
 
 def lora(folder):
+    """The example's default model from the hub, with its tokenizer and layers, but narrow."""
     import datasets  # noqa: F401
     import peft  # noqa: F401
-    import transformers.models.gpt2.modeling_gpt2  # noqa: F401
+    from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
+
+    name, base = "distilbert/distilgpt2", folder.with_name("base")
+    torch.manual_seed(0)
+    GPT2LMHeadModel(GPT2Config.from_pretrained(name, n_embd=24)).save_pretrained(base)
+    AutoTokenizer.from_pretrained(name).save_pretrained(base)
+    gc.freeze()
+    example(f"lora.py --model {base} --steps 4 --batch 1 --length 8 --export-every 3", folder)
+
+
+def huggingface(folder):
+    """transformers' Trainer with a kill, and the stock one with the same batch. The worst model is "best"."""
+    from .test_huggingface import TolerantTrainer, trainer_of, transformers
+
+    def train(kind, accumulation):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 8}
+        settings |= {
+            "load_best_model_at_end": True,
+            "metric_for_best_model": "loss",
+            "greater_is_better": True,
+        }
+        name = "stock" if kind is transformers.Trainer else "tolerant"
+        trainer = trainer_of(kind, folder / name, gradient_accumulation_steps=accumulation, **settings)
+        loss = trainer.train().training_loss
+        torch.save((trainer.model.state_dict(), loss), folder / f"end-{os.getenv('FTHSDP_REPLICA', name)}.pt")
+
+    def tolerant():
+        steps = Trainer.steps
+        Trainer.steps = lambda job, until=None: with_a_kill(steps, job, until)
+        train(TolerantTrainer, 1)
 
     gc.freeze()
-    example("lora.py --steps 4 --batch 1 --length 8 --export-every 3", folder)
+    launch(tolerant, folder)
+    train(transformers.Trainer, 2)
 
 
 def habits_model():
@@ -232,6 +263,7 @@ JOBS = {
         launch, partial(example_script, "train_lm.py --steps 21 --width 32 --depth 1 --save p", True), ranks=2
     ),
     "lora": lora,
+    "huggingface": huggingface,
 }
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ import copy
 import difflib
 import json
 import re
-import shutil
 import subprocess
 import sys
 
@@ -129,15 +128,21 @@ def test_the_examples_give_undisturbed_results_despite_failures(tmp_path):
 
 
 @pytest.mark.slow
-def test_lora_on_a_model_from_the_hub_ends_as_if_undisturbed(tmp_path):
-    pytest.importorskip("huggingface_hub").hf_hub_download("distilbert/distilgpt2", "model.safetensors")
+def test_lora_and_the_trainer_of_transformers_end_as_if_undisturbed(tmp_path):
     from safetensors.torch import load_file
 
-    run(tmp_path, "lora")
+    run(tmp_path, "lora", "huggingface")
     one, other = both(tmp_path / "lora", "adapter/adapter_model.safetensors", load_file)
     assert_close(one, other, rtol=0, atol=1e-5)
     assert len(one) == 12 and all(tensor.abs().max() > 5e-4 for tensor in one.values())
-    shutil.rmtree(tmp_path / "lora")  # the initial checkpoints are large
+
+    folder = tmp_path / "huggingface"
+    output(folder, starts=(1, 2))
+    best, last = (load_file(folder / f"stock/checkpoint-{step}/model.safetensors") for step in (4, 8))
+    assert_close(load_file(folder / "tolerant/checkpoint-8/model.safetensors"), last, rtol=0, atol=2e-5)
+    _, loss = torch.load(folder / "end-stock.pt")
+    for replica in (0, 1):
+        assert_close(torch.load(folder / f"end-{replica}.pt"), (best, loss), rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize("name", ["gpt", "fsdp2"])
