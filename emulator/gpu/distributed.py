@@ -57,7 +57,7 @@ def patch_distributed(machine: Machine) -> None:
         return group, store
 
     dist.Backend.register_backend(BACKEND, mock_group, extended_api=True, devices=["cpu", "cuda"])
-    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(BACKEND)  # torch 2.16 cannot record a mock group
+    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set[str]()).add(BACKEND)  # or torch 2.16 fails to record it
     nccl = _nccl_class(machine)
     replace(
         c10d, _new_process_group_helper=new_group, _NCCL_AVAILABLE=True, ProcessGroupNCCL=nccl,
