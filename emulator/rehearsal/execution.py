@@ -36,7 +36,8 @@ from .report import RealPart, Sizes, report
 from .settings import Rehearsal
 from .striking import StrikingDriver
 
-POLL_SHARE_S = 0.5e-3  # between idle polls, for each rank on a core: polls then fill about a tenth of it
+UNCROWDED = 4  # so many ranks on a core poll as on a real host
+POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
 
 
 class RehearsedExecution(Execution):
@@ -99,7 +100,7 @@ class RehearsedExecution(Execution):
         from .mock_ftar import MockPlatform  # needs Triton
 
         network = Network(self.rehearsal)
-        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * self.rehearsal.timeout_factor)
+        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * (self.rehearsal.timeout_factor - UNCROWDED))
 
         def delay_s(peer: int) -> float:
             return network.delay_s((peer, position), (replica, position))

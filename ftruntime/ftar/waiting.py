@@ -13,13 +13,21 @@ from ftruntime.seams import Failure, Summing
 __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line", "is_there", "rest"]
 
 BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30  # between the first idle polls
+IDLE_S: Final = 1e-3  # between later ones
 
 
 class Pace:
     """How often waiting threads poll. Each has a core on a real host. A rehearsal has many ranks for each
     core, which their polls alone would fill, so it sets a longer ``idle_s``."""
 
-    idle_s = 1e-3
+    idle_s = IDLE_S
+
+    @classmethod
+    def sleep_s(cls, idle: int, first_s: tuple[float, ...]) -> float:
+        """Return the sleep after ``idle`` polls in vain. A thread with a core begins with ``first_s``."""
+        if cls.idle_s > IDLE_S:
+            return min(cls.idle_s, IDLE_S * (1 << min(idle, 12)))
+        return first_s[idle] if idle < len(first_s) else IDLE_S
 
 
 def failure(kind: ErrorClass, reason: str, accused: tuple[Replica, ...] = ()) -> Failure:
@@ -71,5 +79,5 @@ def first_line(error: BaseException) -> str:
 def rest(idle: int) -> int:
     """Sleep after ``idle`` consecutive polls that found nothing, and return ``idle + 1``. The first sleeps
     are short; later ones are longer, to free the core."""
-    time.sleep(BACKOFF_S[idle] if idle < len(BACKOFF_S) else Pace.idle_s)
+    time.sleep(Pace.sleep_s(idle, BACKOFF_S))
     return idle + 1

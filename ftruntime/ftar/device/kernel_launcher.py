@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ftruntime.ftar.waiting import failure, first_line, is_there, rest
+from ftruntime.ftar.waiting import Pace, failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
 
@@ -94,7 +94,7 @@ class KernelLauncher:
         while not self._stopping.is_set():
             before = self.launched
             if self._launch_ready():
-                self._stopping.wait(WATCH_S)
+                self._stopping.wait(max(WATCH_S, Pace.idle_s))
             else:
                 idle = rest(idle if before == self.launched else 0)
         self._await_kernels()

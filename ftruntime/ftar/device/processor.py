@@ -17,8 +17,7 @@ from ..waiting import Pace
 from . import flags as f
 from .checksum import checksum
 
-SPIN: Final = 200  # polls of TAIL before the thread begins to sleep between them
-SLEEP_S: Final = 20e-6
+BACKOFF_S: Final = (0.0,) * 200 + (20e-6,) * 200  # between the first polls of TAIL
 
 
 class CpuStream:
@@ -108,8 +107,8 @@ def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
             since_ns = time.monotonic_ns()
         elif time.monotonic_ns() - since_ns > words[f.DEADLINE]:
             words[f.EXPIRED] = epoch
+        time.sleep(Pace.sleep_s(looks, BACKOFF_S))
         looks += 1
-        time.sleep(0 if looks < SPIN else SLEEP_S if looks < 2 * SPIN else Pace.idle_s)
 
 
 def _result(
