@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from .after_import import when_imported
 
-BAD_INPUT: Final = 2
+FOR_GOOD: Final = 76  # the exit status after which the launcher starts no other life
 PACKAGES: Final = ("fthsdp", "ftruntime")
 NOT_THE_SCRIPTS: Final = frozenset(
     (*PACKAGES, *sys.stdlib_module_names, "conformance", "emulator", "faultinject", "sitecustomize", "torch")
@@ -69,8 +69,9 @@ class FirstStep:
         joiners = set() if stock_loops else _joiners_in_script()
         if not joiners:
             remedy = next(REMEDIES[module] for module in (*stock_loops, *REMEDIES) if module in sys.modules)
-            print(f"{found}, so each replica would train its own copy: {remedy}", file=sys.stderr, flush=True)
-            raise SystemExit(BAD_INPUT)
+            refusal = f"ConfigError: {found}, so each replica would train its own copy: {remedy}"
+            print(refusal, file=sys.stderr, flush=True)
+            raise SystemExit(FOR_GOOD)
         self._may_join = True
         if "Driver" not in joiners and os.environ.get("RANK", "0") == "0":  # a Driver steps in the script
             print(f"warning: {found}; until it joins, replicas share nothing", file=sys.stderr, flush=True)

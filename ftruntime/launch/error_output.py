@@ -25,8 +25,9 @@ from .file_changes import FileChanges
 
 POLL_S: Final = 0.1  # the shortest interval between two reads of a file
 TAIL_CHARACTERS: Final = 16 << 10  # searched for the last error
-# The end of a traceback, or the message of a rank that exits by itself.
+# The end of a traceback, or the message of a rank that exits by itself. It may follow a progress bar.
 ERROR_LINE: Final = re.compile(
+    r"(?:.*(?:it/s|s/it)\])?"
     r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+/\d+ of .* ends: .*)$"
 )
 GOOD_NEWS: Final = re.compile(r"replica \d+ was back after ")  # explains no later failure

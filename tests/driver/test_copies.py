@@ -20,12 +20,18 @@ from ftruntime.train.loop.guards import refuse_steps_before_loop
 
 ROOT = Path(__file__).resolve().parents[2]
 PLAIN = """
+import sys
 import torch
 import fthsdp
 from fthsdp import Trainer
 weight = torch.ones(1, requires_grad=True)
 weight.sum().backward()
-torch.optim.SGD([weight]).step()
+bar = "\\r  0%|   | 0/6 [00:00<?, ?it/s]"
+print(bar, end="", file=sys.stderr)
+try:
+    torch.optim.SGD([weight]).step()
+finally:
+    print(bar, file=sys.stderr)
 open("trained", "w")
 """
 
@@ -38,7 +44,7 @@ def test_a_plain_script_under_the_launcher_is_stopped_with_the_remedy(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=tmp_path, env=environment)
     assert done.returncode == 1 and not (tmp_path / "trained").exists()
     assert "each replica would train its own copy: import fthsdp's Trainer" in done.stderr.splitlines()[-1]
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in done.stderr and "life 1" not in done.stderr
 
 
 def test_a_new_process_is_watched_and_keeps_its_own_path_and_sitecustomize(tmp_path):
