@@ -14,7 +14,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -52,7 +52,10 @@ class Pool:
         if block is None:
             block = self._fresh(size)
         lease = (ctypes.c_char * size).from_buffer(block.data if isinstance(block, np.ndarray) else block)
-        weakref.finalize(lease, self._give, block).atexit = False
+        give_back = weakref.finalize(lease, self._give, block)
+        give_back.atexit = False
+        if isinstance(block, mmap.mmap):
+            vars(lease)["give_back"] = give_back
         return np.frombuffer(cast(bytearray, lease), np.uint8)  # numpy's types omit ctypes arrays
 
     def take_free(self, size: int) -> Bytes | None:
@@ -82,6 +85,14 @@ class Pool:
                     self.free -= size
             self._idle = {size: len(blocks) for size, blocks in list(self._free.items())}
 
+    def retire(self, view: Bytes) -> None:
+        """Unmap the block of a ``retirable`` view when its last view is gone, and do not hand it out again.
+        Whoever has references to its pages then keeps their content."""
+        give_back = _give_back_of(view)
+        if give_back is not None and (detached := give_back.detach()) is not None:
+            with self._lock:
+                self.used -= len(detached[0])
+
     def _give(self, block: Block) -> None:
         size = len(block)
         with self._lock:
@@ -89,6 +100,18 @@ class Pool:
             if self.free + size <= self.most + sum(self._reserved_sizes):
                 self.free += size
                 self._free.setdefault(size, []).append(block)
+
+
+def retirable(view: Bytes) -> bool:
+    """Whether ``view`` lies in a block of a pool that has a mapping of its own."""
+    return _give_back_of(view) is not None
+
+
+def _give_back_of(view: Bytes) -> weakref.finalize[Any, Any] | None:
+    owner: object = view
+    while isinstance(owner, memoryview | np.ndarray):
+        owner = owner.obj if isinstance(owner, memoryview) else owner.base
+    return getattr(owner, "give_back", None)
 
 
 def _fresh(size: int) -> Block:

@@ -20,6 +20,7 @@ import statistics
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace as Fields
 from typing import Any
 
 import numpy as np
@@ -27,34 +28,45 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.ftar.ranks import MODULES, engine_on, on_nixl
+from ftruntime.driver.handlers.chunks import Chunks
 from ftruntime.driver.peers.links import Links
 from ftruntime.driver.ring_bytes import RingBytes, adder
 from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
+from ftruntime.protocol.config import Ftar, JobConfig
 from ftruntime.protocol.congestion import Tier, fresh_window
-from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.protocol.ring import Ring
 from ftruntime.seams import Summing
 from ftruntime.stores import RankEndpoint
-from ftruntime.wire import Endpoint, Frame, Loop, PeerIdentity
+from ftruntime.wire import Endpoint, Loop, PeerIdentity
 
 
 class Sums:
-    """One member of a ring that does nothing but sum: the driver's data plane and the protocol's ring."""
+    """One member of a ring that does nothing but sum: the protocol's ring, and the driver's connections and
+    handlers of chunks. It stands in for the rest of a rank, which takes no part in summing."""
 
     def __init__(self, index: int, members: int, size: int, chunk: int, slots: int) -> None:
-        self.index, self.members, self.size = index, members, size
-        self.shape = geometry((size,), members, chunk, slots)
+        self.index, self.members = index, members
+        config = JobConfig(ftar=Ftar(buckets=(size,), chunk_bytes=chunk, slots=slots))
+        self.shape = config.ftar.shape(members)
         self.loop, self.pool, self.add = Loop(), Pool(), adder("float32")
         who = PeerIdentity("rank", "bench", index, 0, 0, 1)
         self.links = Links(
             self.loop, "127.0.0.1", b"a token for a benchmark", lambda: who, self._landing, self._heard,
             lambda *lost: sys.exit(f"lost {lost}"), lambda *reconnected: None, lambda: None,
         )  # fmt: skip
-        self.round, self.ring, self.bytes, self.early = 0, None, None, []
+        self.round, self.ring, self.early = 0, None, []
         self.met: set[int] = set()
+        self.shares, self.rounds = {}, {}
+        parts = Fields(
+            settings=Fields(config=config, position=0), loop=self.loop, links=self.links,
+            me=MemberId(index, 1), rank=Fields(member=Fields(shares=self.shares), chunk=self._handle),
+            device=Fields(sums=Fields(rounds=self.rounds), state=Fields(memory=Fields(pool=self.pool))),
+            soon=lambda sent: self.loop.soon(lambda: self._sent(sent.count)),
+        )  # fmt: skip
+        self.chunks = Chunks(parts)
 
     def meet(self, endpoints: list[Endpoint]) -> None:
         """Wait until every connection is up, also those that others own, because nothing runs this loop
@@ -68,15 +80,24 @@ class Sums:
 
     def sum(self, grads: Bytes) -> Bytes:
         """Run one round, and return the sums."""
+        self.begin(grads)
+        while not self.ring.finished:
+            self.loop.turn()
+        self.chunks.close(self.round)
+        del self.shares[self.round]
+        return self.rounds.pop(self.round).sums[0]
+
+    def begin(self, grads: Bytes) -> None:
         self.round += 1
-        left, right = ((self.index + k) % self.members for k in (-1, 1))
-        self.slots = [memoryview(b"")] * self.shape.slots
-        self.bytes = RingBytes(self.pool, self.shape, self.index, [grads], self.add)
+        left, right = (MemberId((self.index + k) % self.members, 1) for k in (-1, 1))
         self.ring = Ring(
-            self.shape, MemberId(self.index, 1), MemberId(left, 1), MemberId(right, 1), position=0,
-            round=self.round, window=fresh_window(Tier.RACK, self.shape.slots), contributing=True,
-            chunk_timeout=1000.0, max_retries=0,
+            self.shape, MemberId(self.index, 1), left, right, position=0, round=self.round,
+            window=fresh_window(Tier.RACK, self.shape.slots), contributing=True, chunk_timeout=1000.0,
+            max_retries=0,
         )  # fmt: skip
+        self.rounds[self.round] = RingBytes(self.pool, self.shape, self.index, [grads], self.add)
+        self.shares[self.round] = Fields(ring=self.ring, task=Fields(right=right))
+        self.chunks.open(self.round, self.shape.slots)
         out = []
         self.ring.start(self.loop.now(), out)
         self.ring.bucket_ready(0, self.loop.now(), out)
@@ -84,43 +105,36 @@ class Sums:
         early, self.early = self.early, []
         for source, message in early:
             self._heard(source, message, None)
-        while not self.ring.finished:
-            self.loop.turn()
-        return self.bytes.sums[0]
 
-    def _landing(self, source: Address, message: Any, size: int) -> memoryview:
-        assert message.round == self.round
-        return memoryview(self.bytes.landing(message.seq))
+    def _landing(self, source: Address, message: Any, size: int) -> memoryview | None:
+        return self.chunks.landing(source[0], message, size)
 
-    def _heard(self, source: Address, message: Any, payload: object) -> None:
+    def _heard(self, source: Address, message: Any, payload: memoryview | None) -> None:
         if not message.round:
             self.met.add(source[0])
-            return
-        if message.round > self.round:
+        elif message.round > self.round:
             self.early.append((source, message))
-            return
+        elif isinstance(message, m.Chunk):
+            self._carry_out(self.chunks.arrived(source[0], message, len(payload or b"")))
+        else:
+            self._carry_out(self._handle(source[0], message, self.loop.now()))
+
+    def _handle(self, source: int, message: Any, now: float) -> list[f.Effect]:
         out = []
-        self.ring.handle(source[0], message, self.loop.now(), out)
+        self.ring.handle(source, message, now, out)
+        return out
+
+    def _sent(self, count: int) -> None:
+        out = []
+        self.ring.sent(count, self.loop.now(), out)
         self._carry_out(out)
 
     def _carry_out(self, effects: list[f.Effect]) -> None:
-        for effect in effects:
+        for effect in Chunks.grouped(effects):
             if isinstance(effect, f.Send):
                 self.links.send(effect.to, effect.message)
-            elif isinstance(effect, f.Post):
-                self._post(effect)
-
-    def _post(self, p: f.Post) -> None:
-        if p.filled:
-            data = self.slots[p.give % len(self.slots)]
-        else:
-            made = self.bytes.take(p.take) if p.take >= 0 else self.bytes.produce(p.give)
-            if p.give < 0:
-                return
-            data = self.slots[p.give % len(self.slots)] = memoryview(made)
-        if p.send:
-            to = ((self.index + 1) % self.members, 0)
-            self.links.transfer(to, Frame(m.Chunk(p.round, 1, p.give, p.push), (data,), p.round))
+            elif not isinstance(effect, f.SetTimer):
+                self.chunks.handlers[type(effect)](effect)
 
 
 class NativeSums:
@@ -172,7 +186,8 @@ def member(index: int, arguments: argparse.Namespace, pipe: Any) -> None:
     native = NativeSums(index, arguments.members, arguments.chunk_mib << 20, arguments.slots)
     pipe.send(native.ftar.card)
     native.meet(pipe.recv())
-    values = np.random.default_rng(index).standard_normal(size // 4).astype(np.float32)
+    values = ours.pool.take(size).view(np.float32)  # where the driver keeps gradients
+    np.random.default_rng(index).standard_normal(dtype=np.float32, out=values)
     tensor, total = torch.from_numpy(values), torch.empty(size // 4)
     expected = tensor.clone()
     dist.all_reduce(expected)

@@ -320,7 +320,7 @@ class Driver:
     def _carry_out(self, effects: list[f.Effect]) -> None:
         if self._observer is not None:
             self._observer.effects(effects)
-        for effect in effects:
+        for effect in Chunks.grouped(effects):
             self._handlers[type(effect)](effect)
 
     def _on_message(self, source: Address, message: m.Message, payload: memoryview | None) -> None:
@@ -328,7 +328,7 @@ class Driver:
         ``_landing`` gave."""
         if isinstance(message, m.Chunk):
             if self.chunks.passes(message.round):
-                self._carry_out(self.rank.chunk(source[0], message, self.loop.now()))
+                self._carry_out(self.chunks.arrived(source[0], message, len(payload or b"")))
         elif isinstance(message, m.RangeData):
             self.states.arrived(source, message, payload)
         else:

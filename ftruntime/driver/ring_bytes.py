@@ -8,6 +8,7 @@ from. The right neighbour has consumed that one by then, and discards it if it i
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from typing import Any, Final
 
 import numpy as np
@@ -53,6 +54,12 @@ def blocks(pool: Pool, geometry: Geometry) -> list[Bytes]:
     return [pool.take(size) for size in geometry.buckets]
 
 
+def follows(spot: Spot, before: Spot) -> bool:
+    """Whether two chunks are neighbours in memory and in the same ring step, so that they can be treated as
+    one."""
+    return before.end == spot.start < spot.end and before.step == spot.step and before.bucket == spot.bucket
+
+
 class RingBytes:
     """Holds the gradients and sums of one round at one member of the ring.
 
@@ -80,21 +87,43 @@ class RingBytes:
     def produce(self, number: int) -> Bytes:
         """Return this member's gradient for sent chunk ``number``, which begins its way round the ring
         here."""
+        block, spot = self.sent(number)
+        return block[spot.start : spot.end]
+
+    def sent(self, number: int) -> tuple[Bytes, Spot]:
+        """Return the block in which sent chunk ``number`` lies, and its place there."""
         spot = self._table.sent[number]
-        return self.grads[spot.bucket][spot.start : spot.end]
+        return (self.sums if spot.step else self.grads)[spot.bucket], spot
 
     def landing(self, number: int) -> Bytes:
         """Return the memory into which chunk ``number`` is received."""
         return self._sum(self._table.received[number])
 
+    def joined_landing(self, number: int, count: int) -> Bytes | None:
+        """Return the memory of ``count`` received chunks from ``number`` on, or None if they are not
+        neighbours."""
+        spots = self._table.received[number : number + count]
+        if len(spots) < count or not all(map(follows, spots[1:], spots)):
+            return None
+        return self.sums[spots[0].bucket][spots[0].start : spots[-1].end]
+
     def take(self, number: int) -> Bytes:
-        """Add this member's gradient to received chunk ``number``, unless it is a finished sum, and return
-        the chunk for sending on."""
-        spot = self._table.received[number]
-        here = self._sum(spot)
-        if spot.step <= self._sums_at:
-            self._add(here, self.grads[spot.bucket][spot.start : spot.end], here)
-        return here
+        """Do what ``take_all`` does for one chunk, and return the chunk for sending on."""
+        self.take_all(number, 1)
+        return self.landing(number)
+
+    def take_all(self, number: int, count: int) -> None:
+        """Add this member's gradient to ``count`` received chunks from ``number`` on, except to finished
+        sums."""
+        spots = self._table.received[number : number + count]
+        start = spots[0].start
+        for spot, after in zip_longest(spots, spots[1:]):
+            if after is not None and follows(after, spot):
+                continue
+            if spot.step <= self._sums_at and start < spot.end:
+                here = self.sums[spot.bucket][start : spot.end]
+                self._add(here, self.grads[spot.bucket][start : spot.end], here)
+            start = 0 if after is None else after.start
 
     def _sum(self, spot: Spot) -> Bytes:
         return self.sums[spot.bucket][spot.start : spot.end]

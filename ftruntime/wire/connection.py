@@ -21,6 +21,7 @@ from typing import Any, Final
 from .fork import closed_in_children
 from .frames import HEADER, MAX_BODY, MAX_PAYLOAD, Buffer, Frame, FrameError
 from .loop import READ, WRITE, Loop
+from .pages import send_pages
 
 GATHERED: Final = 32  # views that one system call takes
 BUFFER: Final = 64 << 10
@@ -148,7 +149,7 @@ class Connection:
         left = self.turn
         while self._queue and left > 0:
             try:
-                sent = self.sock.sendmsg(self._gather(left))
+                sent = self._send_some(left)
             except BlockingIOError:
                 return False
             except OSError as error:
@@ -158,16 +159,20 @@ class Connection:
             self._sent(sent)
         return not self._queue
 
-    def _gather(self, most: int) -> list[memoryview]:
-        """The views for one system call: at most ``most`` bytes and ``GATHERED`` views."""
+    def _send_some(self, most: int) -> int:
+        """Send at most ``most`` bytes: a lent payload, or up to ``GATHERED`` views that come before one."""
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:
+                if frame.lent and view is frame.views[-1]:
+                    if views:
+                        return self.sock.sendmsg(views, (), socket.MSG_MORE)
+                    return send_pages(self.sock, view[:most])
                 views.append(view[:most])
                 most -= len(view)
                 if most <= 0 or len(views) == GATHERED:
-                    return views
-        return views
+                    return self.sock.sendmsg(views)
+        return self.sock.sendmsg(views)
 
     def _sent(self, count: int) -> None:
         while count > 0:

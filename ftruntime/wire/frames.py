@@ -36,10 +36,11 @@ class Frame:
     views:  what is left to send
     tag:    identifies it for ``Connection.withdraw``
     done:   called when the socket has taken all of it
+    lent:   the payload is one writable view that stays unchanged until the peer has read it (``pages``)
     begun:  some of it is out already: it cannot be withdrawn any more
     """
 
-    __slots__ = ("begun", "done", "size", "tag", "views")
+    __slots__ = ("begun", "done", "lent", "size", "tag", "views")
 
     def __init__(
         self,
@@ -47,6 +48,7 @@ class Frame:
         payload: Sequence[Buffer] = (),
         tag: object = None,
         done: Callable[[], object] | None = None,
+        lent: bool = False,
     ) -> None:
         body = _encode(message)
         parts = [memoryview(part).cast("B") for part in payload if len(part)]
@@ -56,6 +58,7 @@ class Frame:
         self.views = [memoryview(HEADER.pack(len(body), length) + body), *parts]
         self.size = HEADER.size + len(body) + length
         self.tag, self.done, self.begun = tag, done, False
+        self.lent = lent and len(parts) == 1
 
     def again(self) -> Frame:
         """A copy for another connection, without encoding again. Call before any of it is sent."""

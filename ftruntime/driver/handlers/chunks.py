@@ -1,21 +1,53 @@
-"""Receives, sums and forwards gradient chunks (docs/driver.md)."""
+"""Receives, sums and forwards gradient chunks (docs/driver.md).
+
+Chunks that are posted together and are neighbours in memory travel *joined*, in one frame with the number of
+the first, and are summed in one call. The protocol still sees them one by one. A chunk that is sent again
+travels alone, so a frame is either new to its receiver or a duplicate, and never partly both (!).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
-from ftruntime.driver.ring_bytes import HeldBytes, RingBytes
-from ftruntime.memory import Bytes
+from ftruntime.driver.ring_bytes import HeldBytes, RingBytes, follows
+from ftruntime.memory import Bytes, retirable
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Address, Replica, Round
+from ftruntime.protocol.layout import Spot
+from ftruntime.protocol.ring import Ring
 from ftruntime.protocol.task import Task
 from ftruntime.wire import Frame
 
 from .driver_parts import DriverParts, Handlers
+
+LENT_BYTES: Final = 256 << 10  # fewer are copied faster than their pages are lent
+JOINED_BYTES: Final = 4 << 20  # in one frame at most
+SLOW_LINK: Final = 512 << 10  # bytes a second at which a joined frame still arrives within a chunk timeout
+
+
+class Posts(f.Effect, frozen=True):
+    """Posts of one round that follow each other, and are carried out together."""
+
+    posts: list[f.Post]
+
+
+class _Outgoing:
+    """What one round sends to the right neighbour.
+
+    slots:    the block and the place of the chunk in each send slot, by the slot's index
+    fresh:    the lowest number that has never been sent
+    lent_by:  the round's ring, once the socket has been given pages and not a copy
+    """
+
+    def __init__(self, slot_count: int) -> None:
+        self.slot_count = slot_count
+        self.slots: dict[int, tuple[Bytes, Spot]] = {}
+        self.fresh = 0
+        self.lent_by: Ring | None = None
 
 
 class Chunks:
@@ -23,43 +55,57 @@ class Chunks:
 
     def __init__(self, parts: DriverParts) -> None:
         self._parts = parts
-        self._slots: dict[Round, list[memoryview]] = {}
+        self._open: dict[Round, _Outgoing] = {}
+        config = parts.settings.config
+        self._chunk_bytes = config.ftar.chunk_bytes
+        self._joined_bytes = min(JOINED_BYTES, config.timeouts.chunk * SLOW_LINK)
         # An external all-reduce finishes all chunks of a round at once, and a catcher is sent them all (!).
-        parts.links.room = max(parts.links.room, 2 * sum(parts.settings.config.ftar.buckets))
-        self.handlers: Handlers = {f.Post: self.post, f.PostTap: self.post_tap, f.StoreTap: self.store_tap}
+        parts.links.room = max(parts.links.room, 2 * sum(config.ftar.buckets))
+        self.handlers: Handlers = {
+            f.Post: self.post,
+            Posts: lambda together: self._post(together.posts),
+            f.PostTap: self.post_tap,
+            f.StoreTap: self.store_tap,
+        }
 
     def shape(self, task: Task) -> Geometry:
         return self._parts.settings.config.ftar.shape(task.members)
 
     def open(self, round: Round, slots: int) -> None:
-        self._slots[round] = [memoryview(b"")] * slots
+        self.close(round)
+        self._open[round] = _Outgoing(slots)
 
     def close(self, round: Round) -> None:
-        self._slots.pop(round, None)
+        """Free the slots. A neighbour that has not acknowledged all chunks may still read the pages of the
+        last ones, and even complete the round with them, so their memory is never used again (!)."""
+        outgoing = self._open.pop(round, None)
+        if outgoing is not None and outgoing.lent_by is not None and not outgoing.lent_by.acked_all:
+            for block, _ in outgoing.slots.values():
+                self._parts.device.state.memory.pool.retire(block)
 
     def passes(self, round: Round) -> bool:
         """Whether chunks of ``round`` are wanted here."""
-        return round in self._slots
+        return round in self._open
 
     def reconnected(self, peer: Address, reason: str) -> None:
         """Report to the rings that the connection was replaced and that frames in flight are lost."""
-        for round in list(self._slots):
+        for round in list(self._open):
             self._parts.handle(e.Transient(round, peer[0], reason))
-        if not self._slots:  # state checksums must be resent too
+        if not self._open:  # state checksums must be resent too
             self._parts.handle(e.Reconnected(peer[0]))
 
     # -- in ------------------------------------------------------------------------------------
 
     def landing(self, source: Replica, message: m.Message, size: int) -> memoryview | None:
-        """Return the memory into which a chunk is received: its final location if it is expected, otherwise a
-        scratch buffer."""
-        destination = self._destination(source, message)
+        """Return the memory into which a frame's chunks are received: their final location if they are
+        expected, otherwise a scratch buffer."""
+        destination = self._destination(source, message, size)
         if destination is not None and len(destination) == size:
             return memoryview(destination)
-        fits = size <= self._parts.settings.config.ftar.chunk_bytes
+        fits = size <= max(self._chunk_bytes, JOINED_BYTES)
         return self._parts.device.state.memory.pool.take(size).data if fits else None
 
-    def _destination(self, source: Replica, message: m.Message) -> Any:
+    def _destination(self, source: Replica, message: m.Message, size: int) -> Any:
         assert isinstance(message, m.Chunk | m.Tap), f"{type(message).__name__} has no payload"
         member = self._parts.rank.member
         rounds = self._parts.device.sums.rounds
@@ -74,37 +120,96 @@ class Chunks:
                 ring.left.incarnation,
                 ring.received,
             )
-            return kept.landing(message.seq) if due and isinstance(kept, RingBytes) else None
+            if not (due and isinstance(kept, RingBytes)):
+                return None
+            landing = kept.joined_landing(message.seq, -(-size // self._chunk_bytes))
+            assert landing is not None and len(landing) == size, f"chunk {message.seq} has {size} bytes"
+            return landing
         tap = share.task.tap
         due = tap is not None and (tap.replica, tap.incarnation) == (source, message.incarnation)
         inside = 0 <= message.index < self.shape(share.task).finished_total
         return kept.landing(message.index) if due and inside and isinstance(kept, HeldBytes) else None
 
+    def arrived(self, source: Replica, first: m.Chunk, size: int) -> list[f.Effect]:
+        """Give the protocol the chunks of a frame with ``size`` bytes, and return its effects. Of a frame
+        that was not expected, it gets only the first."""
+        rank = self._parts.rank
+        now = self._parts.loop.now()
+        if size <= self._chunk_bytes or self._destination(source, first, size) is None:
+            return rank.chunk(source, first, now)
+        last = first.seq + (size - 1) // self._chunk_bytes
+        effects: list[f.Effect] = []
+        for seq in range(first.seq, last + 1):
+            chunk = m.Chunk(first.round, first.incarnation, seq, first.push and seq == last)
+            effects += rank.chunk(source, chunk, now)
+        return effects
+
     # -- out -----------------------------------------------------------------------------------
 
+    @staticmethod
+    def grouped(effects: list[f.Effect]) -> list[f.Effect]:
+        """Return ``effects``, with one ``Posts`` in place of the posts of a round that follow each other."""
+        if len(effects) < 2:
+            return effects
+        result: list[f.Effect] = []
+        posts: list[f.Post] = []
+        for effect in effects:
+            if type(effect) is not f.Post:
+                posts = []
+                result.append(effect)
+            elif posts and posts[0].round == effect.round:
+                posts.append(effect)
+            else:
+                posts = [effect]
+                result.append(Posts(posts))
+        return result
+
     def post(self, effect: f.Post) -> None:
-        """Consume a received chunk, add this rank's share, and send the result to the right neighbour. This
+        self._post((effect,))
+
+    def _post(self, posts: Sequence[f.Post]) -> None:
+        """Consume received chunks, add this rank's share, and send the results to the right neighbour. This
         is the hot path."""
-        round = effect.round
-        take = effect.take
-        give = effect.give
+        round = posts[0].round
         ring = self._parts.device.sums.rounds.get(round)
-        slots = self._slots[round]
-        if effect.filled:
-            data = slots[give % len(slots)]
-        else:
+        outgoing = self._open[round]
+        if taken := [post.take for post in posts if post.take >= 0]:
             assert isinstance(ring, RingBytes), f"round {round} has no ring here"
-            made = ring.take(take) if take >= 0 else ring.produce(give)
-            if give < 0:
-                return
-            data = slots[give % len(slots)] = made.data
-        if effect.send:
-            share = self._parts.rank.member.shares[round]
-            assert share.task.right is not None
-            chunk = m.Chunk(round, self._parts.me.incarnation, give, effect.push)
-            to = (share.task.right.replica, self._parts.settings.position)
-            done = self._sent(round, give) if len(slots) < 2 else None
-            self._parts.links.transfer(to, Frame(chunk, (data,), round, done))
+            ring.take_all(taken[0], len(taken))
+        sent: list[tuple[f.Post, Bytes, Spot]] = []
+        for post in posts:
+            slot = post.give % outgoing.slot_count
+            if post.give >= 0 and not post.filled:
+                assert isinstance(ring, RingBytes), f"round {round} has no ring here"
+                outgoing.slots[slot] = ring.sent(post.give)
+            if post.send:
+                sent.append((post, *outgoing.slots[slot]))
+        if sent:
+            self._send(round, outgoing, sent)
+
+    def _send(self, round: Round, outgoing: _Outgoing, sent: list[tuple[f.Post, Bytes, Spot]]) -> None:
+        """Send chunks in as few frames as possible. A chunk with ``push`` is the last of its frame."""
+        parts = self._parts
+        share = parts.rank.member.shares[round]
+        assert share.task.right is not None
+        to = (share.task.right.replica, parts.settings.position)
+        most = self._joined_bytes if len(sent) > 1 and parts.links.takes_joined(to) else 0
+        begin = 0
+        for index, (post, block, spot) in enumerate(sent):
+            first, start = sent[begin][0], sent[begin][2].start
+            if index + 1 < len(sent) and first.give >= outgoing.fresh and not post.push:
+                later, _, after = sent[index + 1]
+                if later.give == post.give + 1 and follows(after, spot) and after.end <= start + most:
+                    continue
+            begin = index + 1
+            outgoing.fresh = max(outgoing.fresh, post.give + 1)
+            data = block[start : spot.end].data
+            done = self._sent(round, post.give) if outgoing.slot_count < 2 else None
+            # A single slot is filled again before its chunk is acknowledged, so ``close`` would miss it.
+            if lent := len(data) >= LENT_BYTES and done is None and retirable(block):
+                outgoing.lent_by = share.ring
+            chunk = m.Chunk(round, parts.me.incarnation, first.give, post.push)
+            parts.links.transfer(to, Frame(chunk, (data,), round, done, lent))
 
     def _sent(self, round: Round, number: int) -> Callable[[], object]:
         """Return the callback that frees a ring's only slot once the socket has taken its content

@@ -36,10 +36,12 @@ WAITING: Final = 4096  # frames kept for a connection that is being made
 
 class Registration(msgspec.Struct, frozen=True, array_like=True, tag="Named"):
     """The message in which an accepting rank gives its incarnation, and the contact ``card`` of its
-    all-reduce back end."""
+    all-reduce back end. ``joined`` says that it takes several chunks in one frame, as earlier releases do
+    not."""
 
     incarnation: Incarnation
     card: bytes = b""
+    joined: bool = False
 
 
 class LinkState(enum.IntEnum):
@@ -125,6 +127,7 @@ class Link:
         self._waiting: deque[Frame] = deque()
         self._reported = False  # that it is away
         self._source = ""
+        self.takes_joined = False  # of the peer on the present connection
         self._moves = 0
 
     @property
@@ -231,9 +234,8 @@ class Link:
         self._connection = connection
         connection.turn = self._turn
         connection.room = self._room
-        lives = self._callbacks.lives
-        lives.name(who.replica, who.life, who.incarnation)
-        connection.on_message = lambda said, _: lives.name(who.replica, who.life, said.incarnation, said.card)
+        self._callbacks.lives.name(who.replica, who.life, who.incarnation)
+        connection.on_message = lambda said, _: self._registered(who, said)
         connection.on_lost = lambda reason: self._ended(connection, reason)
         if reconnected:
             self._waiting.clear()  # the protocol resends what was lost, in order
@@ -241,6 +243,10 @@ class Link:
         while self._waiting:
             connection.send(self._waiting.popleft())
         self._callbacks.settled()
+
+    def _registered(self, who: PeerIdentity, said: Registration) -> None:
+        self._callbacks.lives.name(who.replica, who.life, said.incarnation, said.card)
+        self.takes_joined = said.joined
 
     def _ended(self, connection: Connection, reason: str) -> None:
         """Handle the end of ``connection``, unless it has been replaced already."""
@@ -299,4 +305,5 @@ class Link:
     def _move(self, state: LinkState) -> None:
         assert state in MOVES[self.state], f"link to {self.address}: {self.state.name} to {state.name}"
         self.state = state
+        self.takes_joined = False
         self._moves += 1

@@ -126,6 +126,10 @@ class Links:
         link = self._links.get((peer, "ring"))
         return link is not None and link.state is LinkState.UP
 
+    def takes_joined(self, peer: Address) -> bool:
+        """Whether ``peer`` has said that it takes several chunks in one frame."""
+        return self._link(peer, "ring").takes_joined
+
     def pause_bulk(self, paused: bool) -> None:
         for (_, lane), link in self._links.items():
             if lane == "bulk":
@@ -198,7 +202,7 @@ class Links:
         connection.on_message = lambda message, payload: self._heard(source, message, payload)
         connection.on_lost = lambda reason: self._left(number, reason)
         if me.incarnation:
-            connection.send(Frame(Registration(me.incarnation, self.card)))
+            connection.send(Frame(Registration(me.incarnation, self.card, joined=True)))
 
     def _close_earlier_connection(self, who: PeerIdentity) -> None:
         """Close the sender's earlier connection: its late bytes would overwrite newer chunks that are summed
@@ -217,7 +221,7 @@ class Links:
     def name(self, incarnation: Incarnation) -> None:
         """Send this rank's incarnation and card on all incoming connections."""
         for connection, _ in self._incoming.values():
-            connection.send(Frame(Registration(incarnation, self.card)))
+            connection.send(Frame(Registration(incarnation, self.card, joined=True)))
 
     def close(self) -> None:
         self._listener.close()

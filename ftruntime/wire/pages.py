@@ -1,0 +1,89 @@
+"""Sends memory without copying it: the socket is given references to its pages, through a pipe.
+
+The kernel reads those pages later, when the network card or a receiver on the same host asks for them. So the
+memory must stay unchanged, or be unmapped, until the *receiver* has read it (!). That the socket has taken it
+is not enough.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import io
+import os
+import socket
+import threading
+from typing import Final
+
+from .fork import closed_in_children
+
+PIPE_BYTES: Final = 1 << 20  # the most that Linux grants without privileges, by default
+UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.EPERM)
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+_Span: Final = ctypes.c_size_t * 2  # struct iovec
+_of_thread: Final = threading.local()
+
+
+class _Pipe:
+    """A pipe that is empty between calls, so that all connections of a thread can share it. Raises OSError if
+    the system has no such pipes."""
+
+    def __init__(self) -> None:
+        if not hasattr(os, "splice"):
+            raise OSError(errno.ENOSYS, "no splice")
+        ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._out, self._in = io.FileIO(ends[0], "r"), io.FileIO(ends[1], "w")
+        self._nowhere = io.FileIO(os.devnull, "w")
+        closed_in_children(self)
+        fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+    def send(self, sock: socket.socket, view: memoryview) -> int | None:
+        span = _Span(ctypes.addressof(ctypes.c_char.from_buffer(view)), len(view))
+        held: int = _libc.vmsplice(self._in.fileno(), span, ctypes.c_size_t(1), os.SPLICE_F_NONBLOCK)
+        if held <= 0:
+            return None
+        sent = 0
+        try:
+            sent = os.splice(self._out.fileno(), sock.fileno(), held)
+        except OSError as error:
+            if error.errno in UNSUPPORTED:
+                return None
+            raise
+        finally:
+            while held > sent:
+                held -= os.splice(self._out.fileno(), self._nowhere.fileno(), held - sent)
+        return sent
+
+    @property
+    def closed(self) -> bool:
+        return self._in.closed
+
+    def close(self) -> None:
+        for file in (self._in, self._out, self._nowhere):
+            file.close()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_nowhere"):
+            self.close()
+
+
+def send_pages(sock: socket.socket, view: memoryview) -> int:
+    """Do what ``sock.send(view)`` does. Where the system forbids the way through a pipe, as some containers
+    do, the bytes are copied."""
+    pipe = _pipe()
+    if pipe is not None:
+        if (sent := pipe.send(sock, view)) is not None:
+            return sent
+        _of_thread.pipe = None
+    return sock.send(view)
+
+
+def _pipe() -> _Pipe | None:
+    if not hasattr(_of_thread, "pipe") or (_of_thread.pipe is not None and _of_thread.pipe.closed):
+        try:
+            _of_thread.pipe = _Pipe()
+        except OSError:
+            _of_thread.pipe = None
+    pipe: _Pipe | None = _of_thread.pipe
+    return pipe
