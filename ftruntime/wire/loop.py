@@ -52,6 +52,7 @@ class Loop:
         for end in (self._wake_in, self._wake_out):
             closed_in_children(end).setblocking(False)
         self._selector.register(self._wake_in, READ, self._woken)
+        self._rewatched = False  # whether a watch has changed since this turn's events were collected
         self._running, self._sleeps = True, False
         self._mark = (self.now(), 0.0)  # when timers last fired, and the thread's CPU time then
         self._was_late = False
@@ -93,6 +94,7 @@ class Loop:
     def watch(self, sock: socket.socket | int, mask: int, act: Callable[[int], object]) -> None:
         """Call ``act(mask)`` whenever ``sock`` (or another descriptor) is ready for any of ``mask``; called
         again, it changes the mask."""
+        self._rewatched = True
         try:
             self._selector.modify(sock, mask, act)
         except KeyError:
@@ -100,6 +102,7 @@ class Loop:
 
     def forget(self, sock: socket.socket | int) -> None:
         """Watch ``sock`` no more; it is still open."""
+        self._rewatched = True
         try:
             self._selector.unregister(sock)
         except (KeyError, ValueError):
@@ -124,10 +127,10 @@ class Loop:
         self._sleeps = True  # before the queue is checked: see ``call``
         patience, begin = self._patience(), self.now()
         ready = self._selector.select(patience)
-        self._sleeps = False
+        self._sleeps = self._rewatched = False
         asleep = self.now() - begin
         for key, mask in ready:
-            if self._selector.get_map().get(key.fd) is key:  # not forgotten in this very turn
+            if not self._rewatched or self._selector.get_map().get(key.fd) is key:
                 key.data(mask)
         for _ in range(len(self._handed)):
             self._handed.popleft()()
