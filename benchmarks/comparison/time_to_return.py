@@ -18,7 +18,7 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Entry, Job, Shape, TorchFT
+from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Entry, Job, Lost, Shape, TorchFT
 from benchmarks.pages import write_measured
 from emulator.workers.ports import free_port
 from ftruntime.launch.parent_death import bound
@@ -103,13 +103,19 @@ def imports_s() -> float:
 
 def row(name: str, megabytes: int, job: Job, trials: int, cold_s: float) -> str:
     """Return the table's row with the medians of ``trials`` returns."""
-    with job:
-        returns = [one_return(job) for _ in range(trials)]
+    problem = ""
+    try:
+        with job:
+            returns = [one_return(job) for _ in range(trials)]
+    except Lost as error:
+        print(error, file=sys.stderr)
+        problem, returns = str(error).splitlines()[0], [{}]
     medians = {key: statistics.median(one[key] for one in returns) for key in returns[0]}
     if "first gradient" in medians:
         medians["of imports"] = medians["first gradient"] / cold_s
     columns = ("first step", "first gradient", "of imports", *PHASES)
     cells = [f"{medians[key]:.2f}" if key in medians else "" for key in columns]
+    cells[0] = problem or cells[0]
     print(line := f"| {megabytes:,} MB | {name} | {' | '.join(cells)} |", flush=True)
     return line
 
