@@ -15,9 +15,9 @@ import argparse
 import json
 import multiprocessing
 import os
-import socket
 import statistics
 import sys
+import tempfile
 import time
 from pathlib import Path
 from types import SimpleNamespace as Fields
@@ -177,8 +177,8 @@ def member(index: int, arguments: argparse.Namespace, pipe: Any) -> None:
     import torch.distributed as dist
 
     torch.set_num_threads(1)
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(arguments.port), GLOO_SOCKET_IFNAME="lo")
-    dist.init_process_group("gloo", rank=index, world_size=arguments.members)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo")
+    dist.init_process_group("gloo", f"file://{arguments.store}", rank=index, world_size=arguments.members)
     size = arguments.mib << 20
     ours = Sums(index, arguments.members, size, arguments.chunk_mib << 20, arguments.slots)
     pipe.send(ours.links.endpoint)
@@ -226,8 +226,8 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=15)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    with socket.create_server(("127.0.0.1", 0)) as free:  # for gloo's own store
-        arguments.port = free.getsockname()[1]
+    folder = tempfile.TemporaryDirectory()
+    arguments.store = Path(folder.name) / "gloo"  # a port that is free now may be taken when gloo wants it
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(MODULES)
     pipes, processes = [], []
@@ -262,6 +262,7 @@ def main() -> None:
         pipe.send(None)
     for process in processes:
         process.join(10)
+    folder.cleanup()
 
 
 if __name__ == "__main__":

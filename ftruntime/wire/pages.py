@@ -22,6 +22,7 @@ PIPE_BYTES: Final = 1 << 20  # the most that Linux grants without privileges, by
 UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.EPERM)
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 _Span: Final = ctypes.c_size_t * 2  # struct iovec
+_ONE: Final = ctypes.c_size_t(1)
 _of_thread: Final = threading.local()
 
 
@@ -39,20 +40,30 @@ class _Pipe:
         fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def send(self, sock: socket.socket, view: memoryview) -> int | None:
-        span = _Span(ctypes.addressof(ctypes.c_char.from_buffer(view)), len(view))
-        held: int = _libc.vmsplice(self._in.fileno(), span, ctypes.c_size_t(1), os.SPLICE_F_NONBLOCK)
-        if held <= 0:
-            return None
+        """Return the bytes that ``sock`` has taken, or None if the system refuses to pass any on."""
+        address = ctypes.addressof(ctypes.c_char.from_buffer(view))
+        pipe_in, pipe_out, to = self._in.fileno(), self._out.fileno(), sock.fileno()
         sent = 0
-        try:
-            sent = os.splice(self._out.fileno(), sock.fileno(), held)
-        except OSError as error:
-            if error.errno in UNSUPPORTED:
-                return None
-            raise
-        finally:
-            while held > sent:
-                held -= os.splice(self._out.fileno(), self._nowhere.fileno(), held - sent)
+        while sent < len(view):
+            held = _libc.vmsplice(
+                pipe_in, _Span(address + sent, len(view) - sent), _ONE, os.SPLICE_F_NONBLOCK
+            )
+            if held <= 0:
+                return sent or None
+            more = os.SPLICE_F_MORE if sent + held < len(view) else 0
+            taken = 0
+            try:
+                taken = os.splice(pipe_out, to, held, flags=more)
+            except OSError as error:
+                if not sent and error.errno not in UNSUPPORTED:
+                    raise
+            finally:
+                left = held - taken
+                while left:
+                    left -= os.splice(pipe_out, self._nowhere.fileno(), left)
+            sent += taken
+            if taken < held:
+                return sent or None
         return sent
 
     @property
