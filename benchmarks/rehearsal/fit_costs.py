@@ -41,7 +41,9 @@ BACKWARD_SHARE = 0.85  # of the forward kernel's rate; FlashAttention 2 reaches 
 CUDNN_OVER_FLASH = 1.7  # on Hopper; huggingface/transformers#48163 measured 1.7 to 2.3
 FLEX_SHARE = 0.85  # assumed, of FlashAttention 2
 CONVOLUTION_SHARE = 0.5  # assumed, of a product's rate
-ASSUMED = {"launch_s": 8e-6, "collective_s": 40e-6, "interference": 0.2}
+# Two A100 traces in HolisticTraceAnalysis's tests launch a kernel every 20 to 43 us, at the median of each
+# thread. The profiler is assumed to double that.
+ASSUMED = {"launch_s": 16e-6, "collective_s": 40e-6, "interference": 0.2}
 Timings = list[tuple[Work, float]]
 
 
@@ -62,11 +64,11 @@ class Gpu:
 GPUS = {
     "a100": Gpu("a100_sxm", "0.14.0", "0.5.10", "2.27.3", 2.039e12, 19.5e12, 32e9, 200),
     "h100": Gpu("h100_sxm", "0.24.0", "0.5.14", "2.29.2", 3.35e12, 67e12, 64e9, 400),
-    "h200": Gpu("h200_sxm", "0.24.0", "0.5.14", "2.29.2", 4.8e12, 67e12, 64e9, 400),
     "b200": Gpu("b200_sxm", "0.24.0", "0.5.14", "2.29.2", 7.7e12, 75e12, 64e9, 400),
 }
-VARIANTS = {"a100-40gb": ("a100", 1.555e12), "h100-96gb": ("h100", 2.4e12)}  # with their memory's bandwidth
-SUSTAINS_LIKE = {"a100-40gb": "a100", "h200": "h100", "b200": "h100"}  # these have no run to fit
+# These have the chip of another GPU, and memory of this bandwidth.
+VARIANTS = {"a100-40gb": ("a100", 1.555e12), "h100-96gb": ("h100", 2.4e12), "h200": ("h100", 4.8e12)}
+SUSTAINS_LIKE = {"a100-40gb": "a100", "h200": "h100"}  # they have the same power limit too
 
 
 def rows(wheel: zipfile.ZipFile, gpu: Gpu, path: str) -> list[dict[str, Any]]:
@@ -78,12 +80,13 @@ def timings(wheel: zipfile.ZipFile, gpu: Gpu) -> Iterator[tuple[Work, float]]:
     """Yield the timings of the sizes that training uses, in seconds."""
     for row in rows(wheel, gpu, f"gemm/vllm/{gpu.vllm}/gemm"):
         item_bytes = {"bfloat16": 2, "fp8": 1}.get(row["gemm_dtype"])
-        smallest = (
-            1024 if item_bytes == 2 else 4096
-        )  # timings in 8 bits include a cast, which small sizes feel
+        smallest = 1024 if item_bytes == 2 else 4096
         if item_bytes and min(row["m"] // 2, row["n"], row["k"]) >= smallest:
             shapes = (row["m"], row["k"]), (row["k"], row["n"])
-            yield product("", f"product_{8 * item_bytes}", *shapes, item_bytes), row["latency"] / 1e3
+            # A timing in 8 bits includes the cast of the left matrix, which a program runs by itself.
+            cast_bytes = 3 * row["m"] * row["k"] if item_bytes == 1 else 0
+            seconds = row["latency"] / 1e3 - cast_bytes / (MEMORY_SHARE * gpu.memory_bytes_per_s)
+            yield product("", f"product_{8 * item_bytes}", *shapes, item_bytes), seconds
     for row in rows(wheel, gpu, f"attention/sglang/{gpu.sglang}/context_attention"):
         query = row["batch_size"], row["num_heads"], row["isl"], row["head_dim"]
         plain = row["kv_cache_dtype"] == row["attn_dtype"] == "bfloat16" and not row.get("window_size")

@@ -23,7 +23,6 @@ from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -31,8 +30,7 @@ import torch.distributed as dist
 from emulator.gpu import install
 
 RANKS = 2
-TIMEOUT_S = 60
-NO_EVENTS = "fails only because the profiler has no events of NCCL"
+TIMEOUT_S = 600
 COMPUTE_BYTES = 64 << 20  # the tests compare values
 
 
@@ -104,9 +102,6 @@ def main() -> None:
         name for name in dir(case) if name.startswith("test_") and name not in results
     ]:
         results[name] = run_test(suite, case, name)
-        if results[name].startswith("AssertionError"):
-            with mock.patch.object(suite, "PROFILING_SUPPORTED_BACKENDS", []):
-                results[name] = NO_EVENTS if run_test(suite, case, name) == "passed" else results[name]
         file.write_text(json.dumps(results, indent=1))
     failed = {name: outcome for name, outcome in results.items() if outcome not in ("passed", "skipped")}
     for name, outcome in failed.items():

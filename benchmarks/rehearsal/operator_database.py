@@ -71,15 +71,19 @@ def compare(entry: Any) -> list[tuple[str, str]]:
         getattr(each, "test_name", "") == "test_errors" and each.device_type in (None, "cuda")
         for each in entry.decorators
     )
-    for wrong in until_failure(lambda: entry.error_inputs("cuda") if trusted else ()):
-        accepted = error_of(entry, wrong.sample_input) is None
-        outcomes.append(
-            ("invalid, accepted", str(wrong.error_regex)) if accepted else ("invalid, refused", "")
-        )
+    for wrong in until_failure(lambda: entry.error_inputs_func(entry, "cuda") if trusted else ()):
+        error = error_of(entry, wrong.sample_input)
+        if error is None:
+            outcomes.append(("invalid, accepted", str(wrong.error_regex)))
+        elif isinstance(error, wrong.error_type):
+            outcomes.append(("invalid, refused", ""))
+        else:
+            outcomes.append(("invalid, another kind of error", f"{wrong.error_type.__name__}, not {error!r}"))
     supported = entry.supported_dtypes("cuda")
     floating = [dtype for dtype in (torch.bfloat16, torch.float32, torch.complex64) if dtype in supported]
     for dtype in floating[:1] + [torch.int64] * (torch.int64 in supported):
-        for sample in itertools.islice(until_failure(partial(entry.sample_inputs, "cuda", dtype)), SAMPLES):
+        samples = partial(entry.sample_inputs_func, entry, "cuda", dtype, False)
+        for sample in itertools.islice(until_failure(samples), SAMPLES):
             if (error := error_of(entry, sample)) is None:
                 outcomes.append(("valid, accepted", ""))
                 continue

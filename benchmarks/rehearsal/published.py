@@ -61,7 +61,6 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
     network_gbps: float | None = None
     assumed: str = ""
     fitted: bool = False
-    other_gpu: bool = False
     variables: dict[str, str] = {}
 
     @property
@@ -71,7 +70,7 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def use(self) -> str:
-        return "**fitted**" if self.fitted else "**other GPU**" if self.other_gpu else "judged"
+        return "**fitted**" if self.fitted else "judged"
 
     def on_network(self, costs: Costs) -> Costs:
         return msgspec.structs.replace(costs, network_gbps=self.network_gbps or costs.network_gbps)

@@ -3,6 +3,7 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/record_function.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <pthread.h>
 #include <torch/library.h>
@@ -159,9 +160,12 @@ struct Hooks final : at::CUDAHooksInterface {
   }
 };
 
-// DistributedDataParallel's statistics. A CUDA build would record events of the real driver.
+// DistributedDataParallel's statistics, by the host's clock. A CUDA build would record events of the real driver.
 struct Timer final : c10d::Timer {
-  optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+  optional<int64_t> measureDifference(Event start, Event end) override {
+    auto from = getTimestamp(start), to = getTimestamp(end);
+    return from && to && *from <= *to ? optional(*to - *from) : std::nullopt;
+  }
 };
 
 struct OnDevice {
@@ -234,6 +238,16 @@ struct Quiet final : c10::WarningHandler {
   c10::WarningUtils::WarningHandlerGuard guard{this};
   void process(const c10::Warning&) override {}
 };
+
+// Gives the profiler the event that NCCL's group makes for a collective.
+void note_collective(std::string title, at::TensorList inputs) {
+  at::RecordFunction event(at::RecordScope::USER_SCOPE);
+  if (!event.isActive()) return;
+  std::vector<c10::IValue> values(inputs.begin(), inputs.end());
+  event._setAsync();
+  event.before(std::move(title), c10::ArrayRef<const c10::IValue>(values.data(), values.size()));
+}
+
 torch::Library* aten;
 }  // namespace
 
@@ -255,6 +269,7 @@ void mock_install(int count, decltype(callback) handler) {
   aten->impl("resize_", resize).impl("set_.source_Storage_storage_offset", set_storage);
   auto* own = new torch::Library(torch::Library::DEF, "mock_gpu", std::nullopt, __FILE__, __LINE__);
   own->def("host_view(Tensor tensor) -> Tensor", host_view);
+  own->def("note_collective(str title, Tensor[] inputs) -> ()", note_collective);
   own->def("default_generator", [](int64_t index) { return default_generators[index]; });
   for (auto key : {c10::DispatchKey::Conjugate, c10::DispatchKey::Negative})
     own->impl("host_view", torch::dispatch(key, torch::CppFunction::makeFallthrough()));

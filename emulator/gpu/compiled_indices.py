@@ -72,7 +72,7 @@ def check_lookups(machine: Machine, found: Sequence[Lookup], inputs: dict[Node, 
 
 def _known_indices(machine: Machine, node: Node, inputs: dict[Node, Any]) -> Tensor | None:
     """Return a CPU tensor with the values of ``node`` in any shape, or None if a kernel would make them."""
-    if any(_writes(user, node) for user in node.users):
+    if any(writes(user, node) for user in node.users):
         return None
     if node in inputs:
         given = inputs[node]
@@ -89,7 +89,7 @@ def _known_indices(machine: Machine, node: Node, inputs: dict[Node, Any]) -> Ten
     return None
 
 
-def _writes(user: Node, tensor: Node) -> bool:
+def writes(user: Node, tensor: Node) -> bool:
     """Tell whether a call may change ``tensor`` in place, as ``labels[labels == pad] = -100`` does."""
     name = getattr(user.target, "__name__", str(user.target))
     in_place = name.endswith("_") or name in ("setitem", "iadd", "isub", "imod", "imul", "ifloordiv")

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn.attention import flex_attention as flex
 
 from .attention import for_each_head
+from .block_masks import BlockMasks, visited_share
 from .cuda_module import replace
 from .flash_kernels import skip_attention
 from .inductor import PART, compile_graph
@@ -37,6 +38,8 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
             return partial(compile_for_mock, **options)
         if options.get("disable") or model is attention:
             return model
+        if model is create_block_mask:
+            return partial(masks.create, True)
         if eager:
             reason = "" if has_triton else ", because Triton is not installed"
             machine.substitute(PART, f"ignored{reason}, so compiled code has eager mode's memory")
@@ -57,12 +60,21 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
             return traceable(*args, **kwargs)
         return _flex_attention(machine, *args, **kwargs)
 
+    whole_mask = _flex.create_block_mask
+    masks = BlockMasks(machine, whole_mask)
+
+    @wraps(whole_mask)
+    def create_block_mask(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_dynamo_compiling():
+            return whole_mask(*args, **kwargs)
+        return masks.create(False, *args, **kwargs)
+
     if eager:
         torch.compiler.set_stance("force_eager")
     # What Dynamo cannot trace on a mock says nothing about a GPU, and so runs eagerly.
     replace(torch._dynamo.config, suppress_errors=True)
     replace(torch, compile=compile_for_mock)
-    replace(flex, flex_attention=attention)
+    replace(flex, flex_attention=attention, create_block_mask=create_block_mask)
     if has_triton:
         patch_triton(machine)
     for name, module in list(sys.modules.items()):
@@ -110,7 +122,7 @@ def _flex_attention(
         log_sum, largest = scores.logsumexp(3), scores.amax(3)
     else:
         skipped: Any = _SkippedAttention.apply
-        out, log_sum = skipped(machine, block_mask is not None, query, key, value)
+        out, log_sum = skipped(machine, block_mask, query, key, value)
         largest = log_sum.detach()
     if return_aux is not None:
         return out, flex.AuxOutput(
@@ -132,13 +144,15 @@ def _scores(query: Tensor, key: Tensor, score_mod: Any, block_mask: Any, scale: 
 
 
 class _SkippedAttention(torch.autograd.Function):
-    """FlexAttention on large tensors. Its time is that of causal attention if it has a mask."""
+    """FlexAttention on large tensors."""
 
     @staticmethod
     def forward(
-        ctx: Any, machine: Machine, masked: bool, query: Tensor, key: Tensor, value: Tensor
+        ctx: Any, machine: Machine, mask: Any, query: Tensor, key: Tensor, value: Tensor
     ) -> tuple[Tensor, Tensor]:
-        ctx.skip = partial(skip_attention, machine, shape=(query.shape, key.size(2)), causal=masked)
+        share = mask and visited_share(machine, mask.kv_indices, mask.kv_num_blocks, mask.full_kv_num_blocks)
+        shape = query.shape, key.size(2)
+        ctx.skip = partial(skip_attention, machine, shape=shape, causal=mask is not None, share=share)
         batch, heads, length, _ = query.shape
         if query.stride(1) < query.stride(2):
             out = query.new_empty(batch, length, heads, value.size(3)).transpose(1, 2)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,7 +13,7 @@ from torch import Tensor
 from torch._decomp import decomposition_table
 
 from . import attention, sync_batch_norm
-from .calls import Call
+from .calls import Call, leaves
 
 # GPUs accumulate these in float32 and keep their statistics in it.
 IN_FLOAT32 = re.compile(r"^(add|b|badd?b|_grouped_)?mm$|(layer|group|rms)_norm|softmax|convolution|attention")
@@ -100,8 +102,29 @@ def meta_kernel(op: Any) -> Callable[..., Any]:
     """Gives the results' shapes and types, from meta tensors."""
     if op._opname.startswith("_amp_") and op._schema.is_mutable:  # in place, and torch has no meta kernels
         return lambda *args: None
+    if functional := _without_out(op):
+        return partial(_resize_outs, op, functional)
     kernel: Callable[..., Any] = WITH_SHAPES.get(op, op)
     return kernel
+
+
+def _without_out(op: Any) -> Any:
+    """Return the overload that makes the results which ``op`` takes as ``out``, or None."""
+    inputs = [(each.name, each.type) for each in op._schema.arguments if not each.is_out]
+    others = (getattr(op.overloadpacket, name) for name in op.overloadpacket.overloads())
+    alike = (other for other in others if [(a.name, a.type) for a in other._schema.arguments] == inputs)
+    return next((other for other in alike if other is not op), None)
+
+
+def _resize_outs(op: Any, functional: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Many operators have a meta kernel only without ``out``, which Inductor always gives."""
+    with contextlib.suppress(NotImplementedError):
+        return op(*args, **kwargs)
+    outs = [kwargs.pop(each.name) for each in op._schema.arguments if each.is_out]
+    for out, result in zip(leaves(outs), leaves(functional(*args, **kwargs)), strict=True):
+        if out.shape != result.shape:
+            out.resize_(result.shape)
+    return outs
 
 
 def _widened(tensor: Tensor) -> Tensor:

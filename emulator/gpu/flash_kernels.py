@@ -38,17 +38,21 @@ def skip_attention(
     tensors: tuple[Sequence[Tensor], Sequence[Tensor]],
     shape: tuple[Sequence[int], int],
     causal: bool,
+    share: float | None = None,
 ) -> None:
     """Queue an attention kernel that only gives placeholders.
 
     ``tensors`` are those that it reads and those that it writes. ``shape`` is that of the query, as batch,
-    heads, length and head size, and the number of keys.
+    heads, length and head size, and the number of keys. ``share`` is as for ``timing.work.attention``.
     """
     read, written = tensors
+    if kind == "flex" and causal and share is None:
+        machine.substitute("FlexAttention", "a mask of unknown sparsity was timed as a causal one")
+    sparse = min(1, 2 * share) if share is not None else 1  # MFU counts a causal mask as none
     with machine.lock, PlainTorch():
         accesses = [machine.access(t) for t in read] + [machine.access(t, True) for t in written]
-        machine.count_flops(attention_flops(*shape, backward=kind.endswith("backward")))
-        skip_kernel(machine, kind, accesses, attention(kind, kind, *shape, causal))
+        machine.count_flops(round(sparse * attention_flops(*shape, backward=kind.endswith("backward"))))
+        skip_kernel(machine, kind, accesses, attention(kind, kind, *shape, causal, share))
 
 
 class _Kernels:

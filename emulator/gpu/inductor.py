@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
@@ -18,8 +18,10 @@ from torch.fx import GraphModule
 from torch.fx.experimental.symbolic_shapes import optimization_hint
 
 from ..timing.work import Work
+from .block_masks import visited_share
 from .calls import leaves
 from .compiled_indices import check_lookups, count_tokens, lookups
+from .compiled_integers import Prelude
 from .cuda_module import replace
 from .flash_kernels import skip_attention
 from .machine import INTEGER_FACTOR, Machine, PlainTorch
@@ -53,14 +55,13 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
     if all(_has_values(machine, tensor) for tensor in tensors):
         machine.substitute(PART, "graphs of small tensors ran eagerly, to compute their values")
         return graph.forward
-    results = (node.meta.get("example_value") for node in graph.graph.output_node().all_input_nodes)
-    if any(isinstance(result, Tensor) and not is_inexact(result) for result in results):
+    prelude = Prelude(graph, partial(_has_values, machine))
+    if not prelude.has_all_returned:
         machine.substitute(PART, "graphs that return integers ran eagerly, with eager mode's memory")
         return graph.forward
     try:
         _patch_inductor(machine)
-        compile_fx = import_module("torch._inductor.compile_fx").compile_fx
-        compiled: Callable[..., Any] = compile_fx(graph, inputs, config_patches=SETTINGS)
+        compiled = _with_prelude(machine, prelude, inputs) if prelude.results else _compile(graph, inputs)
     except torch._dynamo.exc.RestartAnalysis:
         raise
     except Exception as error:
@@ -69,6 +70,25 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
         return graph.forward
     machine.substitute(PART, "Inductor planned the buffers, and its kernels were skipped")
     return _watching_indices(machine, graph, compiled)
+
+
+def _compile(graph: GraphModule, inputs: list[Any]) -> Callable[..., Any]:
+    compile_fx = import_module("torch._inductor.compile_fx").compile_fx
+    compiled: Callable[..., Any] = compile_fx(graph, inputs, config_patches=SETTINGS)
+    return compiled
+
+
+def _with_prelude(machine: Machine, prelude: Prelude, inputs: list[Any]) -> Callable[..., Any]:
+    compute = prelude.function()
+    remainder, examples = prelude.remainder()
+    compiled = _compile(remainder, [*inputs, *examples])
+
+    def run(*args: Any) -> Any:
+        with machine.recorder.as_one_kernel("integers"):
+            integers = compute(*args)
+        return compiled(*args, *integers)
+
+    return run
 
 
 def _watching_indices(
@@ -115,8 +135,10 @@ class _SkippedKernel:
         if shape := self._flex_shape(named):
             kind = "flex_backward" if "arg_DO" in named else "flex"
             written = [tensors.pop(name) for name in list(tensors) if FLEX_WRITES[kind].match(name)]
+            mask = [tensors.get(f"arg_{name}") for name in ("KV_NUM_BLKS", "FULL_KV_NUM_BLKS")]
             masked = tensors["arg_KV_IDX"].numel() > 1
-            skip_attention(machine, kind, (list(tensors.values()), written), shape, causal=masked)
+            share = visited_share(machine, tensors["arg_KV_IDX"], *mask) if masked else None
+            skip_attention(machine, kind, (list(tensors.values()), written), shape, masked, share)
             return
         with machine.lock, PlainTorch():
             accesses = [machine.access(tensor, "out_ptr" in name) for name, tensor in tensors.items()]

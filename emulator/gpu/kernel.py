@@ -35,11 +35,10 @@ GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
 
 
 class Shapes(NamedTuple):
-    """Meta tensors: the result, and the arguments that are written. ``flops`` counts the operation."""
+    """Meta tensors: the result, and the arguments that are written. MFU counts ``model_flops``."""
 
     result: Any
     written: list[Tensor]
-    flops: int
     work: Work
     model_flops: int
 
@@ -63,6 +62,7 @@ class Kernel:
         self._keeps_constant = torch.Tag.pointwise in tags or bool(KEEPS_A_CONSTANT.match(self._name))
         self._with_floats = bool(FLOATS_DECIDE_SHAPES.search(self._name))
         self._pointwise = torch.Tag.pointwise in tags
+        self._needs_own_memory = self._name.removesuffix("_") in refusals.NEED_OWN_MEMORY
         self._tensor_positions = [at for at, a in enumerate(arguments) if str(a.type) == "Tensor"]
         self._takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
         self._cpu = cpu_kernel(op)
@@ -97,19 +97,18 @@ class Kernel:
         device = self._device(read + written, named)
         stream = machine.backend.current_stream(device.index)
         refusals.check_numbers(self._name, named)
-        if self._pointwise:
-            for target, source in itertools.product(written, read):
-                refusals.check_overlap(target, source)
+        refusals.check_capability(self._name, machine.model)
+        self._check_overlap(named, read, written)
         shapes = self._cached_shapes(call, named, read + written)
         if shapes is None:
             return self._run_at_once(call, named, device, stream)
         for tensor, meta in zip(written, shapes.written, strict=True):
             if tensor.shape != meta.shape:
-                tensor.resize_(meta.shape)
+                self._check_overlap(named, read, [tensor.resize_(meta.shape)])
         result = None if self._returned else map_tensors(partial(_like, device=device), shapes.result)
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         accesses = self._accesses(read, written + made)
-        (machine.capturing(stream) or machine).flops += shapes.flops
+        (machine.capturing(stream) or machine).flops += shapes.work.flops
         checks = list(self._index_checks(named))
         action: Action | None
         if all(access.has_values for access in accesses):
@@ -126,6 +125,12 @@ class Kernel:
         if actions := checks + ([action] if action else []):
             machine.submit(stream, lambda: [each() for each in actions])
         return result
+
+    def _check_overlap(self, named: dict[str, Any], read: list[Tensor], written: list[Tensor]) -> None:
+        if self._pointwise or self._needs_own_memory:
+            for target, source in itertools.product(written, read):
+                updated = source is named.get("self") and self._name in refusals.UPDATE_SELF
+                refusals.check_overlap(target, source, same_is_safe=self._pointwise or updated)
 
     def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
         """Large results keep their values only if no broadcast has made them, as it makes masks."""
@@ -198,11 +203,11 @@ class Kernel:
         result = call.apply(meta_kernel(self._op))
         named = dict(zip(self._names, call.args, strict=False), **call.kwargs)
         read, written = self._tensors(named)
-        count = flop_registry.get(self._op.overloadpacket) if "scaled" not in self._name else None
+        count = flop_registry.get(self._op.overloadpacket) if "conv" in self._name else None
         flops = call.apply(partial(count, out_val=result)) if count else 0
         made = [] if self._returned else [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         work, model_flops = workloads.describe(self._name, named, read, written + made, flops)
-        return Shapes(result, written, flops, work, model_flops)
+        return Shapes(result, written, work, model_flops)
 
     # -- values --------------------------------------------------------------------------------
 
@@ -243,7 +248,7 @@ class Kernel:
         machine.enqueue(self._name, stream, accesses)
         machine.sync_stream(stream)
         copies = {id(tensor): self._readable(tensor).clone() for tensor in written}
-        on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._readable(t))
+        on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._stand_in(t))
         result = self._on_cpu(on_cpu, self._seeds(named, device))
         for tensor in written:
             tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
@@ -255,6 +260,12 @@ class Kernel:
     def _readable(self, tensor: Tensor) -> Tensor:
         access = self._machine.access(tensor)
         return host_view(tensor) if access.has_values else placeholders.uniform(access)
+
+    def _stand_in(self, tensor: Tensor) -> Tensor:
+        """A matrix without values becomes the identity for linear algebra, which may need a full rank."""
+        if "linalg" in self._name and tensor.ndim > 1 and not self._machine.access(tensor).has_values:
+            return torch.eye(*tensor.shape[-2:], dtype=tensor.dtype, device="cpu").expand(tensor.shape)
+        return self._readable(tensor)
 
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
         """What writes the placeholders. A tensor that is updated in place keeps the values that it has."""

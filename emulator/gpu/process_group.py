@@ -148,6 +148,9 @@ class MockGroup(_Group):  # type: ignore[misc]
             stream = self._stream(device, getattr(opts, "asyncOp", True)) if device.type == "cuda" else None
             if stream is not None:
                 name = call.partition("(")[0]
+                if gpu and torch.autograd._profiler_enabled():
+                    kind = name if timed is None else "send" if inputs else "recv"
+                    torch.ops.mock_gpu.note_collective(f"nccl:{kind}", inputs or outputs)
                 machine.enqueue(
                     name, stream_key(stream), accesses, timed or self._timed(name, inputs, outputs)
                 )

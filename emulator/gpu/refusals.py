@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from .calls import Call, leaves
+from .models import Model
 
 MISSING_DTYPES_FILE = Path(__file__).with_name("missing_dtypes.json")
 # For each group of arguments, the operators that need them in one type.
@@ -39,6 +40,13 @@ _ONE_DTYPE = {
 }
 ONE_DTYPE = {name: group.split() for group, names in _ONE_DTYPE.items() for name in names.split()}
 ALONG_DIM = set("gather scatter scatter_add scatter_reduce index_select index_add index_copy".split())
+# Their results must not overlap themselves or their inputs, except the one that they update.
+UPDATE_SELF = set(
+    "scatter scatter_add scatter_reduce index_add index_copy index_fill index_reduce put".split()
+)
+NEED_OWN_MEMORY = UPDATE_SELF | set("gather index_select take cat kthvalue masked_select".split())
+MAX_DIMS = 25  # of the kernels that index a tensor themselves
+MAX_CATEGORIES = 1 << 24
 CHECKED_FLOATS = (torch.float16, torch.bfloat16, torch.float32)
 WRITE_A_NUMBER = ("fill_", "masked_fill_", "index_fill_", "scatter", "scatter_")
 FLOAT8 = (torch.float8_e4m3fn, torch.float8_e5m2)
@@ -76,8 +84,15 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
         raise RuntimeError(f"{name} only supports boolean masks, but got {named['mask'].dtype}")
     if check := _RULES.get(name):
         check(named)
-    if torch.Tag.pointwise in op.tags and op._schema.is_mutable and name not in ("fill", "masked_fill"):
-        check_writable(named.get("out", named.get("self")))
+    each_once = torch.Tag.pointwise in op.tags or name in NEED_OWN_MEMORY or name == "bernoulli"
+    if each_once and op._schema.is_mutable and name not in ("fill", "masked_fill", "index_fill"):
+        check_writable(named.get("out", named.get("values", named.get("self"))))
+
+
+def check_capability(name: str, model: Model) -> None:
+    """Raise RuntimeError if the GPU lacks the tensor cores that an operator needs."""
+    if model.capability < (8, 9) and name.startswith(("_scaled_mm", "_scaled_grouped_mm")):
+        raise RuntimeError(f"torch.{name} needs compute capability 8.9 or more, which an {model.name} lacks")
 
 
 def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
@@ -166,6 +181,37 @@ def _multinomial(named: dict[str, Any]) -> None:
     count = named["num_samples"]
     _require(len(shape) in (1, 2) and count > 0, "multinomial needs 1 or 2 dimensions, and n_sample > 0")
     _require(named.get("replacement") or count <= shape[-1], f"cannot sample {count} without replacement")
+    _require(shape[-1] <= MAX_CATEGORIES, f"number of categories cannot exceed 2^24, but is {shape[-1]}")
+    _outs_have_type(named, torch.int64, "out")
+
+
+def _outs_have_type(named: dict[str, Any], dtype: torch.dtype, *names: str) -> None:
+    for out in (named[name] for name in names if name in named):
+        _require(
+            out.dtype == dtype, f"Expected out tensor to have dtype {dtype}, but got {out.dtype} instead"
+        )
+
+
+def _selects_along_dim(named: dict[str, Any]) -> None:
+    _dim_in_range(named)
+    if "dim" in named or "k" in named:
+        _require(named["self"].ndim < MAX_DIMS, f"CUDA Tensors cannot have more than {MAX_DIMS} dimensions")
+
+
+def _cat(named: dict[str, Any]) -> None:
+    counts = sorted({tensor.ndim for tensor in named["tensors"] if tensor.shape != (0,)})
+    _require(0 not in counts, "zero-dimensional tensor cannot be concatenated")
+    _require(len(counts) < 2, f"Tensors must have same number of dimensions: got {counts}")
+
+
+def _bucketize(named: dict[str, Any]) -> None:
+    found = named["boundaries"].ndim
+    _require(found == 1, f"boundaries tensor must be 1 dimension, but got dim({found})")
+
+
+def _scaled_mm(named: dict[str, Any]) -> None:
+    both = named["self"].dtype == named["mat2"].dtype == torch.float8_e5m2
+    _require(not both, "Multiplication of two Float8_e5m2 matrices is not supported", ValueError)
 
 
 def _complex(named: dict[str, Any]) -> None:
@@ -187,6 +233,11 @@ _RULES: dict[str, Callable[[dict[str, Any]], None]] = {
     "multinomial": _multinomial,
     "complex": _complex,
     "uniform": _fills_floats,
+    "cat": _cat,
+    "bucketize": _bucketize,
+    "_scaled_mm": _scaled_mm,
+    "aminmax": lambda named: _outs_have_type(named, named["self"].dtype, "min", "max"),
+    **dict.fromkeys(("median", "nanmedian", "kthvalue", "mode", "topk"), _selects_along_dim),
     **dict.fromkeys(("_softmax", "_log_softmax", "sort"), _dim_in_range),
 }
 
@@ -204,9 +255,8 @@ def check_masks(source: Tensor, indices: list[Tensor | None]) -> None:
 
 def check_numbers(name: str, named: dict[str, Any]) -> None:
     """Raise RuntimeError if a call has a number that its kernel refuses, such as -1e9 for float16."""
-    if name in WRITE_A_NUMBER and isinstance(value := named.get("value"), int | float):
-        dtype = named["self"].dtype
-        if dtype in CHECKED_FLOATS and torch.finfo(dtype).max < abs(value) < math.inf:
+    if name in WRITE_A_NUMBER and isinstance(value := named.get("value"), int | float | complex):
+        if _overflows(value, dtype := named["self"].dtype):
             raise RuntimeError(f"value cannot be converted to type {_short(dtype)} without overflow: {value}")
     elif name == "uniform_" and (low := named.get("from", 0)) > (high := named.get("to", 1)):
         raise RuntimeError(f"uniform_ expects to return a [from, to) range, but found from={low} > to={high}")
@@ -216,11 +266,22 @@ def check_numbers(name: str, named: dict[str, Any]) -> None:
         _require(0 <= share <= 1, f"{name} expects p to be in [0, 1], but got p={share}")
 
 
-def check_overlap(target: Tensor, source: Tensor) -> None:
+def _overflows(value: complex, dtype: torch.dtype) -> bool:
+    if dtype.is_complex or dtype == torch.bool:
+        return False
+    if dtype.is_floating_point:
+        return bool(value.imag) or (
+            dtype in CHECKED_FLOATS and torch.finfo(dtype).max < abs(value) < math.inf
+        )
+    limits = torch.iinfo(dtype)  # a negative number wraps around in an unsigned type
+    return bool(value.imag) or not (limits.min or -limits.max) <= value.real <= limits.max
+
+
+def check_overlap(target: Tensor, source: Tensor, same_is_safe: bool = True) -> None:
     """Raise RuntimeError if a kernel would overwrite elements of ``source`` that it has yet to read."""
     spans = [(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes) for tensor in (target, source)]
     overlap = max(start for start, _ in spans) < min(end for _, end in spans)
-    same = spans[0] == spans[1] and target.stride() == source.stride()
+    same = same_is_safe and spans[0] == spans[1] and target.stride() == source.stride()
     if overlap and not same and _is_dense(target) and _is_dense(source):
         raise RuntimeError(
             "unsupported operation: some elements of the input tensor and the written-to tensor refer to a "

@@ -16,6 +16,7 @@ from .models import Model
 
 PRODUCTS = re.compile(r"(add|b|badd?b|_scaled_|_int_)?mm(_v2)?$|_addmm_activation")
 GROUPED_PRODUCTS = re.compile(r"_(scaled_)?grouped_mm")
+PACKED_ATTENTION = re.compile(r"_(?:flash|efficient)_attention_(forward|backward)")
 # These touch only the selected elements of their first argument.
 SELECTS = re.compile(r"(index|index_select|gather|take|nll_loss(2d)?_forward|_embedding_bag.*)$")
 UPDATES_SELECTED = re.compile(r"(_index_put_impl|index_add|index_copy|scatter|scatter_add|scatter_reduce)_$")
@@ -28,8 +29,8 @@ def describe(
 ) -> tuple[Work, int]:
     """Return the work of a call, and the operations that MFU counts for it.
 
-    ``named`` are the arguments by name, ``written`` includes the results, and ``flops`` is torch's own count.
-    Attention is given the kind of FlashAttention.
+    ``named`` are the arguments by name, ``written`` includes the results, and ``flops`` is torch's own count
+    for a convolution. Attention is given the kind of FlashAttention.
     """
     if "scaled_dot_product" in name:
         query = named["query"]
@@ -37,6 +38,8 @@ def describe(
         kind = "flash_backward" if backward else "flash"
         work = attention(name, kind, query.shape, named["key"].size(2), bool(named.get("is_causal")))
         return work, attention_flops(query.shape, named["key"].size(2), backward)
+    if found := PACKED_ATTENTION.match(name):
+        return _packed_attention(name, named, backward=found[1] == "backward")
     matrices = [t for key, t in named.items() if isinstance(t, Tensor) and t.ndim > 1 and key != "out"]
     if PRODUCTS.match(name):
         left, right = matrices[-2:] if "add" in name else matrices[:2]
@@ -52,6 +55,18 @@ def describe(
     if flops:  # cuDNN computes float32 as TF32, at half the rate of 16 bits
         return Work(name, "convolution", flops * max(1, read[0].itemsize // 2), moved), flops
     return memory_work(name, read, written, moved), 0
+
+
+def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple[Work, int]:
+    """Describe the kernels behind ``varlen_attn``. Packed sequences are timed as if they had one length."""
+    q = named["query"]
+    starts = named.get("cum_seq_q", named.get("cu_seqlens_q"))
+    sequences = max(1, len(starts) - 1 if starts is not None and starts.numel() else len(q))
+    length, keys = (t.shape[:-2].numel() // sequences for t in (q, named["key"]))
+    shape = sequences, q.size(-2), length, q.size(-1)
+    causal = bool(named.get("is_causal", named.get("custom_mask_type")))
+    work = attention(name, "flash_backward" if backward else "flash", shape, keys, causal)
+    return work, attention_flops(shape, keys, backward)
 
 
 def attention_flops(query: Sequence[int], keys: int, backward: bool) -> int:

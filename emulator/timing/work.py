@@ -50,11 +50,18 @@ def product(name: str, kind: str, left: Sequence[int], right: Sequence[int], ite
     return Work(name, kind, flops, batch * (rows * depth + depth * columns + rows * columns) * item_bytes)
 
 
-def attention(name: str, kind: str, query: Sequence[int], keys: int, causal: bool) -> Work:
-    """Describe fused attention in 16 bits. ``query`` is the shape: batch, heads, length and head size."""
+def attention(
+    name: str, kind: str, query: Sequence[int], keys: int, causal: bool, share: float | None = None
+) -> Work:
+    """Describe fused attention in 16 bits. ``query`` is the shape: batch, heads, length and head size.
+
+    ``share`` is that of the scores which a block mask visits, if it is known.
+    """
     batch, heads, length, size = query
     scores = batch * heads * length * keys
-    if causal:  # the tiles on the diagonal are computed whole
+    if share is not None:
+        scores = round(share * scores)
+    elif causal:  # the tiles on the diagonal are computed whole
         scores = min(scores, batch * heads * length * (min(keys, length) + TILE) // 2)
     repeats = BACKWARD_ATTENTION if kind.endswith("backward") else 1
     moved = 2 * 2 * batch * heads * size * (length + keys)

@@ -250,6 +250,27 @@ def case_a_checkpointed_block_with_flex_attention_is_compiled_whole():
     assert all(attention(kind, kind, x.shape, 512, True) in works for kind in ("flex", "flex_backward"))
 
 
+def case_flex_attention_is_timed_by_the_blocks_that_its_mask_visits():
+    from torch.nn.attention.flex_attention import BlockMask, create_block_mask, flex_attention
+
+    def window(batch, head, query, key):
+        return (query >= key) & (query - key <= 128)
+
+    def with_own_mask(x, blocks):
+        rows = torch.arange(512, dtype=torch.int32, device="cuda")[None, None]
+        counts = (rows + 1).minimum(blocks)
+        mask = BlockMask.from_kv_blocks(counts, (rows[..., None] - rows).abs(), mask_mod=window)
+        return flex_attention(x, x, x, block_mask=mask), counts.sum()
+
+    x = torch.empty(1, 2, 65536, 64, dtype=torch.bfloat16, device="cuda", requires_grad=True)
+    flex_attention(x, x, x, block_mask=torch.compile(create_block_mask)(window, None, None, 65536, 65536))
+    out, blocks = torch.compile(with_own_mask)(x, torch.tensor(3, dtype=torch.int32, device="cuda"))
+    out.sum().backward()
+    assert blocks.item() == 3 * 512 - 3 and torch.cuda.max_memory_allocated() < GIB
+    works = [work for work in machine.recorder.take("", 0).works if work.scores]
+    assert [work.scores / (2 * 128**2) for work in works] == [2 * 512 - 1, 1533, 2.5 * 1533], works
+
+
 def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
     import triton
 

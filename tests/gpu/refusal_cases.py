@@ -7,7 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from emulator.gpu.models import MIB
+from emulator.gpu import refusals
+from emulator.gpu.models import MIB, MODELS
 
 
 def refused_at_any_size(mistake, message, kind=RuntimeError):
@@ -118,6 +119,32 @@ def case_shapes_that_meta_kernels_let_pass_are_refused_at_any_size():
         refused_at_any_size(mistake, message)
     refused_at_any_size(lambda x: x[x[0, 1:] > 0], "shape of the mask", IndexError)
     refused_at_any_size(lambda x: x.softmax(2), "Dimension out of range", IndexError)
+
+
+def case_results_that_overlap_their_inputs_or_have_another_type_are_refused_at_any_size():
+    for mistake, message in [
+        (lambda x: torch.gather(x, 0, x.long(), out=x), "single memory location"),
+        (lambda x: torch.cat([x[:2], x[2:]], out=x), "single memory location"),
+        (lambda x: x.index_add_(0, x[0].long(), x), "single memory location"),
+        (lambda x: x[:1].expand(x.shape).bernoulli_(), "single memory location"),
+        (lambda x: torch.aminmax(x, dim=0, out=(x[0].double(), x[0].double())), "dtype"),
+        (lambda x: torch.bucketize(x, x), "1 dimension"),
+        (lambda x: x.masked_fill(x > 0, 1j), "without overflow"),
+        (lambda x: x.to(torch.int8).masked_fill(x > 0, -1000), "without overflow"),
+    ]:
+        refused_at_any_size(mistake, message)
+
+
+def case_a_product_in_float8_is_skipped_also_into_a_given_result():
+    x = torch.empty(65536, 65536, dtype=torch.float8_e4m3fn, device="cuda")
+    scale, out = torch.ones((), device="cuda"), x.new_empty(0, dtype=torch.bfloat16)
+    assert torch._scaled_mm(x, x.t(), scale, scale, out_dtype=out.dtype, out=out).shape == x.shape
+    with pytest.raises(RuntimeError, match="col_major"):
+        torch._scaled_mm(x, x, scale, scale, out_dtype=out.dtype, out=out)
+    with pytest.raises(RuntimeError, match="A100"):
+        refusals.check_capability("_scaled_mm", MODELS["a100"])
+    total = torch.empty(4096, 4096, device="cuda")
+    torch.addmm(total, out[:4096], out[:4096].t(), out_dtype=total.dtype, out=total)
 
 
 def case_operators_take_python_numbers():

@@ -1,0 +1,88 @@
+"""Computes the integers of a graph of ``torch.compile`` ahead of it, because its kernels are skipped.
+
+These are the integers that it returns, and the block masks of its FlexAttention. They become further inputs
+of the graph. An integer that depends on floating-point values stays where it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.fx import Graph, GraphModule, Node
+
+from .calls import leaves, map_tensors
+from .compiled_indices import writes
+from .placeholders import is_inexact
+
+
+class Prelude:
+    """The part of a graph that needs only integer tensors for which ``has_values`` holds."""
+
+    def __init__(self, graph: GraphModule, has_values: Callable[[Tensor], bool]) -> None:
+        self._graph = graph
+        self._known: dict[Node, None] = {}
+        for node in graph.graph.nodes:
+            plain = all(not is_inexact(t) and has_values(t) and _is_static(t) for t in _tensors(node))
+            if plain and node.op not in ("get_attr", "output") and self._knows(*node.all_input_nodes):
+                self._known[node] = None
+        if any(writes(user, node) and not self._knows(user) for node in self._known for user in node.users):
+            self._known.clear()
+        returned = _integers(graph.graph.output_node())
+        attention = graph.graph.find_nodes(op="call_function", target=torch.ops.higher_order.flex_attention)
+        needed = dict.fromkeys(returned + [mask for node in attention for mask in _integers(node)])
+        self.results = [node for node in needed if self._knows(node) and node.op != "placeholder"]
+        self.has_all_returned = self._knows(*returned)
+
+    def _knows(self, *nodes: Node) -> bool:
+        return all(node in self._known for node in nodes)
+
+    def function(self) -> Callable[..., Any]:
+        """Return the function that computes ``results`` from the graph's arguments, and changes none."""
+        part = Graph()
+        copies: dict[Node, Node] = {}
+        for node in self._graph.graph.nodes:
+            if self._knows(node) or node.op == "placeholder":
+                copies[node] = part.node_copy(node, copies.__getitem__)
+        part.output([copies[node] for node in self.results])
+        forward = GraphModule(self._graph, part).forward
+        used = [self._knows(node) for node in self._graph.graph.find_nodes(op="placeholder")]
+
+        def run(*args: Any) -> Any:
+            with torch.no_grad():
+                given = zip(args, used, strict=True)
+                return forward(*(map_tensors(torch.clone, arg) if use else arg for arg, use in given))
+
+        return run
+
+    def remainder(self) -> tuple[GraphModule, list[Tensor]]:
+        """Return the graph with ``results`` as its last arguments, and examples of these."""
+        rest = Graph()
+        copies: dict[Node, Node] = {}
+        for node in self._graph.graph.find_nodes(op="placeholder"):
+            copies[node] = rest.node_copy(node)
+        for node in self.results:
+            copies[node] = rest.placeholder(f"known_{node.name}")
+            copies[node].meta["example_value"] = node.meta["example_value"]
+        for node in self._graph.graph.nodes:
+            if node not in copies:
+                copies[node] = rest.node_copy(node, copies.__getitem__)
+        like = (node.meta["example_value"] for node in self.results)
+        examples = [torch.empty_strided(t.shape, t.stride(), dtype=t.dtype, device=t.device) for t in like]
+        return GraphModule(self._graph, rest), examples
+
+
+def _tensors(node: Node) -> list[Tensor]:
+    return [leaf for leaf in leaves([node.meta.get("example_value")]) if isinstance(leaf, Tensor)]
+
+
+def _integers(user: Node) -> list[Node]:
+    """Return the arguments of a node that are integer tensors."""
+    values = {node: node.meta.get("example_value") for node in user.all_input_nodes}
+    return [node for node, value in values.items() if isinstance(value, Tensor) and not is_inexact(value)]
+
+
+def _is_static(tensor: Tensor) -> bool:
+    return all(isinstance(size, int) for size in (*tensor.shape, *tensor.stride()))
