@@ -69,7 +69,12 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   Stream getStream(Device device) const override { return stream_of(device, current_streams[checked(device.index())]); }
   Stream getDefaultStream(Device device) const override { return stream_of(device, 0); }
   Stream getNewStream(Device device, int) const override { return stream_of(device, ++last_stream); }
-  Stream getStreamFromGlobalPool(Device device, bool) const override { return getNewStream(device, 0); }
+  // Each callback of a future takes one. CUDA has 32 too; with ever new ones, the clocks of streams would grow.
+  Stream getStreamFromGlobalPool(Device device, bool) const override {
+    static const int64_t first = (last_stream += 32) - 31;
+    static std::atomic<int64_t> taken;
+    return stream_of(device, first + taken++ % 32);
+  }
   Stream exchangeStream(Stream stream) const override {
     return stream_of(stream.device(), std::exchange(current_streams[checked(stream.device_index())], stream.id()));
   }
