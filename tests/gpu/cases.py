@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import sys
 
@@ -9,6 +10,7 @@ import sys
 def run_cases(names):
     cases = {name: case for name, case in names.items() if name.startswith("case_")}
     failed = []
+    gc.freeze()  # or each fork's collector walks through all of torch, and copies its pages
     for name, case in cases.items():
         if not sys.argv[1:] or any(word in name for word in sys.argv[1:]):
             process = multiprocessing.get_context("fork").Process(target=case, name=name)

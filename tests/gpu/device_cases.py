@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import ctypes
+import importlib
 import io
 import itertools
 import os
@@ -170,6 +171,14 @@ def case_a_group_that_the_program_assembles_from_an_nccl_back_end_runs_collectiv
     gathered = torch.zeros(2, device="cuda")
     group.allgather([[gathered]], [torch.ones(2, device="cuda")]).wait()
     assert gathered.tolist() == [1, 1] and group.size() == 1
+
+
+def case_the_profiler_sees_the_collectives_of_nccl():
+    group = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1)
+    with torch.autograd.profiler.profile(record_shapes=True) as profiler:
+        group.allreduce([torch.ones(3, device="cuda")]).wait()
+    events = [event for event in profiler.function_events if event.name.startswith("nccl:")]
+    assert [(event.name, event.input_shapes) for event in events] == [("nccl:all_reduce", [[3]])]
 
 
 def case_a_rank_can_send_to_itself():
@@ -443,4 +452,6 @@ def case_a_large_mask_of_placeholders_is_not_computed():
 
 if __name__ == "__main__":
     machine = install("h100:2")
+    for module in ("torch._inductor.compile_fx", "torch._inductor.codegen.triton", "torch.distributed.fsdp"):
+        importlib.import_module(module)  # once, for all forks
     run_cases(globals() | vars(refusal_cases))
