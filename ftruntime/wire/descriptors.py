@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import psutil
 
 SocketAddress = tuple[str, int]
 _HOST_BYTES: Final[dict[int, slice]] = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}
 _libc: Final = ctypes.CDLL(None)
+_searched: dict[tuple[SocketAddress, int], int] = {}  # owners by source and remote port, from the last search
 
 
 class OpenSocket(NamedTuple):
@@ -34,13 +36,26 @@ def owns_connection(source: SocketAddress, port: int, descendants: bool) -> bool
     """Whether this process, or one of its ``descendants``, has connected from ``source`` to ``port``."""
     if any(s.local == source and s.remote and s.remote[1] == port for s in internet_sockets()):
         return True
-    return descendants and any(
-        (_unmapped(found.laddr.ip), found.laddr.port) == source
-        and found.raddr.port == port
-        and _is_descendant(found.pid)
-        for found in psutil.net_connections("tcp")
-        if found.pid and found.laddr and found.raddr
-    )
+    if not descendants:
+        return False
+    wanted = (source, port)
+    # A search reads the descriptors of all processes, and finds all ranks that are waiting. Its result may be
+    # out of date for the next one, so that process is asked again.
+    with contextlib.suppress(KeyError, psutil.Error):
+        pid = _searched.pop(wanted)
+        if wanted in map(_ends, psutil.Process(pid).net_connections("tcp")) and _is_descendant(pid):
+            return True
+    found = [(_ends(each), each.pid) for each in psutil.net_connections("tcp") if each.pid]
+    _searched.clear()
+    _searched.update((ends, pid) for ends, pid in found if ends is not None and ends[1] == port)
+    return any(ends == wanted and _is_descendant(pid) for ends, pid in found)
+
+
+def _ends(connection: Any) -> tuple[SocketAddress, int] | None:
+    """Return the source and the remote port of one of psutil's connections, or None if it only listens."""
+    if not (connection.laddr and connection.raddr):
+        return None
+    return (_unmapped(connection.laddr.ip), connection.laddr.port), connection.raddr.port
 
 
 def _is_descendant(pid: int) -> bool:

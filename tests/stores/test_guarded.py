@@ -8,11 +8,13 @@ import socket
 import subprocess
 import sys
 
+import psutil
 import pytest
 
 from ftruntime.stores.tcp.guarded import GuardedStore
 from ftruntime.stores.tcp.line import dial
 from ftruntime.wire import Endpoint
+from ftruntime.wire.descriptors import owns_connection
 from ftruntime.wire.ends import UNPROVED
 from ftruntime.wire.gate import Sponsor
 
@@ -90,3 +92,24 @@ def test_large_values_pass_and_idle_connections_block_no_client():
         assert relayed.multi_get(list(values)) == list(values.values())
         assert set(values) <= set(client.list_keys())
         assert answers(*at) and idle[0].recv(1) == b""
+
+
+def test_one_search_finds_all_waiting_descendants_and_is_not_trusted_later(monkeypatch):
+    """Searching all processes for each of 256 ranks took a launcher more than a minute."""
+    searches, search = [], psutil.net_connections
+    monkeypatch.setattr(psutil, "net_connections", lambda kind: searches.append(kind) or search(kind))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        client = ["bash", "-c", f"exec 3<>/dev/tcp/127.0.0.1/{port}; read; exec 3>&-; echo; read"]
+        with contextlib.ExitStack() as stack:
+            children, sources = [], []
+            for _ in range(3):
+                child = subprocess.Popen(client, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+                children.append(stack.enter_context(child))
+                accepted, source = server.accept()
+                stack.enter_context(accepted)
+                sources.append(source)
+            assert all(owns_connection(source, port, True) for source in sources[:2]) and len(searches) == 1
+            children[2].stdin.write(b"\n")
+            children[2].stdout.readline()
+            assert not owns_connection(sources[2], port, True)
