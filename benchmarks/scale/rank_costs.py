@@ -16,6 +16,8 @@ import json
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from benchmarks.pages import write_measured
@@ -119,8 +121,9 @@ def count(options: argparse.Namespace) -> str:
 
 
 def play_store(options: argparse.Namespace) -> str:
-    rows = [store_start.row(12, ranks) for ranks in STORE_SIZES]
-    return "\n".join([store_start.HEADER, "|---|--:|--:|--:|--:|", *rows])
+    with ProcessPoolExecutor(1, max_tasks_per_child=1) as fresh:
+        rows = list(fresh.map(partial(store_start.row, 12), STORE_SIZES))
+    return "\n".join([store_start.HEADER, "|---|--:|--:|--:|", *rows])
 
 
 def play_rehearsal(options: argparse.Namespace) -> str:

@@ -24,7 +24,7 @@ from ftruntime.wire import Endpoint, Loop, PeerIdentity
 TOKEN = b"a token for a benchmark"
 AT_ONCE = 200  # ranks that are connected at a time
 FAN_OUT = JobConfig().fan_out
-HEADER = "| ranks | the store's CPU s | for each rank, ms | the store's MiB | addresses in a leader, MiB |"
+HEADER = "| ranks | the store's CPU s | for each rank, ms | addresses in a leader, MiB |"
 
 
 class Start:
@@ -81,7 +81,8 @@ def _seat(replica: int, position: int) -> RankEndpoint:
 
 
 def row(replicas: int, ranks: int) -> str:
-    """Play the start, and return its line for the table of ``HEADER``."""
+    """Play the start, and return its line for the table of ``HEADER``. Memory is measured rightly only in a
+    process that has freed none."""
     with tempfile.TemporaryDirectory() as folder:
         server = psutil.Popen([sys.executable, "-m", __name__, folder], stdout=subprocess.PIPE)
         try:
@@ -90,12 +91,11 @@ def row(replicas: int, ranks: int) -> str:
             start.run()
             cpu_s = sum(server.cpu_times()[:2]) - before_s
             leader_mib = (psutil.Process().memory_info().rss - before_bytes) / replicas / 2**20
-            store_mib = server.memory_info().rss >> 20
         finally:
             server.kill()
             server.wait()
     each_ms = 1000 * cpu_s / replicas / ranks
-    return f"| {replicas} x {ranks:,} | {cpu_s:.1f} | {each_ms:.2f} | {store_mib} | {leader_mib:.0f} |"
+    return f"| {replicas} x {ranks:,} | {cpu_s:.1f} | {each_ms:.2f} | {leader_mib:.0f} |"
 
 
 if __name__ == "__main__":

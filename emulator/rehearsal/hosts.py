@@ -23,8 +23,8 @@ from .settings import Rehearsal
 
 FILE: Final = "rehearsed-hosts.json"
 SUFFIX: Final = "-rehearsal"  # of the job's folder
-RANK_MIB: Final = 65  # private memory of a small rank (benchmarks/scale/rank_costs.md)
-NODE_MIB: Final = 500  # of a node, with the libraries that its ranks share
+RANK_MIB: Final = 78  # private memory of a small rank (benchmarks/scale/rank_costs.md)
+NODE_MIB: Final = 400  # of a node, with the libraries that its ranks share
 
 
 class Hosts(msgspec.Struct, frozen=True):
