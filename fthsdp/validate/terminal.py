@@ -22,6 +22,12 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 LINE_SECONDS = 5.0  # wall time between the lines where there is no terminal
+LONG_SECONDS = 1800.0  # With more wall time left than this, the user is told how to shorten it.
+PACE_SECONDS = 20.0  # The pace is not judged earlier, because the first steps include the start.
+SHORTEN = (
+    "This takes long, because every step of every replica is emulated. Press Ctrl-C and give fewer --hours "
+    "or --seeds, or check model.step and layout.replicas: those of a small trial job make many steps."
+)
 NO_GPU = "No GPU has run this runtime yet."
 MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
 LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
@@ -39,6 +45,7 @@ class ProgressBar:
         self._began = self._last = time.monotonic()
         self._first: int | None = None  # steps that were done before
         self._bar: Any = None
+        self._advised = quiet
 
     def __enter__(self) -> ProgressBar:
         if not self._quiet and self._stream.isatty():
@@ -61,6 +68,7 @@ class ProgressBar:
         if self._first is None:
             self._first = steps
         now = time.monotonic()
+        self._advise(steps, now - self._began)
         if self._bar is not None:
             self._bar.update(0, completed=steps)
         elif not self._quiet and now - self._last >= LINE_SECONDS:
@@ -68,9 +76,23 @@ class ProgressBar:
             self._stream.write(self._line(steps, now - self._began) + "\n")
             self._stream.flush()
 
-    def _line(self, steps: int, wall: float) -> str:
+    def _advise(self, steps: int, wall: float) -> None:
+        """Say once how to get an answer sooner, if it is far away."""
+        if self._advised or wall < PACE_SECONDS or self._seconds_left(steps, wall) < LONG_SECONDS:
+            return
+        self._advised = True
+        if self._bar is not None:
+            self._bar.console.print(SHORTEN, highlight=False)
+        else:
+            print(SHORTEN, file=self._stream, flush=True)
+
+    def _seconds_left(self, steps: int, wall: float) -> float:
+        """Return the wall time that the remaining steps need, or 0 if the pace is not known yet."""
         new = steps - (self._first or 0)
-        left = f" (about {clock(wall / new * (self._total - steps))} left)" if new else ""
+        return wall / new * (self._total - steps) if new else 0.0
+
+    def _line(self, steps: int, wall: float) -> str:
+        left = f" (about {clock(self._seconds_left(steps, wall))} left)" if steps != self._first else ""
         return f"{steps:,} of {self._total:,} steps emulated{left}"
 
 
