@@ -90,7 +90,8 @@ class Capture:
 
 
 class Machine:
-    """races:    each pair of places once
+    """races:    each pair of places once, and each place whose memory is freed too early once
+    ignores:     says whether the race with this line is left out
     on_finding:  called with a line about each race
     on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
     flops:       of matrix products and convolutions, whether computed or skipped
@@ -113,6 +114,8 @@ class Machine:
         self.capture: Capture | None = None
         self.races: list[Race] = []
         self._race_places: set[frozenset[str]] = set()
+        self._freed_early: set[str] = set()
+        self.ignores: Callable[[str], bool] = lambda line: False
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
@@ -279,10 +282,15 @@ class Machine:
 
     def _report(self, race: Race) -> None:
         places = frozenset((race.first.place, race.second.place))
-        if places not in self._race_places:
-            self._race_places.add(places)
-            self.races.append(race)
-            self.on_finding(str(race))
+        if places in self._race_places or (race.reused and race.first.place in self._freed_early):
+            return
+        self._race_places.add(places)
+        if self.ignores(str(race)):
+            return
+        if race.reused:  # The lines that get this memory next are innocent, and there may be dozens.
+            self._freed_early.add(race.first.place)
+        self.races.append(race)
+        self.on_finding(str(race))
 
     def submit(self, stream: Stream, action: Action) -> None:
         """Carry out the operation that was enqueued last, now or later. Call it with the lock."""

@@ -73,10 +73,12 @@ def _install(rehearsal: Rehearsal) -> Machine:
         eager=rehearsal.eager,
     )
 
-    def found(text: str) -> None:
+    def ignores(text: str) -> bool:
         if ignored := next((part for part in rehearsal.ignored_races if part in text), None):
             machine.substitute("race check", f"races that mention {ignored} were ignored")
-            return
+        return bool(ignored)
+
+    def found(text: str) -> None:
         say(f"rank {own_rank()}: {text}")
         report(rehearsal.folder, Finding(own_rank(), text))
 
@@ -93,7 +95,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
     adapt_deepspeed(machine)
     machine.recorder.on_step = stepped
     machine.recorder.on_full = partial(_save_recording, rehearsal, machine)
-    machine.on_finding = found
+    machine.ignores, machine.on_finding = ignores, found
     machine.on_folded_peer = unfold
     machine.on_substitute = lambda part, instead: report(rehearsal.folder, Substitute(part, instead))
     if rehearsal.folded:

@@ -413,7 +413,9 @@ def case_memory_that_is_freed_too_early_is_a_race():
         if recorded:
             x.record_stream(side)
         del x
-        torch.ones(8, device="cuda")
+        reused = torch.ones(8, device="cuda")
+        reused.mul_(2)  # another line that gets the memory is no further mistake
+        del reused
         assert [race.reused for race in machine.races] == ([] if recorded else [True])
 
 
