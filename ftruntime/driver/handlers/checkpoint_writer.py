@@ -17,6 +17,7 @@ from ftruntime.protocol.head import Checkpoint, Head
 from ftruntime.wire import Loop
 
 TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being written"
+NO_FOLDER: Final = "this process has no folder of checkpoints: set FTHSDP_CHECKPOINTS"
 WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when the disk is slow
 LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as recorded
 
@@ -47,7 +48,7 @@ class CheckpointWriter:
         """Write the present state as part of checkpoint ``name``. ``done`` gets "" or the reason why not."""
         shelf = self._shelf
         if shelf is None:
-            self._loop.soon(lambda: done("this process has no folder of checkpoints"))
+            self._loop.soon(lambda: done(NO_FOLDER))
             return
 
         def written(reason: str) -> None:
@@ -70,7 +71,7 @@ class CheckpointWriter:
         shelf = self._shelf
         size = self._snapshots.state_bytes
         if shelf is None:
-            self._loop.soon(lambda: done(None, "this process has no folder of checkpoints"))
+            self._loop.soon(lambda: done(None, NO_FOLDER))
             return
 
         def read() -> None:
