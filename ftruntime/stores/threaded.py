@@ -140,7 +140,11 @@ class ThreadedClient:
             self._refused, self.reason = kind, reason
             if self._retry is not None:
                 self._retry.cancel()
-            self._retry = self._loop.after(LAST_REST_S, self._news.announce_again)
+            self._retry = self._loop.after(LAST_REST_S, self._announce_again)
+
+    def _announce_again(self) -> None:
+        if not self._news.announce_again():  # a request that timed out has been carried out after all
+            self._done(RankEndpoint)
 
     def _done(self, kind: type) -> None:
         """A full store still answers reads, so only the kind of request that it refused shows a recovery."""

@@ -32,10 +32,12 @@ class WatchDelivery:
         if self._stored.get((seat.replica, seat.position)) != seat:
             self._send(seat)
 
-    def announce_again(self) -> None:
-        """Send the endpoints that may not have arrived."""
-        for seat in list(self._announced.values()):
-            self.announce(seat)
+    def announce_again(self) -> bool:
+        """Send the endpoints that may not have arrived, and return whether there were any."""
+        missing = [seat for address, seat in self._announced.items() if self._stored.get(address) != seat]
+        for seat in missing:
+            self._send(seat)
+        return bool(missing)
 
     def tell(self, message: Changed | RankEndpoints | CurrentState) -> None:
         if isinstance(message, Changed):
@@ -58,9 +60,6 @@ class WatchDelivery:
     def _stands(self, message: CurrentState) -> None:
         """Deliver the whole current state as changes, which covers anything that was missed."""
         before, self._stored = self._stored, {(seat.replica, seat.position): seat for seat in message.seats}
-        for address, seat in list(self._announced.items()):
-            if before.get(address) == seat:  # the others were sent with the connection
-                self.announce(seat)
         view = message.view
         if view is not None:
             if view.head is not None:
@@ -72,3 +71,7 @@ class WatchDelivery:
             for member in view.leased:
                 self._changed(store.LeaseChanged(member, True))
         self._callbacks.seats(message.seats)
+        # Only now, because the member may just have replaced an endpoint by a newer one of the same life (!).
+        for address, seat in list(self._announced.items()):
+            if before.get(address) == seat:  # the others were sent with the connection
+                self.announce(seat)

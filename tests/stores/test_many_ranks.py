@@ -87,3 +87,11 @@ def test_a_store_that_has_lost_an_endpoint_gets_it_again(leader):
     news.announce_again()
     news.tell(CurrentState(None, (seat(2),)))
     assert sent == [seat(3), seat(1)]
+
+
+def test_a_leader_does_not_restore_an_endpoint_that_its_rank_has_replaced_meanwhile():
+    sent = []
+    news = WatchDelivery(StoreCallbacks(print, None, lambda seats: news.announce(*seats)), sent.append)
+    news.tell(RankEndpoints((seat(1, port=8),)))
+    news.tell(CurrentState(None, (seat(1),)))
+    assert not sent and not news.announce_again()

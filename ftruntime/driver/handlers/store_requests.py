@@ -63,6 +63,7 @@ class StoreRequests:
         self.children = ChildLinks(settings.position, settings.config.fan_out, self.pass_to_leader)
         self.wait_of_rank = ""
         self._client: Client | None = None
+        self._adopted: dict[Position, RankEndpoint] = {}
         self.handlers: Handlers = {f.StoreCall: self.store_call}
 
     def open(self, until: Step) -> None:
@@ -156,14 +157,22 @@ class StoreRequests:
             self._parts.handle(e.Watched(change))
 
     def _endpoints_changed(self, endpoints: tuple[RankEndpoint, ...]) -> None:
-        if self._leads and self._client is not None:
-            life = (self._replica, self._parts.settings.life)
-            for endpoint in endpoints:
-                if endpoint.position and (endpoint.replica, endpoint.life) == life:
-                    self._client.announce(endpoint)  # for a store that loses it: its rank leaves the store
+        if self._leads:
+            self._adopt(endpoints)
         self._parts.links.update_endpoints(endpoints)
         self._assembly.update_endpoints(endpoints)
         self.children.update_endpoints(endpoints)
+
+    def _adopt(self, endpoints: tuple[RankEndpoint, ...]) -> None:
+        """Announce those of this life's ranks, which leave the store, for the case that it loses them. Each
+        is announced once, because a store may report every announcement as a change."""
+        assert self._client is not None
+        life = (self._replica, self._parts.settings.life)
+        for endpoint in endpoints:
+            is_mate = endpoint.position and (endpoint.replica, endpoint.life) == life
+            if is_mate and self._adopted.get(endpoint.position) != endpoint:
+                self._adopted[endpoint.position] = endpoint
+                self._client.announce(endpoint)
 
     # -- status reports -----------------------------------------------------------------------
 
