@@ -199,8 +199,11 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
             click.echo(f"rehearsal: {one_line(line)}", err=True)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
-    if rehearsal.replicas and status == OK and (status := _check(rehearsal, reports)):
-        problems.append(f"fthsdp check {rehearsal.folder} did not pass")
+    if rehearsal.replicas and status == OK:
+        if status := _check(rehearsal, reports):
+            problems.append(f"fthsdp check {rehearsal.folder} did not pass")
+        elif problems:  # otherwise the check's "all is well" would read as the verdict
+            click.echo(f"rehearsal: FAILED, although the check has passed: {one_line(problems[0])}", err=True)
     status = status or (WRONG if problems else OK)
     for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
         file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step))
