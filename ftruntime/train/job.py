@@ -73,7 +73,8 @@ class Inspected(NamedTuple):
 class Job:
     """Trains the shards of one rank from gradients that the script hands in. Raises ConfigError.
 
-    All ranks of a replica construct it together. ``Trainer`` documents the arguments that are not listed.
+    All ranks of a replica construct it together. ``Trainer`` documents the arguments that are not listed. The
+    attribute ``me`` has the rank's ``replica`` and ``position``, and ``layout`` has its pipeline ``stage``.
 
     shards:      This rank's trained tensors by name, such as its float32 master weights. They are plain
                  tensors, in float32 or bfloat16.
