@@ -5,7 +5,7 @@
 
 Products, attention and collectives are fitted to the operator timings in that wheel. Benchmarks run in short
 bursts, and a GPU that trains lowers its clock. So one more coefficient for each GPU, ``sustained``, is
-fitted to the published runs that ``published_runs.toml`` marks. The rest are the constants below.
+fitted to the published run that ``published_runs.toml`` marks. The rest are the constants below.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ GPUS = {
 }
 # These have the chip of another GPU, and memory of this bandwidth.
 VARIANTS = {"a100-40gb": ("a100", 1.555e12), "h100-96gb": ("h100", 2.4e12), "h200": ("h100", 4.8e12)}
-SUSTAINS_LIKE = {"a100-40gb": "a100", "h200": "h100"}  # they have the same power limit too
+# These are not fitted. At 700 W, the H200 keeps up at least the rate that its chip has at 500 W.
+SUSTAINS_LIKE = {"a100-40gb": "a100", "h200": "h100-96gb"}
 
 
 def rows(wheel: zipfile.ZipFile, gpu: Gpu, path: str) -> list[dict[str, Any]]:

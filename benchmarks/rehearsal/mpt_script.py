@@ -65,12 +65,16 @@ class Model(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         x = self.words(tokens) + self.positions(torch.arange(options.length, device="cuda"))
-        logits = F.linear(self.blocks(x), self.words.weight).flatten(0, 1)
-        labels = tokens.roll(-1).flatten()
-        with torch.no_grad(), torch.autocast("cuda", torch.bfloat16):
-            for _ in ("cross entropy", "perplexity"):  # llm-foundry's default metrics, for each microbatch
-                F.cross_entropy(logits, labels)
-        return F.cross_entropy(logits, labels)
+        return F.linear(self.blocks(x), self.words.weight).flatten(0, 1)
+
+
+def train(tokens: Tensor) -> None:
+    logits = model(tokens)
+    labels = tokens.roll(-1).flatten()
+    F.cross_entropy(logits, labels).backward()
+    with torch.no_grad(), torch.autocast("cuda", torch.bfloat16):
+        for _ in ("cross entropy", "perplexity"):  # llm-foundry's default metrics, for each microbatch
+            F.cross_entropy(logits, labels)
 
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -87,7 +91,7 @@ model = FullyShardedDataParallel(
 optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 for _ in range(10):
     for _ in range(options.microbatches):
-        model(torch.randint(VOCABULARY, (options.batch, options.length)).cuda()).backward()
+        train(torch.randint(VOCABULARY, (options.batch, options.length)).cuda())
     model.clip_grad_norm_(1.0)
     optimizer.step()
     optimizer.zero_grad()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Callable
 from functools import partial
@@ -118,8 +117,11 @@ def _without_out(op: Any) -> Any:
 
 def _resize_outs(op: Any, functional: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Many operators have a meta kernel only without ``out``, which Inductor always gives."""
-    with contextlib.suppress(NotImplementedError):
+    try:
         return op(*args, **kwargs)
+    except RuntimeError as error:
+        if type(error) is RuntimeError:  # the dispatcher reports a missing kernel with a subclass
+            raise
     outs = [kwargs.pop(each.name) for each in op._schema.arguments if each.is_out]
     for out, result in zip(leaves(outs), leaves(functional(*args, **kwargs)), strict=True):
         if out.shape != result.shape:
