@@ -37,6 +37,11 @@ REMEDIES: Final = {
 }
 # The modules of the stock loops that adapters replace. A step from there is refused in any script.
 STOCK_LOOPS: Final = ("torchtitan.trainer", "transformers.trainer")
+# The modules in which Accelerate and Fabric wrap an optimizer. Many scripts import them and never call them.
+WRAPPERS: Final = frozenset(
+    ("accelerate.optimizer", "lightning.fabric.wrappers", "lightning_fabric.wrappers")
+)
+RECIPE: Final = "follow the recipe for Accelerate and Fabric (docs/frameworks.md)"
 _handles: list[Any] = []
 
 
@@ -69,6 +74,8 @@ class FirstStep:
         joiners = set() if stock_loops else _joiners_in_script()
         if not joiners:
             remedy = next(REMEDIES[module] for module in (*stock_loops, *REMEDIES) if module in sys.modules)
+            if not stock_loops and WRAPPERS.intersection(_callers()):
+                remedy = RECIPE
             refusal = f"ConfigError: {found}, so each replica would train its own copy: {remedy}"
             print(refusal, file=sys.stderr, flush=True)
             raise SystemExit(FOR_GOOD)

@@ -108,6 +108,16 @@ def test_a_step_from_a_stock_loop_is_stopped_although_the_script_names_the_adapt
     assert "use fault_tolerant(Trainer)" in capsys.readouterr().err
 
 
+def test_a_step_through_fabric_gets_its_recipe_although_lightnings_trainer_is_imported(
+    watched, monkeypatch, capsys
+):
+    optimizer = watched("import lightning")
+    monkeypatch.setitem(sys.modules, "lightning.pytorch", ModuleType("lightning.pytorch"))
+    with pytest.raises(SystemExit):
+        exec("optimizer.step()", {"__name__": "lightning.fabric.wrappers", "optimizer": optimizer})
+    assert "the recipe for Accelerate and Fabric" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("source", "in_main", "in_library"),
     [
