@@ -2,10 +2,11 @@
 
     python -m benchmarks.frameworks.trl_scripts sft                 two replicas of two ranks, and four ranks
     python -m benchmarks.frameworks.trl_scripts dpo --crashtest     also the crash test
-    python -m benchmarks.frameworks.trl_scripts sft --mock-gpu --fsdp true
+    python -m benchmarks.frameworks.trl_scripts sft --use_peft --lora_dropout 0
 
 Other flags go to the script. The model is a tiny Llama, and the text is that of Python's help. The error
 is the distance between the two exported models, relative to the distance that the stock run has moved.
+It runs on CPUs, because TRL's loss is 0 on mock GPUs.
 """
 
 from __future__ import annotations
@@ -61,14 +62,14 @@ def write_inputs(folder: Path, kind: str) -> None:
 
 def weights(folder: Path) -> torch.Tensor:
     (file,) = folder.glob("*.safetensors")
-    return torch.cat([tensor.flatten() for _, tensor in sorted(load_file(file).items())])
+    tensors = sorted(load_file(file).items())  # of LoRA's, only those that begin at 0 show that it trained
+    return torch.cat([tensor.flatten() for name, tensor in tensors if "lora_A" not in name])
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("kind", choices=["sft", "dpo"])
     parser.add_argument("--crashtest", action="store_true")
-    parser.add_argument("--mock-gpu", action="store_true")
     parser.add_argument("--folder", type=Path, help="keep the runs here, and skip those that are there")
     given, more = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:
@@ -77,15 +78,12 @@ def main() -> int:
             folder.mkdir(parents=True, exist_ok=True)
             write_inputs(folder, given.kind)
         os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "HF_DATASETS_CACHE": "cache"}
-        flags = [*more, "--use_cpu", str(not given.mock_gpu), *FLAGS]
+        flags = [*more, "--use_cpu", "true", *FLAGS]
         stock = [
             sys.executable,
             *"-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 4".split(),
         ]
         launch = [*FTHSDP, *"launch --replicas 2 --ranks 2 --".split()]
-        if given.mock_gpu:
-            stock = [*FTHSDP, *"run --mock-gpu h100:4 --".split()]
-            launch = [*FTHSDP, *"run --mock-gpu h100:2 --replicas 2 --".split()]
         for name, start in (("stock", stock), ("tolerant", launch)):
             if not any((folder / name).glob("*.safetensors")):
                 subprocess.run([*start, f"{name}.py", *flags, name], cwd=folder, check=True)
@@ -96,7 +94,7 @@ def main() -> int:
         print(f"{given.kind}: one line changed and one import added; error {error:.1e}", flush=True)
         print(f"a weight differs by {difference.abs().max():.1e} at most", flush=True)
         if given.crashtest:
-            crash_test(folder, ["tolerant.py", *flags, "crashed"], given.mock_gpu)
+            crash_test(folder, ["tolerant.py", *flags, "crashed"])
     return int(not error < 1e-3)
 
 
