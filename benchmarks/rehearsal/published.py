@@ -116,7 +116,8 @@ def trace(run: Run, program: Program, clones: Path) -> None:
         TRACED.mkdir(exist_ok=True)
         shutil.copy(folder / "result" / step_time.FILE, TRACED / f"{run.name}.json.xz")
         kept = {key: result[key] for key in ("memory", "substituted")}
-        (TRACED / f"{run.name}.json").write_text(json.dumps(kept, indent=1) + "\n")
+        text = json.dumps(kept, indent=1).replace(f"{HERE.resolve().parents[1]}/", "")  # in names of lines
+        (TRACED / f"{run.name}.json").write_text(text + "\n")
         print(f"{run.name} is traced")
 
 

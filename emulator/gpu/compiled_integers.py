@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.fx import Graph, GraphModule, Node
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from .calls import leaves, map_tensors
 from .compiled_indices import writes
@@ -28,8 +29,10 @@ class Prelude:
             plain = all(not is_inexact(t) and has_values(t) and _is_static(t) for t in _tensors(node))
             if plain and node.op not in ("get_attr", "output") and self._knows(*node.all_input_nodes):
                 self._known[node] = None
-        if any(writes(user, node) and not self._knows(user) for node in self._known for user in node.users):
-            self._known.clear()
+        inputs = {memory for node in graph.graph.find_nodes(op="placeholder") for memory in _memories(node)}
+        for node, user in [(node, user) for node in self._known for user in node.users if writes(user, node)]:
+            if not self._knows(user) or _memories(node) & inputs:  # the program would miss that change
+                self._known.clear()
         returned = _integers(graph.graph.output_node())
         attention = graph.graph.find_nodes(op="call_function", target=torch.ops.higher_order.flex_attention)
         needed = dict.fromkeys(returned + [mask for node in attention for mask in _integers(node)])
@@ -76,6 +79,10 @@ class Prelude:
 
 def _tensors(node: Node) -> list[Tensor]:
     return [leaf for leaf in leaves([node.meta.get("example_value")]) if isinstance(leaf, Tensor)]
+
+
+def _memories(node: Node) -> set[StorageWeakRef]:
+    return {StorageWeakRef(t.untyped_storage()) for t in _tensors(node) if t.layout == torch.strided}
 
 
 def _integers(user: Node) -> list[Node]:

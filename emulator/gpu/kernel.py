@@ -129,6 +129,8 @@ class Kernel:
     def _check_overlap(self, named: dict[str, Any], read: list[Tensor], written: list[Tensor]) -> None:
         if self._pointwise or self._needs_own_memory:
             for target, source in itertools.product(written, read):
+                if source is named.get("value") and self._name.startswith("index_fill"):
+                    continue  # it is read as a number, before anything is written
                 updated = source is named.get("self") and self._name in refusals.UPDATE_SELF
                 refusals.check_overlap(target, source, same_is_safe=self._pointwise or updated)
 

@@ -259,6 +259,16 @@ def case_a_checkpointed_block_with_flex_attention_is_compiled_whole():
     assert all(attention(kind, kind, x.shape, 512, True) in works for kind in ("flex", "flex_backward"))
 
 
+def case_a_counter_in_a_large_compiled_graph_advances():
+    @torch.compile
+    def counted(x, counter):
+        counter[0].add_(1)
+        return x + 1, counter * 2
+
+    x, counter = torch.empty(1 << 28, device="cuda"), torch.zeros(1, dtype=torch.int64, device="cuda")
+    assert [counted(x, counter)[1].item() for _ in range(2)] == [2, 4]
+
+
 def case_flex_attention_is_timed_by_the_blocks_that_its_mask_visits():
     from torch.nn.attention.flex_attention import BlockMask, create_block_mask, flex_attention
 

@@ -188,8 +188,8 @@ def test_the_published_runs_are_predicted_as_well_as_the_manual_says():
     errors = {
         run.name: abs(predicted_seconds(run, costs_of(run.gpu)) / run.step_seconds - 1) for run in judged
     }
-    assert sum(errors.values()) / len(errors) < 0.12 and max(errors.values()) < 0.35
-    assert [name for name, error in errors.items() if error > 0.25] == ["llama8b-b200-compiled"]
+    assert sum(errors.values()) / len(errors) < 0.075 and max(errors.values()) < 0.35
+    assert [name for name, error in errors.items() if error > 0.205] == ["llama8b-b200-compiled"]
 
 
 def test_a_newer_or_damaged_list_of_operations_is_refused(tmp_path):
