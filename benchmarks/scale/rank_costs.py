@@ -143,7 +143,7 @@ def main() -> None:
     parser.add_argument("--only", choices=PARTS)
     parser.add_argument("--ranks", type=int, nargs="+", default=SIZES, help="for the counts")
     parser.add_argument(
-        "--rehearse", type=int, nargs=3, default=(4, 64, 64), metavar=("REPLICAS", "RANKS", "RANKS_PER_NODE")
+        "--rehearse", type=int, nargs=3, default=(4, 60, 60), metavar=("REPLICAS", "RANKS", "RANKS_PER_NODE")
     )
     parser.add_argument("--write", action="store_true", help="rank_costs.md and rank_costs.svg")
     options = parser.parse_args()

@@ -30,9 +30,9 @@ class Prelude:
             if plain and node.op not in ("get_attr", "output") and self._knows(*node.all_input_nodes):
                 self._known[node] = None
         inputs = {memory for node in graph.graph.find_nodes(op="placeholder") for memory in _memories(node)}
-        for node, user in [(node, user) for node in self._known for user in node.users if writes(user, node)]:
-            if not self._knows(user) or _memories(node) & inputs:  # the program would miss that change
-                self._known.clear()
+        changes = [(node, user) for node in self._known for user in node.users if writes(user, node)]
+        if any(not self._knows(user) or _memories(node) & inputs for node, user in changes):
+            self._known.clear()  # the rest of the graph, or the program, would miss that change
         returned = _integers(graph.graph.output_node())
         attention = graph.graph.find_nodes(op="call_function", target=torch.ops.higher_order.flex_attention)
         needed = dict.fromkeys(returned + [mask for node in attention for mask in _integers(node)])
