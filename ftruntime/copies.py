@@ -17,8 +17,8 @@ from types import ModuleType
 from typing import Any, Final
 
 from .after_import import when_imported
+from .exit_status import FOR_GOOD
 
-FOR_GOOD: Final = 76  # the exit status after which the launcher starts no other life
 PACKAGES: Final = ("fthsdp", "ftruntime")
 NOT_THE_SCRIPTS: Final = frozenset(
     (*PACKAGES, *sys.stdlib_module_names, "conformance", "emulator", "faultinject", "sitecustomize", "torch")

@@ -61,11 +61,14 @@ class Sums:
         self.met: set[int] = set()
         self.shares, self.rounds = {}, {}
         parts = Fields(
-            settings=Fields(config=config, position=0), loop=self.loop, links=self.links,
-            me=MemberId(index, 1), rank=Fields(member=Fields(shares=self.shares), chunk=self._handle),
+            settings=Fields(config=config, position=0),
+            loop=self.loop,
+            links=self.links,
+            me=MemberId(index, 1),
+            rank=Fields(member=Fields(shares=self.shares), chunk=self._handle),
             device=Fields(sums=Fields(rounds=self.rounds), state=Fields(memory=Fields(pool=self.pool))),
             soon=lambda sent: self.loop.soon(lambda: self._sent(sent.count)),
-        )  # fmt: skip
+        )
         self.chunks = Chunks(parts)
 
     def meet(self, endpoints: list[Endpoint]) -> None:

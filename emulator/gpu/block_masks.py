@@ -37,9 +37,19 @@ class BlockMasks:
         self._create = create
 
     def create(
-        self, compiled: bool, mask_mod: Any, B: int | None, H: int | None, Q_LEN: int, KV_LEN: int,
-        device: Any = None, BLOCK_SIZE: Any = TILE, _compile: bool = False, *more: Any, **options: Any,
-    ) -> Any:  # fmt: skip
+        self,
+        compiled: bool,
+        mask_mod: Any,
+        B: int | None,
+        H: int | None,
+        Q_LEN: int,
+        KV_LEN: int,
+        device: Any = None,
+        BLOCK_SIZE: Any = TILE,
+        _compile: bool = False,
+        *more: Any,
+        **options: Any,
+    ) -> Any:
         """Take the arguments of ``create_block_mask``. A ``compiled`` call makes no whole mask."""
         small = (B or 1) * (H or 1) * Q_LEN * KV_LEN <= self._limit
         exact = small or torch.device(device or "cuda").type != "cuda"

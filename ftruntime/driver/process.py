@@ -25,6 +25,7 @@ from concurrent.futures import Future
 from typing import Final
 
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
+from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
 from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, say
@@ -64,7 +65,6 @@ from .watchdog import Watchdog
 from .worker import Awaited, Trainee, Worker
 
 AGAIN: Final = 75  # exit status: this life is over, start the replica anew
-FOR_GOOD: Final = 76  # exit status: fenced, or the job stops
 REPORT_S: Final = 3.0  # for the control thread to report a hang before the process exits without it
 FLUSH_S: Final = 5.0
 LONG_WORK: Final = "; a step may take timeouts.round: put longer work into `with job.pause():`"

@@ -173,9 +173,9 @@ class EmbeddedStore:
             self._register_watchers.add(guest)
         self._watchers.setdefault(asked.of, set()).add(guest)
         seats = self._durable.seats
-        wanted = seats if asked.of is None else [asked.of] * (asked.of in seats)
+        wanted = seats if asked.of is None else [asked.of]
         view = self._durable.register.view() if asked.changes else None
-        return CurrentState(view, tuple(seats[address] for address in wanted))
+        return CurrentState(view, tuple(seats[address] for address in wanted if address in seats))
 
     def _add_changes(self, out: Outbox) -> None:
         for change in self._durable.take_changes():

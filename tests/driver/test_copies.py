@@ -98,24 +98,33 @@ def test_a_script_that_makes_a_job_later_gets_one_warning(watched, capsys):
     assert capsys.readouterr().err.count("warning: the script steps SGD") == 1
 
 
-def test_a_step_from_a_stock_loop_is_stopped_although_the_script_names_the_adapter(
-    watched, monkeypatch, capsys
+@pytest.mark.parametrize(
+    ("source", "imported", "caller", "remedy"),
+    [
+        pytest.param(
+            "from fthsdp.huggingface import fault_tolerant; fault_tolerant(Trainer)",
+            "transformers.trainer",
+            "transformers.trainer",
+            "use fault_tolerant(Trainer)",
+            id="a stock loop, although the script names the adapter",
+        ),
+        pytest.param(
+            "import lightning",
+            "lightning.pytorch",
+            "lightning.fabric.wrappers",
+            "the recipe for Accelerate and Fabric",
+            id="Fabric, although Lightning's Trainer is imported",
+        ),
+    ],
+)
+def test_a_step_from_a_framework_is_stopped_with_the_remedy_for_its_caller(
+    watched, monkeypatch, capsys, source, imported, caller, remedy
 ):
-    optimizer = watched("from fthsdp.huggingface import fault_tolerant; fault_tolerant(Trainer)")
-    monkeypatch.setitem(sys.modules, "transformers.trainer", ModuleType("transformers.trainer"))
+    optimizer = watched(source)
+    monkeypatch.setitem(sys.modules, imported, ModuleType(imported))
     with pytest.raises(SystemExit):
-        exec("optimizer.step()", {"__name__": "transformers.trainer", "optimizer": optimizer})
-    assert "use fault_tolerant(Trainer)" in capsys.readouterr().err
-
-
-def test_a_step_through_fabric_gets_its_recipe_although_lightnings_trainer_is_imported(
-    watched, monkeypatch, capsys
-):
-    optimizer = watched("import lightning")
-    monkeypatch.setitem(sys.modules, "lightning.pytorch", ModuleType("lightning.pytorch"))
-    with pytest.raises(SystemExit):
-        exec("optimizer.step()", {"__name__": "lightning.fabric.wrappers", "optimizer": optimizer})
-    assert "the recipe for Accelerate and Fabric" in capsys.readouterr().err
+        exec("optimizer.step()", {"__name__": caller, "optimizer": optimizer})
+    assert remedy in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
