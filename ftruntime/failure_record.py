@@ -18,15 +18,18 @@ from .formats import refusal_of_json
 VARIABLE: Final = "FTHSDP_FAILURE_FILE"
 FORMAT: Final = 1
 MESSAGE_CHARACTERS: Final = 1000
+HANG: Final = "hang"
 
 
 class FailureRecord(msgspec.Struct, frozen=True):
     """Describes the failure that ends a rank.
 
-    step:     the step at which the rank failed
-    kind:     the class name of the exception, or a word such as "hang"
-    message:  one line for people
-    samples:  the stream and the first sample on which the rank was working, if it was
+    step:      the step at which the rank failed
+    kind:      the class name of the exception, or a word such as ``HANG``
+    message:   one line for people
+    samples:   the stream and the first sample on which the rank was working, if it was
+    culprits:  for the kind ``HANG``, the positions that held the replica up; none if the evidence names
+               nobody. The rank that writes such a record has usually only waited
     """
 
     step: int
@@ -34,6 +37,7 @@ class FailureRecord(msgspec.Struct, frozen=True):
     message: str
     samples: tuple[int, int] | None = None
     format: int = FORMAT
+    culprits: tuple[int, ...] = ()
 
 
 def write_failure(record: FailureRecord) -> None:
