@@ -271,6 +271,8 @@ class Emulation:
         step_s = stretch * self.settings.step_seconds
         longest_stall = 2 * stretch * t.close + t.lease + t.rollback_grace
         restart = 400.0 + 2 * STORAGE_S
+        if self.settings.delays_overlap:  # The 400 s then cover the boots, and the restart follows them.
+            restart += self.settings.restart_seconds or 0.0
         return {
             "schema": 1,
             "job": c.job,

@@ -1,8 +1,9 @@
-"""Replays a failure log on a job: its failures are spread over the job's hosts and scaled to the job's size.
+"""Replays a failure log on a job. The job takes hosts of the logged cluster, and time runs as logged.
 
 A host that failed again and again in the log does so in the job, and neighbours stay neighbours. A job that
-is larger than the logged cluster suffers several copies of the log at once, each on hosts of its own. For a
-smaller job the same failures come more slowly.
+is smaller than the cluster gets a window of neighbouring hosts. Each time the log begins again, the window
+moves on, so that every failure is played. A larger job suffers several copies of the log at once, each on
+hosts of its own and from another starting point. An outage of the whole site strikes all copies together.
 """
 
 from __future__ import annotations
@@ -10,14 +11,16 @@ from __future__ import annotations
 import heapq
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 from .cause_names import cause_of
 from .causes import uniform
 from .errors import ScheduleError
-from .records.read import Event, Found, read_record
+from .records.read import SAME_FAILURE_SECONDS, Event, Found, read_record
 from .shape import RANKS_PER_HOST, Host, JobShape, host_of
 from .vocabulary import AnyFault, Crash, GpuBroken, Hang, LauncherDelay, LinkFlap
 
@@ -30,12 +33,23 @@ __all__ = [
     "read_events",
     "read_record",
     "replayed",
+    "strike_seconds",
 ]
 
 MOST_COPIES = 1024
 OF_ONE_GPU = ("HBM3 memory", "PCIe device", "faulty GPU compute")
 BOOT_SECONDS = (150, 260)  # as for the cause "reboot" of the published table
 FLAP_SECONDS = (0.5, 30)
+FEWEST_OF_AN_OUTAGE = 4  # In a tiny cluster, fewer hosts fail together by chance.
+ROUNDING = 1e-9  # keeps a host at the edge of a window on the side where exact arithmetic puts it
+
+
+class _Strike(NamedTuple):
+    """A failure in a window. ``place``: where its host begins, as a share of that window."""
+
+    seconds: float
+    place: float
+    event: Event
 
 
 def read_events(path: Path) -> tuple[Event, ...]:
@@ -55,12 +69,64 @@ def gap_seconds(events: Sequence[Event]) -> float:
 
 
 def period_seconds(events: Sequence[Event], scale: float) -> float:
-    """Return how long the whole log lasts for a job of ``scale`` times the logged cluster's size."""
-    return (events[-1].seconds + gap_seconds(events)) * _copies(scale) / scale
+    """Return how long a job of ``scale`` times the cluster's size needs to suffer every logged failure."""
+    return _log_seconds(events) * _window_count(min(1.0, scale)) / _speed(scale)
 
 
-def _copies(scale: float) -> int:
-    return min(MOST_COPIES, max(1, round(scale)))
+def strike_seconds(events: Sequence[Event], scale: float) -> list[float]:
+    """Return when the job suffers each failure of the log, within its first ``period_seconds``."""
+    return [strike.seconds / _speed(scale) for strike in _in_windows(events, min(1.0, scale))]
+
+
+def _log_seconds(events: Sequence[Event]) -> float:
+    return events[-1].seconds + gap_seconds(events)
+
+
+def _speed(scale: float) -> float:
+    """Return by how much the log is sped up, which only a job that needs too many copies requires."""
+    return max(1.0, scale / MOST_COPIES)
+
+
+def _window_count(width: float) -> int:
+    return math.ceil(1 / width - ROUNDING)
+
+
+def _in_windows(events: Sequence[Event], width: float) -> list[_Strike]:
+    """Play the log once for each window, with the failures of that window's hosts alone.
+
+    ``width`` is a window's share of the cluster. If the windows do not tile the cluster, they overlap.
+    """
+    windows = _window_count(width)
+    logged = max(event.host for event in events) + 1
+    log_s = _log_seconds(events)
+    strikes = []
+    for event in events:
+        nearest = math.floor(event.host * windows / logged + ROUNDING)
+        for window in {nearest, (nearest - 1) % windows}:
+            place = (event.host / logged - window / windows + ROUNDING * width) % 1 / width
+            if place < 1:
+                strikes.append(_Strike(window * log_s + event.seconds, place, event))
+    return sorted(strikes, key=lambda strike: strike.seconds)
+
+
+def _site_wide(events: Sequence[Event], cluster_hosts: float) -> set[Event]:
+    """Return the failures that strike more than half of the cluster's hosts within minutes."""
+    found: set[Event] = set()
+    recent = Counter[int]()  # the hosts of the events from number ``oldest`` on
+    oldest = 0
+    unmarked = 0
+    for number, event in enumerate(events):
+        recent[event.host] += 1
+        while event.seconds - events[oldest].seconds > SAME_FAILURE_SECONDS:
+            host = events[oldest].host
+            recent[host] -= 1
+            if not recent[host]:
+                del recent[host]
+            oldest += 1
+        if len(recent) > cluster_hosts / 2 and len(recent) >= FEWEST_OF_AN_OUTAGE:
+            found.update(events[max(oldest, unmarked) : number + 1])
+            unmarked = number + 1
+    return found
 
 
 def placed(
@@ -68,16 +134,33 @@ def placed(
 ) -> Iterator[tuple[float, Host, Event]]:
     """Yield each failure with its seconds since ``begin`` and the job's host that it strikes, for ever."""
     rng = Random(f"faultinject/recorded/{seed}")
-    copies = _copies(scale)
-    period = period_seconds(events, scale)
     hosts = replicas * hosts_per_replica
-    recorded = max(event.host for event in events) + 1
-    begins = [begin + (period * rng.random() if copy else 0.0) for copy in range(copies)]
-    places = [rng.random() for _ in range(copies)]
-    turns = (_turns(events, copies / scale, period, begins[copy], copy) for copy in range(copies))
-    for at, copy, event in heapq.merge(*turns):
-        host = int(hosts / copies * (copy + (event.host + places[copy]) / recorded)) % hosts
-        yield at, divmod(host, hosts_per_replica), event
+    logged = max(event.host for event in events) + 1
+    speed = _speed(scale)
+    size = scale / speed
+    # Whole copies of the cluster, and a window of it for the rest of the job.
+    widths = [min(1.0, size - copy) for copy in range(math.ceil(size * (1 - ROUNDING)))]
+    site_wide = _site_wide(events, hosts / scale) if len(widths) > 1 else set()
+    parts = {width: _split(_in_windows(events, width), site_wide) for width in set(widths)}
+    turns = []
+    for copy, width in enumerate(widths):
+        period = _log_seconds(events) * _window_count(width)
+        local, shared = parts[width]
+        shift = period * rng.random() if copy else 0.0
+        turns.append(_turns(local, period, begin * speed + shift, copy))
+        turns.append(_turns(shared, period, begin * speed, copy))
+    # A log that names few hosts leaves room between them, and the seed decides where in it they stand.
+    room = [rng.random() / logged / width for width in widths]
+    for at, copy, strike in heapq.merge(*turns, key=lambda turn: turn[:2]):
+        place = copy + (strike.place + room[copy]) % 1 * widths[copy]
+        host = int(hosts * place / size) % hosts
+        yield round(at / speed, 3), divmod(host, hosts_per_replica), strike.event
+
+
+def _split(strikes: list[_Strike], site_wide: set[Event]) -> tuple[list[_Strike], list[_Strike]]:
+    """Return the strikes that are local to a copy of the log, and those that all copies share."""
+    local = [strike for strike in strikes if strike.event not in site_wide]
+    return local, [strike for strike in strikes if strike.event in site_wide]
 
 
 def replayed(
@@ -106,16 +189,16 @@ def replayed(
 
 
 def _turns(
-    events: Sequence[Event], slower: float, period: float, begin: float, copy: int
-) -> Iterator[tuple[float, int, Event]]:
-    """Yield (seconds since ``begin``, copy, event) for one copy of the log, for ever."""
+    strikes: Sequence[_Strike], period: float, begin: float, copy: int
+) -> Iterator[tuple[float, int, _Strike]]:
+    """Yield (seconds since ``begin``, copy, strike), and repeat the strikes in every ``period``."""
     turn = math.floor(begin / period)
-    first = bisect_left(events, (begin - turn * period) / slower, key=lambda event: event.seconds)
-    while True:
-        for number in range(first, len(events)):
-            at = round(turn * period + events[number].seconds * slower - begin, 3)
+    first = bisect_left(strikes, begin - turn * period, key=lambda strike: strike.seconds)
+    while strikes:
+        for number in range(first, len(strikes)):
+            at = round(turn * period + strikes[number].seconds - begin, 3)
             if at >= 0:
-                yield at, copy, events[number]
+                yield at, copy, strikes[number]
         turn += 1
         first = 0
 

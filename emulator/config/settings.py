@@ -69,6 +69,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     max_virtual_hours:  safety stop; None: far beyond what ``steps`` need
     restart_seconds:    a replica's restart until it is warm; None: drawn from the published parts
     restart_backoff:    a life of under two minutes delays the next restart by 10 s or more
+    delays_overlap:     the delays of one restart pass side by side, as the boots of its hosts do
     restart_ranks:      GPUs of the replica that the ranks stand for; 0: ranks_per_replica
     on_gpu_loss:        what a replica does that has a broken GPU and no spare host (``job/gpu_pool.py``)
     shrink_by:          it leaves out the GPU's whole domain, or the GPU alone
@@ -125,6 +126,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     restart_seconds: float | None = None
     restart_ranks: int = 0
     restart_backoff: bool = True
+    delays_overlap: bool = False
     on_gpu_loss: Literal["restart", "shrink"] = "restart"
     shrink_by: Literal["domain", "gpu"] = "domain"
     domain_gpus: int = 1

@@ -64,6 +64,7 @@ class Launcher:
         self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
         self.supervisor = Supervisor(range(replicas), BACKOFF)
         self._delay = [0.0] * replicas
+        self._start_up_s = [0.0] * replicas  # what the latest restart takes without any delay
         self._away_until = [0.0] * replicas  # until when each launcher is down
         self._leased = [0.0] * replicas  # when the leader was last seen with a lease, or could not have one
         self._warm_up = [first_warm_up_s] * replicas
@@ -110,7 +111,14 @@ class Launcher:
 
     def delay(self, replica: Replica, seconds: float) -> None:
         """The next restart begins so much later."""
-        self._delay[replica] += seconds
+        if not self._hub.settings.delays_overlap:
+            self._delay[replica] += seconds
+        elif self.states[replica] == "restarting":
+            # A further host boots. That holds up the restart that is under way, and not the one after it.
+            ready = self._hub.kernel.now + seconds + self._start_up_s[replica]
+            self._away_until[replica] = max(self._away_until[replica], ready)
+        else:
+            self._delay[replica] = max(self._delay[replica], seconds)
 
     def lose(self, replica: Replica, now: float) -> None:
         """The replica is gone for good."""
@@ -139,6 +147,7 @@ class Launcher:
         backoff = self.supervisor.next_rest_s(replica, now, self._warm_up[replica])
         self._warm_up[replica] = restart.first_step.seconds
         wait = restart.allocation.seconds + restart.communicator_init.seconds
+        self._start_up_s[replica] = wait
         wait += self._delay[replica] + (backoff if settings.restart_backoff else 0.0)
         self._delay[replica] = 0.0
         self._hub.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))

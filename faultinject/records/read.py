@@ -133,7 +133,7 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         raise ScheduleError(f"{path} has no failure in it; {remedy}")
     if len(kept) > MOST_EVENTS:
         raise ScheduleError(f"{path} has {len(kept):,} failures, and {MOST_EVENTS:,} can be used; keep fewer")
-    events = _numbered(kept)
+    events = _numbered(kept, hints.cluster_hosts)
     causes = _cause_counts(counts, readings)
     return events, Found(
         kind=log.kind,
@@ -287,18 +287,32 @@ def _without_repeats(failures: Sequence[Failure]) -> list[Failure]:
     return kept
 
 
-def _numbered(failures: Sequence[Failure]) -> tuple[Event, ...]:
+def _numbered(failures: Sequence[Failure], cluster_hosts: int) -> tuple[Event, ...]:
     """Number the hosts. A failure without a named host gets one of its own, anywhere among the others."""
     named = sorted({failure.host for failure in failures if failure.host}, key=_natural)
     rng = Random(0)
     spread = {host: number / len(named) for number, host in enumerate(named)}
     places = [spread[failure.host] if failure.host else rng.random() for failure in failures]
     numbers = {place: number for number, place in enumerate(sorted(set(places)))}
+    if all(failure.host for failure in failures) and (own := _own_numbers(named, cluster_hosts)):
+        numbers = dict(zip(spread.values(), own, strict=True))
     begin = failures[0].seconds
     return tuple(
         Event(round(each.seconds - begin, 3), numbers[place], each.cause, each.effect, each.repair_seconds)
         for each, place in zip(failures, places, strict=True)
     )
+
+
+def _own_numbers(names: Sequence[str], cluster_hosts: int) -> list[int]:
+    """Return the numbers in sorted names such as gpu017, counted from the first, if the cluster has room for
+    them. They keep the distance between hosts, which the hosts that never failed would otherwise lose."""
+    parts = [re.fullmatch(r"(.*?)(\d{1,9})(\D*)", name) for name in names]
+    if len({part and (part[1], part[3]) for part in parts}) > 1:
+        return []
+    numbers = [int(part[2]) for part in parts if part]
+    if len(set(numbers)) < len(names) or numbers[-1] - numbers[0] >= cluster_hosts:
+        return []
+    return [number - numbers[0] for number in numbers]
 
 
 def _natural(name: str) -> list[tuple[int, str]]:

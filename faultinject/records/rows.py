@@ -45,13 +45,14 @@ class Columns(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Hints(msgspec.Struct, frozen=True, kw_only=True):
-    """What the user says about a log: the keys ``failures.trace_*`` of a job file."""
+    """What the user says about a log: the keys ``failures.trace_*`` of a job file, and its cluster's size."""
 
     columns: Columns = Columns()
     keep: dict[str, OneOrMore] = {}
     drop: dict[str, OneOrMore] = {}
     ends: OneOrMore = ()
     causes: dict[str, Effect] = {}
+    cluster_hosts: int = 0
 
 
 def listed(value: OneOrMore) -> tuple[str, ...]:

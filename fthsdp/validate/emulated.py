@@ -20,7 +20,7 @@ from emulator.config.settings import RunSettings
 from emulator.job.hub import APPLY_S
 from faultinject import AnyFault, JobShape
 from faultinject.model import Patterns
-from faultinject.recorded import gap_seconds, period_seconds, replayed
+from faultinject.recorded import gap_seconds, replayed, strike_seconds
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
 from faultinject.spares import broken_gpus, with_repairs
@@ -59,6 +59,7 @@ def settings_of(job: Job, seed: int) -> RunSettings:
         buildings=job.cluster.buildings,
         restart_seconds=away_seconds(job),
         restart_backoff=False,  # The real launcher's is a second, and a measured restart includes it.
+        delays_overlap=True,
         restart_ranks=job.ranks_per_replica,
         state_gib=state,
         host_gbps=job.cluster.host_gbps / min(job.cluster.gpus_per_host, job.ranks_per_replica),
@@ -240,10 +241,8 @@ def _begin_seconds(job: Job, seed: int) -> float:
         return job.burst_at
     if not job.recorded:
         return 0.0
-    events = job.recorded
-    event = events[int(seed * GOLDEN_RATIO % 1 * len(events))]
-    stretch = period_seconds(events, scale_of(job)) / period_seconds(events, 1.0)
-    return event.seconds * stretch - LEAD_STEPS * job.model.step_seconds
+    strikes = strike_seconds(job.recorded, scale_of(job))
+    return strikes[int(seed * GOLDEN_RATIO % 1 * len(strikes))] - LEAD_STEPS * job.model.step_seconds
 
 
 def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:

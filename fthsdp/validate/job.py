@@ -92,7 +92,7 @@ class Layout(Section, frozen=True, kw_only=True):
 class Runtime(Section, frozen=True, kw_only=True):
     """This section has the settings of the [runtime](timeouts.md).
 
-    catch_up:            A returning replica is sent the sums (`tap`), or sends `zeros`, as on GPUs.
+    catch_up:            A returning replica sends `zeros`, as on GPUs, or is sent the sums (`tap`).
     gradient_retention:  Gradients wait in this memory for a retry of their step.
     batch:               While a replica is away, steps are smaller (`elastic`) or take longer (`constant`).
     microbatches:        A step has this many forward passes.
@@ -105,7 +105,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     timeouts:            Timeouts are given in seconds by name, as in `{chunk: 15}`.
     """
 
-    catch_up: Literal["tap", "zeros"] = "tap"
+    catch_up: Literal["tap", "zeros"] = "zeros"
     gradient_retention: Literal["device", "host", "none"] = "device"
     batch: Literal["elastic", "constant"] = "elastic"
     microbatches: int = 8

@@ -153,8 +153,10 @@ def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Job:
 
 def _with_log(job: Job, base: Path) -> Job:
     failures = job.failures
+    hosts = (failures.trace_gpus or job.cluster.gpus) // job.cluster.gpus_per_host
     try:
-        events, found = read_record(base / failures.trace, failures.trace_times, failures.hints)
+        hints = msgspec.structs.replace(failures.hints, cluster_hosts=hosts)
+        events, found = read_record(base / failures.trace, failures.trace_times, hints)
         gap_seconds(events)
     except ScheduleError as error:
         raise ConfigError(str(error)) from None

@@ -129,6 +129,8 @@ def _scaled(job: Job, a_day: float) -> str:
     scale = scale_of(job)
     spread = "spread over the job's hosts"
     scaled = rate_text(scale * a_day)
+    if recorded is not None and scale < 1:
+        return f"the job gets {gpus:,} of its {recorded:,} GPUs, each part in turn: {scaled} failures a day"
     if recorded is not None:
         return f"scaled from {recorded:,} to {gpus:,} GPUs: {scaled} failures a day, {spread}"
     if scale == 1.0:

@@ -74,11 +74,15 @@ def survey(job: Job) -> Survey:
 def _of_log(
     events: tuple[Event, ...], size: tuple[int, int], scale: float, away_s: float, repair_s: float
 ) -> Survey:
+    # Only a log with more hosts than its cluster, such as one without names, gives a job's host several.
+    crowded = (max(event.host for event in events) + 1) * scale > size[0] * size[1]
+
     def downs() -> Iterator[_Down]:
         for at, (replica, host), event in placed(events, *size, seed=0, begin=0.0, scale=scale):
             if event.effect != "flap":
                 boot_s = fmean(BOOT_SECONDS) if event.effect == "reboot" else 0.0
-                yield _Down(at, replica, away_s + boot_s, (host, event.host), event.out_seconds(repair_s))
+                which = (host, event.host if crowded else 0)
+                yield _Down(at, replica, away_s + boot_s, which, event.out_seconds(repair_s))
 
     period_s = period_seconds(events, scale)
     if all(event.effect == "flap" for event in events):
@@ -134,12 +138,19 @@ def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
 def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
     """Return the most hosts that are out at once, and the seconds for which hosts are out in all.
 
-    A logged host that fails while it is out needs no second spare.
+    A logged host that fails while it is out needs no second spare. Nor does one whose place in the job is
+    still empty after another failure.
     """
     back_at: dict[tuple[int, tuple[int, int]], float] = {}
+    empty_until: dict[tuple[int, int], tuple[float, int]] = {}  # with the logged host that has left it
     changes: list[tuple[float, int]] = []
     seconds = 0.0
     for down in downs:
+        place, logged = down.host
+        until, left_by = empty_until.get((down.replica, place), (0.0, logged))
+        if not down.out_seconds or (down.at < until and left_by != logged):
+            continue
+        empty_until[down.replica, place] = (down.at + down.seconds, logged)
         begin = max(down.at, back_at.get((down.replica, down.host), 0.0))
         end = down.at + down.out_seconds
         if end > begin:

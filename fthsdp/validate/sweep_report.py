@@ -24,7 +24,7 @@ def show(swept: Swept, console: Console) -> None:
         table.add_column(name, justify="right" if name else "left")
     for point in swept.points:
         found = point.answer.effective
-        trains = f"{found.mean:.1%} +/- {found.half:.1%}" if found else "does not fit"
+        trains = f"{found.mean:.1%} ({found.low:.1%} to {found.high:.1%})" if found else "does not fit"
         mark = "go" if point.answer.go else "no-go"
         least = str(point.answer.job.min_replicas)
         table.add_row(*map(said, point.values), least, trains, f"{_memory(point):,.1f} GiB", mark)

@@ -138,13 +138,14 @@ def test_a_record_is_scaled_to_the_size_of_the_job(tmp_path, scale, expected):
     events, _ = _read(tmp_path, f"time,host,cause\n{rows}")
     shape = JobShape(replicas=8, ranks_per_replica=1024)
     faults = replayed(events, shape, seed=1, scale=scale)
-    found = [each[0] for each in takewhile(lambda each: each[0].at < 100_000, faults)]
-    assert len(found) == pytest.approx(expected, rel=0.05, abs=2)
+    turns = 4 if scale < 3 else 1  # A part of the cluster has its mean rate once each part has had its turn.
+    found = [each[0] for each in takewhile(lambda each: each[0].at < turns * 100_000, faults)]
+    assert len(found) / turns == pytest.approx(expected, rel=0.05, abs=2)
     by_replica = Counter(fault.host[0] for fault in found)
-    assert len(by_replica) == 8 or scale < 1
+    assert len(by_replica) == 8
     copies = max(1, round(scale))
     offenders = [times for _, times in Counter(fault.host for fault in found).most_common(copies)]
-    assert min(offenders) >= (10 if scale >= 1 else 2)
+    assert min(offenders) >= 10
 
 
 def test_equal_seeds_give_equal_faults(tmp_path):

@@ -9,7 +9,14 @@ import pytest
 
 from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate.answer import answer
-from fthsdp.validate.availability import MAINTENANCE, NO_SPARE, spares_held, spares_needed, waiting_share
+from fthsdp.validate.availability import (
+    MAINTENANCE,
+    NO_SPARE,
+    outages_in_plan,
+    spares_held,
+    spares_needed,
+    waiting_share,
+)
 from fthsdp.validate.capacity import capacity, spare_hosts, storage
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
@@ -263,10 +270,59 @@ def test_seconds_that_look_like_a_date_stay_seconds(tmp_path):
 
 def test_a_tap_that_is_slower_than_the_gradients_is_refused():
     slow = changed(changed(PAPER, "cluster.host_gbps", 3.0), "runtime.window", 1000)
-    assert all(check.ok for check in capacity(changed(slow, "runtime.catch_up", "zeros")))
-    assert [check.mend for check in capacity(slow) if not check.ok] == ["set runtime.catch_up to zeros"]
+    assert all(check.ok for check in capacity(slow))  # The default is zeros, as on GPUs.
+    tapping = changed(slow, "runtime.catch_up", "tap")
+    assert [check.mend for check in capacity(tapping) if not check.ok] == ["set runtime.catch_up to zeros"]
 
 
 def test_a_logged_hang_is_ended_only_after_the_others_have_gone_on(tmp_path):
     delay, hang = next(faults_of(_logged(tmp_path, [(time, host, "hang") for time, host, _ in HOURLY]), 0))
     assert (delay.replica, hang.rank[1]) == (hang.rank[0], 1) and delay.seconds >= 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("apart_s, restart_s", [(0, 120), (5, 120), (0, 1800)])
+def test_hosts_boot_side_by_side(tmp_path, apart_s, restart_s):
+    cut = [(DAY + apart_s * (host % 16), host, "power loss") for host in range(32)]
+    small = ["cluster.gpus=256", "failures.trace_gpus=256", "model.parameters=8B", "layout.replicas=2"]
+    job = _logged(tmp_path, [(0, 3, "segfault"), *cut], *small, f"failures.restart={restart_s} s")
+    burst = run_seed(*tasks_of(job, None)[-1])
+    assert not burst.failures
+    longest = max(stall.seconds for stall in burst.history.stalls)
+    assert 150 + restart_s < longest < 260 + 16 * apart_s + restart_s + 200
+
+
+def _with_outages(cause, hosts):
+    """Eight weeks of a site of 256 hosts that is struck as a whole every two weeks."""
+    single = [(7001 * n, n * 37 % 256, "segfault") for n in range(690)]
+    whole = [(DAY * day + 999, host, cause) for day in (5, 19, 33, 47) for host in range(256)]
+    return [row for row in single + whole if row[1] in hosts]
+
+
+@pytest.mark.parametrize("cause", ["segfault", "fan"])
+@pytest.mark.parametrize("hosts", [range(8), range(64, 96), range(100, 124), range(200)])
+def test_the_log_of_the_own_hosts_and_of_the_whole_cluster_give_one_verdict(tmp_path, cause, hosts):
+    job = [f"cluster.gpus={8 * len(hosts)}", "model.parameters=8B", "layout.replicas=2"]
+    own = _logged(tmp_path, _with_outages(cause, hosts), *job, f"failures.trace_gpus={8 * len(hosts)}")
+    whole = _logged(tmp_path, _with_outages(cause, range(256)), *job, "failures.trace_gpus=2048")
+    assert outages_in_plan(whole) == pytest.approx(outages_in_plan(own), rel=0.2)
+    assert survey(whole).most_hosts_out == survey(own).most_hosts_out == len(hosts) * (cause == "fan")
+    assert [check.ok for check in _answer(whole).acceptance] == [each.ok for each in _answer(own).acceptance]
+
+
+@pytest.mark.parametrize("gpus", [3072, 8192])
+def test_an_outage_of_the_whole_site_strikes_all_of_a_larger_job(tmp_path, gpus):
+    rows = _with_outages("segfault", range(256))
+    assert survey(_logged(tmp_path, rows, f"cluster.gpus={gpus}", "failures.trace_gpus=2048")).outages == 4
+
+
+def test_a_rack_stays_together_in_a_log_that_names_few_hosts(tmp_path):
+    rows = [(DAY * n, f"gpu{50 * n:04}", "segfault") for n in range(41)]
+    rows += [(DAY + 7200, f"gpu{host:04}", "segfault") for host in range(512, 544)]
+    assert survey(_logged(tmp_path, rows, "cluster.gpus=128", "model.parameters=8B")).outages == 1
+
+
+def test_a_job_needs_no_more_spares_for_one_outage_than_it_has_hosts(tmp_path):
+    rows = _with_outages("fan", range(256))
+    job = _logged(tmp_path, rows, "cluster.gpus=64", "model.parameters=8B", "failures.trace_gpus=64")
+    assert survey(job).most_hosts_out == 8
