@@ -25,6 +25,10 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_REPLICA": (REQUIRED, "The number of this process's replica, from 0."),
         "FTHSDP_REPLICAS": (REQUIRED, "The number of replicas in the job."),
         "FTHSDP_JOB": ("the Trainer's `job=`", "The job's name, which separates jobs in one store."),
+        "FTHSDP_JOB_ID": (
+            "from token, name and store",
+            "Tells [jobs that share checkpoints](checkpoints.md#several-jobs-in-one-place) apart.",
+        ),
         "FTHSDP_INTERFACE": (
             "the route to the store",
             "The interface, network or address at which the rank listens.",

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import secrets
+import socket
 from pathlib import Path
 from typing import Final, NamedTuple
+
+import msgspec
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, durable, files_of, sizes_in
+from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, files_of, sizes_in
 from .notes import read_note, write_note
-from .object_path import is_url, location
+from .object_path import location
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
+JOB_ID: Final = "job-id"  # in a run's folder
+
+
+class JobHome(msgspec.Struct, frozen=True):
+    """Where a job was last launched. It is noted as ``job-ID.json`` in a place that jobs may share."""
+
+    host: str
+    folder: str
 
 
 class Entry(NamedTuple):
@@ -44,21 +56,52 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
     It writes a small file there first, so that wrong credentials stop the launch and not the first save.
     Raises ConfigError and OSError.
     """
-    if not given:
-        place = checkpoints_of(folder)
-        if (folder / ELSEWHERE).exists():
-            _claim_place(folder, place)
-        else:
-            place.mkdir(parents=True, exist_ok=True)
-        return place.resolve() if is_url(place) else place.absolute()
-    place = location(given).resolve()
-    try:
-        durable(place / "written-by-fthsdp")
-    except OSError as error:
-        raise ConfigError(f"--checkpoints {given} cannot be written: {error}") from None
+    place = location(given).resolve() if given else checkpoints_of(folder)
+    if not given and not (folder / ELSEWHERE).exists():
+        place.mkdir(parents=True, exist_ok=True)
+        return place.absolute()
     _claim_place(folder, place)
+    try:
+        if given or place.exists():  # a volume that is not mounted must not get a folder
+            write_note(place / f"job-{job_id_of(folder)}.json", _home(folder))
+    except OSError as error:
+        raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
     write_note(folder / ELSEWHERE, str(place))
     return place
+
+
+def job_id_of(folder: Path) -> str:
+    """Return the id of the job in ``folder``, which gets one if it has none. Raises OSError, ConfigError."""
+    if not (job_id := read_note(folder / JOB_ID, str)):
+        job_id = secrets.token_hex(8)
+        write_note(folder / JOB_ID, job_id)
+    return job_id
+
+
+def _home(folder: Path) -> JobHome:
+    return JobHome(socket.gethostname(), str(folder.resolve()))
+
+
+def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
+    """Return by id the jobs whose checkpoints in ``place`` are not those of the job in ``folder``.
+
+    A job whose folder is lost is continued in a folder of the same path. Another path will do only if there
+    is no doubt: no other job has used the place, and this host can see that the folder is gone.
+    Raises OSError and ConfigError.
+    """
+    here = _home(folder)
+    homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
+    others = {job: home for job, home in homes.items() if home is not None and home.folder != here.folder}
+    if len({home.folder for home in others.values()}) == 1:
+        for home in others.values():
+            if home.host == here.host and not _keeps_checkpoints(Path(home.folder), place):
+                return {}
+    # Releases without ids allowed one job in a place, so their checkpoints belong to the first one there.
+    return others | {"": next(iter(others.values()))} if others else {}
+
+
+def _keeps_checkpoints(folder: Path, place: Path) -> bool:
+    return read_note(folder / ELSEWHERE, str) == str(place)
 
 
 def _claim_place(folder: Path, place: Path) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,7 @@ class Run(msgspec.Struct, frozen=True):
     model:       a digest of the names, shapes and types of the state's tensors at all ranks
     feed:        the constants with which the data is dealt (``FeedState``). With these and ``model``, a
                  process can join the run without reading its initial state
+    job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
     """
 
     config: JobConfig
@@ -56,6 +57,7 @@ class Run(msgspec.Struct, frozen=True):
     began_with: str = ""
     model: str = ""
     feed: dict[str, int] = {}
+    job_id: str = ""
     format: int = FORMAT
 
 
@@ -116,15 +118,22 @@ def origin_of(checkpoint: Path) -> Origin:
     return origin_at(start.step, start.ledger, skips)
 
 
-def last_saved(checkpoints: Path) -> Path | None:
-    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone.
+def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
+    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. The jobs
+    with the ids ``others`` only share that folder.
 
-    That is the newest one of the latest run that has recorded any, whether or not it is intact. Without
-    recorded checkpoints it is an initial state that came from another job or has samples to skip, and
-    otherwise None. Raises BadCheckpoint.
+    That is the newest one of the latest run that has any, whether or not it is intact. A run's initial state
+    counts if it came from a checkpoint or has samples to skip. Raises BadCheckpoint.
     """
     inherited = [path for path in checkpoints.glob(f"*/{INITIAL}") if _has_origin(path.parent)]
-    return max(recorded(checkpoints) or inherited, key=_age, default=None)
+    found = [*recorded(checkpoints), *inherited]
+    return max((path for path in found if not others or job_of(path) not in others), key=_age, default=None)
+
+
+def job_of(checkpoint: Path) -> str:
+    """Return the id of the job that wrote ``checkpoint``, or "" if it had none. Raises BadCheckpoint."""
+    run = read_run(checkpoint.parent)
+    return "" if run is None else run.job_id
 
 
 def _has_origin(folder: Path) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.catalogue import below
+from ftruntime.checkpoints.inventory import other_jobs
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL, era, last_saved
@@ -43,7 +44,13 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     if repeated and (folder / "lives").exists() and not chooses_again:
         return chosen
     try:
-        path = last_saved(checkpoints)
+        others = other_jobs(folder, checkpoints)
+        path = last_saved(checkpoints, others)
+        if others and given is None and path is None:
+            say(
+                f"{checkpoints} is also used by the job in {others[''].folder} on {others[''].host}; this is "
+                "another job, and takes none of its checkpoints unless --begin-with names one"
+            )
         if given is not None and (path is None or checkpoints.resolve() in given.resolve().parents):
             path = newest(given, era)
             if path != given:
@@ -61,12 +68,12 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     return str(path.resolve())
 
 
-def loses_nothing(checkpoints: Path, begin_with: str) -> bool:
-    """Whether a job that begins with ``begin_with`` would leave no newer checkpoint in ``checkpoints``
-    unused."""
+def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
+    """Whether the job in ``folder``, which begins with ``begin_with``, would leave no newer checkpoint of its
+    own unused."""
     try:
-        last = last_saved(checkpoints)
-    except (BadCheckpoint, OSError):
+        last = last_saved(checkpoints, other_jobs(folder, checkpoints))
+    except (BadCheckpoint, ConfigError, OSError):
         return False
     return last is None or last.name in (INITIAL, Path(begin_with).name)
 

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints.inventory import choose_checkpoints
+from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
@@ -109,7 +109,7 @@ class Job:
         self._launcher = self._create_launcher(store, key)
         self._launcher.on_first_join = self._say_min_replicas
         self._adopts = resumes
-        founds = not (external or resumes) and loses_nothing(self._checkpoints, begin_with)
+        founds = not (external or resumes) and loses_nothing(folder, self._checkpoints, begin_with)
         self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
@@ -379,6 +379,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         folder=str(options.folder.absolute()),
         begin_with=begin_with,
         checkpoints=str(checkpoints),
+        job_id=job_id_of(options.folder),
         history=options.history,
         shrinks=options.on_gpu_loss == "shrink",
     )

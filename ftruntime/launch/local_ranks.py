@@ -46,6 +46,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     history: bool
     shrinks: bool = False
     checkpoints: str = ""  # a folder or a URL; by default they are in ``folder``
+    job_id: str = ""
 
 
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
@@ -81,6 +82,7 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
         **os.environ,
         **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
         "FTHSDP_JOB": job.name,
+        "FTHSDP_JOB_ID": job.job_id,
         "FTHSDP_REPLICAS": str(job.replicas),
         "FTHSDP_STORE": job.store,
         "FTHSDP_TOKEN": token,

@@ -9,7 +9,7 @@ import pytest
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints
+from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.runs import Run, read_run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
 from ftruntime.protocol.config import JobConfig
@@ -28,6 +28,35 @@ def test_a_job_that_continued_from_its_checkpoints_alone_can_be_moved(tmp_path):
     has_run(first)
     first.rename(moved)
     assert first_checkpoint(moved, moved / "checkpoints", None) == f"{moved}/checkpoints/root/step-4-a"
+
+
+def saved_in(place, folder, step):
+    """Launch a job in ``folder``, and give it a checkpoint in ``place``."""
+    choose_checkpoints(folder, str(place))
+    write_run(place / folder.name, JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(folder)))
+    path = place / folder.name / f"step-{step}-a"
+    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    return str(path)
+
+
+def begins_with(place, folder):
+    return first_checkpoint(folder, choose_checkpoints(folder, str(place)), None)
+
+
+def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
+    place = tmp_path / "shared"
+    first = saved_in(place, tmp_path / "first", 4)
+    assert begins_with(place, tmp_path / "second") == ""
+    saved_in(place, tmp_path / "second", 9)
+    shutil.rmtree(tmp_path / "first")
+    assert begins_with(place, tmp_path / "third") == ""
+    assert begins_with(place, tmp_path / "first") == first
+
+
+def test_the_only_job_of_a_place_continues_in_any_folder_once_its_own_is_lost(tmp_path):
+    first = saved_in(tmp_path / "place", tmp_path / "first", 4)
+    shutil.rmtree(tmp_path / "first")
+    assert begins_with(tmp_path / "place", tmp_path / "second") == first
 
 
 def test_a_job_without_store_and_checkpoints_does_not_begin_anew(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -167,6 +168,7 @@ def test_a_job_trains_and_restarts_in_outages_and_continues_from_the_bucket_alon
         job.close()
     assert not list(job.folder.glob("**/*.distcp"))
     last = newest(place)
+    shutil.rmtree(job.folder)
     job, launcher = launch("second", "--replicas", 2)
     try:
         job.until(lambda: job.head is not None and len(job.head.chain) > 1)

@@ -3,7 +3,7 @@
 A job keeps its initial state as a checkpoint anyway. The first replica that has written one claims it for the
 job, and the others load it unless they already hold the same state. The folder of checkpoints contains:
 
-    starts/KEY/N/claim.json    names that checkpoint; KEY hashes name, token, shape, origin and phase
+    starts/KEY/N/claim.json    names that checkpoint; KEY hashes name, id, token, shape, origin and phase
     starts/KEY/N/REPLICA-LIFE  marks each process start that has used the claim
 
 A job never uses a life number twice. A process that finds its own mark therefore belongs to a new job, and
@@ -65,7 +65,8 @@ def adopt_initial_state(
     own = Claim(shelf.folder.name, me.replica)
     shapes = [(part.name, tuple(part.tensor.shape)) for part in trainee.content.parts]
     origin = [] if not config.origin.ledger else [config.origin]
-    run = (config.job, me.token, me.replicas, me.ranks, shapes, *origin, *earlier)
+    job_id = config.initial_digest.partition(":")[0]
+    run = (config.job, job_id, me.token, me.replicas, me.ranks, shapes, *origin, *earlier)
     key = hashlib.blake2b(repr(run).encode(), digest_size=8)
     try:
         file = location(

@@ -54,7 +54,7 @@ from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
-from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
@@ -121,6 +121,7 @@ class Resumption:
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
             head, run, running, _ = self._found
+            self.job_id = me.job_id or (run and run.job_id) or new_job_id(me, requested.job)
             self._locate_phase()
             keeps = head is None or head.checkpoints or head.steering.skips
             is_in_phase = phase.end is None and not phase.is_new
@@ -425,27 +426,27 @@ class Resumption:
     def named(self, config: JobConfig, digest: str) -> JobConfig:
         """Return ``config`` with its ``initial_digest``, given the ``digest`` of the own state and data.
 
-        A new job gets a prefix if an earlier one with that digest has left checkpoints in the same folder.
-        The two may differ in what no digest covers, such as the loss, and still name checkpoints alike.
+        A new run has the job's id as a prefix, and so a lineage and a folder of its own. Two jobs may differ
+        in what no digest covers, such as the loss, and would otherwise name their checkpoints alike (!).
         """
         run = self._previous
         if self.joins and run is not None and (self.stateless or run.config.initial_digest.endswith(digest)):
             digest = run.config.initial_digest
         config = replace(config, initial_digest=digest, random_key=self.config.random_key)
-        if self.joins or not self._looks or self._found.head is not None or self._me.checkpoints is None:
+        if self.joins or not self._looks or self._me.checkpoints is None:
             return config
         prefix = at_first_rank(self._me.position, lambda: self._unused_prefix(config))
-        random_key = config.random_key or (digest if prefix else "")
-        return replace(config, initial_digest=prefix + digest, random_key=random_key)
+        return replace(config, initial_digest=prefix + digest, random_key=config.random_key or digest)
 
     def _unused_prefix(self, config: JobConfig) -> str:
-        prefix = ""
+        """Return the job's id, with a number if the store is new and an earlier one had the same id."""
+        prefix = f"{self.job_id}:"
         with contextlib.suppress(OSError):  # then no checkpoint can be written either
-            for number in itertools.count(2):
+            for number in itertools.count(2) if self._found.head is None else ():
                 folder = self._folder(replace(config, initial_digest=prefix + config.initial_digest))
                 if not any(folder.glob("step-*")):
                     break
-                prefix = f"job-{number}:"
+                prefix = f"{self.job_id}-{number}:"
         return prefix
 
     def record(self, config: JobConfig, feed: dict[str, int]) -> None:
@@ -468,6 +469,7 @@ class Resumption:
             )
         own = replace(config, replaces="")
         described = Run(own, self._script.values, self._number, self._began_with, self._model, feed)
+        described = replace(described, job_id=self.job_id)
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None or keeps:

@@ -3,7 +3,11 @@ the user."""
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
+import ipaddress
 import os
+import socket
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -28,6 +32,7 @@ class Environment(msgspec.Struct, frozen=True):
     begin_with:       the checkpoint of another job from which this job starts
     layouts:          the folder that describes the whole layout, if replicas may shrink
     missing:          positions without a GPU; ``position`` and ``ranks`` then count the remaining processes
+    job_id:           tells this job from others that share its folder of checkpoints, if it was given one
     """
 
     replica: int
@@ -45,6 +50,7 @@ class Environment(msgspec.Struct, frozen=True):
     observe: Observe
     layouts: Path | None = None
     missing: tuple[int, ...] = ()
+    job_id: str = ""
 
 
 def environment(variables: Mapping[str, str] = os.environ) -> Environment:
@@ -71,7 +77,27 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
         observe=observed(variables, replica * ranks + position),
         layouts=_folder(variables, "FTHSDP_LAYOUTS"),
         missing=_missing(variables),
+        job_id=variables.get("FTHSDP_JOB_ID", ""),
     )
+
+
+def new_job_id(me: Environment, name: str) -> str:
+    """Return the id of the job ``name`` that begins now. All of its replicas get the same.
+
+    Unless a launcher or the user has given one, it stands for the job's place in its store, which no two
+    jobs can have at the same time. Replicas may reach an etcd through different members, so there the token
+    and the name must suffice.
+    """
+    if me.job_id:
+        return me.job_id
+    address = ""
+    if me.store.kind in ("embedded", "tcp"):
+        host, port = me.store.endpoints[0].host, me.store.endpoints[0].port
+        with contextlib.suppress(OSError):
+            host = min(str(found[4][0]) for found in socket.getaddrinfo(host, port))
+            host = socket.gethostname() if ipaddress.ip_address(host).is_loopback else host
+        address = f"{host}:{port}"
+    return hashlib.blake2b(repr((me.token, name, address)).encode(), digest_size=8).hexdigest()
 
 
 def job_name(given: str, variables: Mapping[str, str] = os.environ) -> str:
