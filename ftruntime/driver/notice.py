@@ -1,20 +1,26 @@
-"""Treats SIGTERM as a notice, which schedulers send some time before they kill (docs/launch.md)."""
+"""Treats SIGTERM and its like as a notice, which schedulers send before they kill (docs/launch.md)."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import signal
 import socket
 import threading
 from collections.abc import Callable
+from typing import Final
 
 from ftruntime.wire import Loop, closed_in_children
 from ftruntime.wire.loop import READ
 
+SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
 
 class Notice:
-    """Calls ``act`` on the loop at each SIGTERM, until ``close``, even while the main thread is busy in a
-    library. Does nothing if the script has its own handler, or this is not the main thread."""
+    """Calls ``act`` on the loop at each of ``SIGNALS`` that would kill the process, until ``close``, even
+    while the main thread is busy in a library. Does nothing if the script has its own handler of SIGTERM, or
+    this is not the main thread."""
 
     def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
         self._loop = loop
@@ -27,25 +33,41 @@ class Notice:
         for end in self._ends:
             end.setblocking(False)
         self._before = signal.set_wakeup_fd(self._ends[1].fileno(), warn_on_full_buffer=False)
-        signal.signal(signal.SIGTERM, self._handle)
+        self._signals = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
+        for number in self._signals:
+            signal.signal(number, self._handle)
         loop.call(lambda: loop.watch(self._ends[0], READ, self._woken))
         closed_in_children(self)  # a forked child must die of SIGTERM, or its parent waits for it at exit
 
     def _handle(self, number: int, frame: object) -> None:
         """Handle the signal in Python too, in case asyncio has taken over the wakeup descriptor."""
+        _drop_closed_terminal()
         self._loop.call(self._act)
 
     def _woken(self, mask: int) -> None:
         """Read the wakeup descriptor, into which Python writes the number of every signal that it handles."""
         with contextlib.suppress(BlockingIOError):
-            if signal.SIGTERM in self._ends[0].recv(4096):
+            if set(self._ends[0].recv(4096)).intersection(self._signals):
                 self._act()
 
     def close(self) -> None:
-        """Restore the default handling of SIGTERM. Call this on the main thread, after the loop has ended."""
+        """Restore the default handling of signals. Call this on the main thread, after the loop has ended."""
         if self._ends:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            for number in self._signals:
+                signal.signal(number, signal.SIG_DFL)
             signal.set_wakeup_fd(self._before)
             for end in self._ends:
                 end.close()
             self._ends = []
+
+
+def _drop_closed_terminal() -> None:
+    """Discard the output for a terminal that has hung up, or the script's next ``print`` would raise an error
+    before the state is saved."""
+    for descriptor in (1, 2):
+        try:
+            os.write(descriptor, b"")
+        except OSError as error:
+            if error.errno == errno.EIO:
+                with open(os.devnull, "wb") as nowhere:
+                    os.dup2(nowhere.fileno(), descriptor)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from ftruntime.wire import Endpoint, Loop
 from .job import Job, Options
 from .local_ranks import StartRank
 from .node import Node
+from .signals import on_notice
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
 STEPS_LOST = 3  # exit status
@@ -135,8 +135,7 @@ def run_node(
     loop = Loop()
     try:
         with contextlib.closing(Node(loop, at, token, job, command, interface, **more)) as this:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, lambda *_: loop.call(this.give_notice))
+            on_notice(loop, this.give_notice)
             loop.run()
     except (ConfigError, OSError) as error:
         say(f"the node stops: {error}")

@@ -7,7 +7,6 @@ import contextlib
 import math
 import os
 import secrets
-import signal
 import socket
 import subprocess
 import sys
@@ -43,7 +42,8 @@ from .meeting import MeetingPoint
 from .node_pool import NodePool
 from .parent_death import bound
 from .preflight import refuse_second
-from .processes import Process, raise_file_limit
+from .processes import Process, ThisMachine, raise_file_limit
+from .signals import on_notice
 from .store import SupervisedStore
 from .warm_ranks import WarmRanks
 
@@ -100,6 +100,7 @@ class Job:
         store = external or Where((Endpoint(self._address, self._store_port),))
         self._spec = _job_spec(options, store, begin_with, self._checkpoints)
         self._loop = Loop()
+        self._machine = ThisMachine(self._loop)
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
@@ -137,7 +138,7 @@ class Job:
             changed=self._changed,
             tries=options.tries,
             error=(pool or self._ranks).last_error,
-            hosts=pool,
+            hosts=pool or self._machine,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
             failure=(pool or self._ranks).take_failure,
             prepare=self._prepare,
@@ -168,8 +169,7 @@ class Job:
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
         end."""
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda *_: self._loop.call(self._signalled))
+        on_notice(self._loop, self._signalled)
         try:
             self._loop.run()
             self._errors.forward()
@@ -182,6 +182,7 @@ class Job:
                 self._pool,
                 self._absences,
                 self._launcher,
+                self._machine.families,
                 self._warm,
                 self._store,
                 self._errors,
@@ -273,7 +274,9 @@ class Job:
             self._meetings[replica] = MeetingPoint(self._loop, self._address)
         meeting = self._meetings[replica].endpoint
         failed_at = self._launcher.failed_at(replica)
-        return self._ranks.start(self._spec, replica, position, life, meeting, missing, failed_at)
+        process = self._ranks.start(self._spec, replica, position, life, meeting, missing, failed_at)
+        self._machine.families.add(replica, process.pid)
+        return process
 
     def _prepare(self, then: Callable[[], object]) -> None:
         if self._pool is None:
@@ -323,9 +326,10 @@ class Job:
 
     # -- the end -------------------------------------------------------------------------------
 
-    def _signalled(self) -> None:
+    def _signalled(self, insists: bool) -> None:
         self._was_signalled = True
-        self._interrupted()
+        if insists or not self._launcher.noticed:
+            self._interrupted()
 
     def _interrupted(self) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}

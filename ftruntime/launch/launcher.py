@@ -32,6 +32,7 @@ from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from .gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
+from .join_deadline import JoinDeadlines
 from .leader_requests import tell_leader
 from .processes import KILL_S, Hosts, Process, ThisMachine, kill_all
 from .supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
@@ -117,6 +118,7 @@ class Launcher:
         self._failure = failure
         self._hosts = hosts or ThisMachine(loop)
         self._hang_s = hang_seconds()
+        self._deadlines = JoinDeadlines(self._hang_s)
         self._gpu_loss = gpu_loss
         self._tell = partial(tell_leader, loop, token, job)
         self._prepare = prepare
@@ -136,6 +138,8 @@ class Launcher:
         self._spares: tuple[list[str], dict[str, str]] | None = None
         loop.soon(self._start_all)
         loop.after(REPORT_S, self._refresh_reports)
+        if self._hang_s < math.inf:
+            loop.after(self._deadlines.interval_s, self._end_late_lives)
         if gpu_loss is not None:
             loop.after(GROW_S, partial(self._grow, gpu_loss))
 
@@ -188,7 +192,7 @@ class Launcher:
             self._start(replica)
 
     def _start(self, replica: _Replica) -> None:
-        self._prepare(partial(self._start_prepared, replica))
+        self._hosts.sweep(replica.number, lambda: self._prepare(partial(self._start_prepared, replica)))
 
     def _start_prepared(self, replica: _Replica) -> None:
         if replica.state is not ProcessState.RESTING or self.noticed:
@@ -202,6 +206,7 @@ class Launcher:
             self._wait_for_hosts(replica)
             return
         self._supervisor.started(number, self._loop.now(), missing)
+        self._deadlines.started(number)
         try:
             self._count(replica)
             for position in sorted(set(range(self._ranks)) - set(missing)):
@@ -360,6 +365,7 @@ class Launcher:
             if self.incarnation(number):
                 self._supervisor.registered(number)
         replica.failed_at = time.time()
+        self._deadlines.ended(replica.number)
         verdict = self._supervisor.failed(replica.number, end, self._loop.now())
         if verdict.bad_node:
             self._hosts.exclude(
@@ -386,6 +392,8 @@ class Launcher:
         number = replica.number
         verdict = self._supervisor.gone(number)
         restarts = verdict.state is ProcessState.RESTING
+        self._deadlines.ended(number)
+        self._hosts.sweep(number, lambda: None)
         incarnation = self.incarnation(number)
         if incarnation:
             self._calls += 1
@@ -464,6 +472,8 @@ class Launcher:
         if isinstance(change, s.HeadChanged):
             before = self.head
             self.head = change.head
+            for number in filter(self.incarnation, self._deadlines.awaited()):
+                self._deadlines.joined(number)
             self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
@@ -506,6 +516,13 @@ class Launcher:
             replica.hang_timer = None
         if not change.live and self._hang_s < math.inf:
             replica.hang_timer = self._loop.after(self._hang_s, partial(self._frozen, replica, replica.life))
+
+    def _end_late_lives(self) -> None:
+        """Kill the lives that hang before they join. Without the store it is not known who has joined."""
+        self._loop.after(self._deadlines.interval_s, self._end_late_lives)
+        for number in self._deadlines.awaited() if self._client.up and not self.noticed else ():
+            if reason := self._deadlines.look(number, self._hosts.computes(number)):
+                self._fail(self._replicas[number], LifeEnd(reason, Ended.HUNG))
 
     def _frozen(self, replica: _Replica, life: int) -> None:
         """Kill a replica that has had no lease for long: a process whose threads all hang cannot end itself.

@@ -5,6 +5,7 @@ Ranks end with this process. They do not end with the launcher: a restarted laun
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import socket
@@ -25,6 +26,7 @@ from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
 from .error_output import ErrorOutput
+from .join_deadline import LOOKS
 from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
 from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
@@ -81,13 +83,19 @@ class Node:
         self._alive: dict[Position, Process] = {}
         self._exits: list[RankExit] = []
         self._leaving = False
+        self._machine = ThisMachine(loop)
+        self._computes = True
+        if self._hang_s < math.inf:
+            self._look_for_work()
         self._dial()
         self._heartbeat()
 
-    def give_notice(self) -> None:
-        """Let the replica leave in good order, then exit. A second notice exits at once."""
-        if self._leaving or not self._alive:
+    def give_notice(self, insists: bool = False) -> None:
+        """Let the replica leave in good order, then exit. If the sender ``insists``, exit at once."""
+        if insists or not self._alive:
             self._loop.stop()
+            return
+        if self._leaving:
             return
         self._leaving = True
         self._report()
@@ -98,6 +106,7 @@ class Node:
     def close(self) -> None:
         """Kill the ranks that are left."""
         kill_all(self._alive.values())
+        self._machine.families.close()
         for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
             if opened is not None:
                 opened.close()
@@ -139,14 +148,19 @@ class Node:
         self._report()
         self._loop.after(HEARTBEAT_S, self._heartbeat)
 
+    def _look_for_work(self) -> None:
+        work = self._assignment
+        self._computes = work is not None and self._machine.computes(work.replica)
+        self._loop.after(self._hang_s / LOOKS, self._look_for_work)
+
     def _report(self) -> None:
         if self._connection is None:
             return
         self._next_meeting = self._next_meeting or MeetingPoint(self._loop, self._address, self._key)
         pids = {position: process.pid for position, process in self._alive.items()}
-        report = NodeReport(
-            self.name, self._next_meeting.endpoint, self._assignment, pids, tuple(self._exits), self._leaving
-        )
+        meeting = self._next_meeting.endpoint
+        exits = tuple(self._exits)
+        report = NodeReport(self.name, meeting, self._assignment, pids, exits, self._leaving, self._computes)
         self._connection.send(Frame(report))
         self._reported_at = self._loop.now()
 
@@ -164,7 +178,11 @@ class Node:
         """Carry out ``order``. A spare warms up too, so that it is ready when it is needed."""
         if not self._alive:
             variables = job_variables(self._job_here(order), self._token, self._address)
-            self._warm.prepare(variables, order.job.ranks, self._take_assignment)
+            prepare = partial(self._warm.prepare, variables, order.job.ranks, self._take_assignment)
+            if self._assignment is None:
+                prepare()
+            else:
+                self._machine.sweep(self._assignment.replica, prepare)
         self._signal(order)
 
     def _take_assignment(self) -> None:
@@ -221,7 +239,8 @@ class Node:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))
                 continue
             self._alive[position] = process
-            ThisMachine(self._loop).watch(process, partial(self._exited, ranks, work, position))
+            self._machine.families.add(work.replica, process.pid)
+            self._machine.watch(process, partial(self._exited, ranks, work, position))
 
     def _exited(self, ranks: LocalRanks, work: Assignment, position: Position) -> None:
         status = self._alive.pop(position).wait(SILENT_S)

@@ -60,6 +60,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     pids:     the process ids of the ranks that are alive
     exits:    how the other ranks of the assignment ended, earliest first
     leaving:  whether the node has received a termination notice
+    computes: whether the processes of the assignment have used the CPU lately
     """
 
     name: str
@@ -68,6 +69,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     pids: dict[Position, int]
     exits: tuple[RankExit, ...]
     leaving: bool
+    computes: bool = False
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):

@@ -194,6 +194,13 @@ class NodePool:
         assert isinstance(process, RemoteRank)
         process.exited = exited
 
+    def computes(self, replica: Replica) -> bool:
+        return any(node.report.computes for node in self._running(replica))
+
+    def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
+        """Call ``then`` at once, because each node sweeps before it starts ranks."""
+        then()
+
     def last_error(self, replica: Replica, position: Position) -> str:
         return self._part(replica, position).ranks[position].error
 
@@ -250,10 +257,13 @@ class NodePool:
             broken = len(lost.intersection(self._gpus(node))) if lost else 0
             return broken, node.home is None, node.failed_tick, node.report.name
 
-        running = (self._nodes.get(part.node) for part in self._parts.get(replica, ()) if _alive(part))
-        nodes = [*filter(None, running), *(node for node in self._free() if node.home in (None, replica))]
+        nodes = [*self._running(replica), *(node for node in self._free() if node.home in (None, replica))]
         best = sorted(nodes, key=preference)[: self._job.ranks // self._job.local_ranks]
         return sorted(best, key=lambda node: node.report.name)
+
+    def _running(self, replica: Replica) -> list[_Node]:
+        names = (part.node for part in self._parts.get(replica, ()) if _alive(part))
+        return [self._nodes[name] for name in names if name in self._nodes]
 
     def _gpus(self, node: _Node) -> list[str]:
         return [_gpu(node.report.name, index) for index in range(self._job.local_ranks)]

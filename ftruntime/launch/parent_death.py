@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from typing import Final
 
 PR_SET_PDEATHSIG: Final = 1
+# Schedulers send these to all processes of a job. Launchers and nodes pass them on as SIGTERM.
+WARNINGS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def bound(command: Sequence[str]) -> list[str]:
@@ -24,6 +26,8 @@ def bound(command: Sequence[str]) -> list[str]:
 
 def main(parent: str, *command: str) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    for number in WARNINGS:
+        signal.signal(number, signal.SIG_IGN)
     if os.getppid() == int(parent):  # otherwise the parent has died already
         os.execvp(command[0], command)
 

@@ -8,16 +8,16 @@ import resource
 import subprocess
 import time
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol
+from typing import Protocol
 
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 
+from .families import KILL_S as KILL_S
+from .families import Families
 from .pidfd import pidfd
-
-KILL_S: Final = 10.0  # a killed process is gone sooner, unless it hangs in the kernel
 
 
 class Process(Protocol):
@@ -44,6 +44,13 @@ class Hosts(Protocol):
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
         """Call ``exited`` on the loop, once, when ``process`` is gone. Raises OSError."""
 
+    def computes(self, replica: Replica) -> bool:
+        """Return whether the processes of ``replica`` have used the CPU lately."""
+
+    def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
+        """End the processes that the ranks of an ended life have left, and call ``then`` when a new life may
+        be started."""
+
     def node_of(self, replica: Replica, position: Position) -> str:
         """Return the name of the node that runs this rank, or "" if no other node could replace it."""
 
@@ -62,6 +69,7 @@ class ThisMachine:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
+        self.families = Families(loop)
 
     def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
         return ""
@@ -76,6 +84,12 @@ class ThisMachine:
             exited()
 
         self._loop.watch(descriptor, READ, readable)
+
+    def computes(self, replica: Replica) -> bool:
+        return self.families.computes(replica)
+
+    def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
+        self.families.sweep(replica, then)
 
     def node_of(self, replica: Replica, position: Position) -> str:
         return ""

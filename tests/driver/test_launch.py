@@ -121,7 +121,7 @@ def test_killing_the_launcher_ends_all_processes_and_the_job_can_be_restarted(tm
     job = _launched(folder, script)
     turn_until(Loop(), here.exists, 60)
     below = psutil.Process(job.pid).children(recursive=True)
-    assert len(below) == 2, "a store and a rank"
+    assert len(below) == 3, "a store, a rank and the janitor"
     job.kill()
     job.wait()
     job.stderr.close()

@@ -1,0 +1,97 @@
+"""Owns all processes of the lives on this machine, from each rank to its last descendant."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import signal
+import subprocess
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from ftruntime.observe import say
+from ftruntime.protocol.ids import Replica
+from ftruntime.wire import Loop
+
+from . import descendants
+from .descendants import MARKS
+
+KILL_S: Final = 10.0  # a killed process is gone sooner, unless it hangs in the kernel
+GRACE_S: Final = 0.2  # for the helpers that free a dead process's shared memory; they ignore SIGTERM
+POLL_S: Final = 0.02
+WORKING_SHARE: Final = 0.05  # of one core; processes that only wait use less
+
+
+class Families:
+    """Keeps track of one family for each replica: its ranks here, and whatever they have started."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._first_mark = MARKS * (MARKS + secrets.randbelow(1 << 40))
+        self._sessions = defaultdict[Replica, set[int]](set)  # each rank leads one
+        self._last_look: dict[Replica, tuple[float, dict[int, float]]] = {}
+        self._janitor: subprocess.Popen[bytes] | None = None
+
+    def add(self, replica: Replica, pid: int) -> None:
+        """Take charge of a rank that has just been started."""
+        descendants.mark(pid, self._first_mark + replica)
+        self._sessions[replica].add(pid)
+        self._last_look[replica] = self._loop.now(), {}
+        if self._janitor is None:
+            with contextlib.suppress(OSError):  # the next rank tries again
+                command = descendants.janitor_command(self._first_mark)
+                self._janitor = subprocess.Popen(command, start_new_session=True)
+
+    def computes(self, replica: Replica) -> bool:
+        """Return whether the family has worked since the last call."""
+        if replica not in self._sessions:
+            return False
+        then, before = self._last_look[replica]
+        now, found = self._last_look[replica] = self._loop.now(), self._find(replica)
+        used_s = sum(max(0.0, cpu_s - before.get(pid, 0.0)) for pid, cpu_s in found.items())
+        return used_s > WORKING_SHARE * (now - then)
+
+    def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
+        """End what is left of a life whose ranks are gone, and call ``then`` once nothing is."""
+        ranks = self._sessions.get(replica)
+        began = self._loop.now()
+
+        def look(pause_s: float) -> None:
+            # Another sweep may have ended first, and the next life may have begun.
+            left = self._find(replica) if ranks and self._sessions.get(replica) is ranks else {}
+            if not left:
+                if self._sessions.get(replica) is ranks:
+                    self._sessions.pop(replica, None)
+                then()
+                return
+            waited_s = self._loop.now() - began
+            descendants.send(left, signal.SIGTERM if waited_s < GRACE_S else signal.SIGKILL)
+            if waited_s > KILL_S:
+                pause_s = KILL_S
+                say(
+                    f"replica {replica} waits for process {min(left)}, which a rank has left: it does not end"
+                )
+            self._loop.after(pause_s, lambda: look(pause_s))
+
+        look(POLL_S)
+
+    def close(self) -> None:
+        """End all families. Their ranks should be gone already."""
+        began = time.monotonic()
+        while left := [pid for replica in self._sessions for pid in self._find(replica)]:
+            waited_s = time.monotonic() - began
+            if waited_s > KILL_S:
+                say(f"process {min(left)}, which a rank has left, was killed and does not end")
+                break
+            descendants.send(left, signal.SIGTERM if waited_s < GRACE_S else signal.SIGKILL)
+            time.sleep(POLL_S)
+        self._sessions.clear()
+        if self._janitor is not None:
+            self._janitor.kill()
+            self._janitor.wait()
+
+    def _find(self, replica: Replica) -> dict[int, float]:
+        number = self._first_mark + replica
+        return descendants.find(range(number, number + 1), self._sessions[replica])

@@ -1,0 +1,75 @@
+"""Decides when a life that has not joined the job counts as hung. It does no I/O.
+
+Before it joins, a life imports, starts CUDA and NCCL, and compiles. A long compilation uses the CPU, but so
+does a wait for a GPU, so work only postpones the deadline:
+
+    the life                                   is ended after
+    -----------------------------------------  ---------------------------------------------------------
+    uses no CPU                                ``hang_s`` of that
+    computes, and no life has joined yet       12 times ``hang_s``
+    computes                                   3 times ``hang_s``, or twice the longest start so far
+
+Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from ftruntime.protocol.ids import Replica
+
+from .restart_policy import MOST_DOUBLINGS
+
+LOOKS: Final = 5  # at a life within ``hang_s``
+FIRST_WORK: Final = 12
+LATER_WORK: Final = 3
+
+
+class JoinDeadlines:
+    """Times the lives that have yet to join. Call ``look`` for each of them every ``interval_s``.
+
+    Time is counted in looks, so it stands still while the launcher is suspended or cannot reach the store.
+    """
+
+    def __init__(self, hang_s: float) -> None:
+        self.interval_s = hang_s / LOOKS
+        self._looks: dict[Replica, int] = {}
+        self._idle = Counter[Replica]()  # looks in a row without work
+        self._missed = Counter[Replica]()
+        self._longest: int | None = None
+
+    def awaited(self) -> list[Replica]:
+        return list(self._looks)
+
+    def started(self, replica: Replica) -> None:
+        self._looks[replica] = 0
+        self._idle[replica] = 0
+
+    def joined(self, replica: Replica) -> None:
+        looks = self._looks.pop(replica)
+        self._longest = max(looks, self._longest or 0)
+        if looks < LOOKS:
+            self._missed[replica] = 0
+
+    def ended(self, replica: Replica) -> None:
+        self._looks.pop(replica, None)
+
+    def look(self, replica: Replica, computes: bool) -> str:
+        """Return why the life is to be ended, or "" if it has more time."""
+        self._looks[replica] += 1
+        self._idle[replica] = 0 if computes else self._idle[replica] + 1
+        patience = LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
+        if self._longest is None:
+            most = FIRST_WORK * patience
+        else:
+            most = max(LATER_WORK * patience, 2 * self._longest)
+        # The first look may come at any time after the start, so it counts for nothing.
+        if self._idle[replica] > patience:
+            what = f"has been idle for {patience * self.interval_s:g} s"
+        elif self._looks[replica] > most:
+            what = f"is still computing after {most * self.interval_s:g} s"
+        else:
+            return ""
+        self._missed[replica] += 1
+        return f"it has not joined the job, and {what} (FTHSDP_HANG_SECONDS); the next life gets longer"

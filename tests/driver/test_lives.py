@@ -1,0 +1,123 @@
+"""The launcher owns a life: its descendants, its deadline for joining, and the signals that end it."""
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from ftruntime.launch.join_deadline import JoinDeadlines
+from ftruntime.wire import Loop
+from tests.stores.served import ROOT
+from tests.wire.pair import turn_until
+
+# Every life needs a lock that its descendants inherit, as they inherit a GPU.
+LEAVES_A_DAEMON = """
+import fcntl, os, signal, time
+lock = os.open("gpu", os.O_CREAT | os.O_WRONLY)
+fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+os.set_inheritable(lock, True)
+time.sleep(0.3)
+if os.fork() == 0:
+    os.setsid()
+    if os.fork() == 0:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        print(os.getpid(), file=open("daemons", "a"), flush=True)
+        os.execve("/bin/sleep", ["sleep", "600"], {})
+    os._exit(0)
+while not os.path.exists("daemons") or len(open("daemons").readlines()) <= int(os.environ["FTHSDP_LIFE"]):
+    time.sleep(0.01)
+"""
+
+
+def launch(folder, script, *options, stdout=None, **variables):
+    (folder / "train.py").write_text(script)
+    command = [sys.executable, "-m", "ftruntime.launch", "--replicas=1", *options, "--", "train.py"]
+    variables = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
+    return subprocess.Popen(
+        command, cwd=folder, env=variables, stdout=stdout, stderr=subprocess.PIPE, text=True
+    )
+
+
+def daemons_alive(folder):
+    pids = map(int, (folder / "daemons").read_text().split())
+    return [pid for pid in pids if psutil.pid_exists(pid) and Path(f"/proc/{pid}/cwd").exists()]
+
+
+@pytest.mark.slow
+def test_a_daemon_of_a_killed_rank_is_gone_before_the_next_life_and_after_the_job(tmp_path):
+    dies = "if os.environ['FTHSDP_LIFE'] == '0':\n    os.kill(os.getpid(), signal.SIGKILL)\n"
+    job = launch(tmp_path, LEAVES_A_DAEMON + dies, "--tries=2")
+    assert "replica 0, life 1: done" in job.communicate(timeout=120)[1]
+    assert daemons_alive(tmp_path) == []
+
+
+@pytest.mark.slow
+def test_a_daemon_of_a_rank_ends_when_the_launcher_is_killed(tmp_path):
+    with launch(tmp_path, LEAVES_A_DAEMON + "open('ready', 'w')\ntime.sleep(600)\n") as job:
+        turn_until(Loop(), (tmp_path / "ready").exists, 60)
+        assert daemons_alive(tmp_path)
+        job.kill()
+        turn_until(Loop(), lambda: not daemons_alive(tmp_path), 30)
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_a_life_that_idles_before_it_joins_is_ended_and_one_whose_child_computes_is_not(tmp_path):
+    script = """
+import os, subprocess, sys, time
+if os.environ["FTHSDP_LIFE"] == "0":
+    time.sleep(600)
+subprocess.run([sys.executable, "-c", f"import time\\nwhile time.time() < {time.time() + 3.5}: pass"])
+"""
+    said = launch(tmp_path, script, FTHSDP_HANG_SECONDS="1").communicate(timeout=120)[1]
+    assert "life 1: resting, it has not joined the job, and has been idle for 1 s" in said
+    assert "life 1: done" in said
+
+
+def seconds_allowed(deadlines, computes):
+    deadlines.started(0)
+    return next(looks for looks in range(10**4) if deadlines.look(0, computes)) * deadlines.interval_s
+
+
+def test_the_deadline_for_joining_allows_for_work_and_doubles_until_a_life_joins_in_time():
+    assert seconds_allowed(JoinDeadlines(600), computes=True) == 7200
+    deadlines = JoinDeadlines(600)
+    assert [seconds_allowed(deadlines, computes=False) for _ in range(3)] == [600, 1200, 2400]
+    deadlines.started(0)
+    deadlines.joined(0)
+    assert [seconds_allowed(deadlines, computes=True) for _ in range(2)] == [1800, 3600]
+
+
+PRINTS = """
+import time, torch, fthsdp
+model = torch.nn.Linear(1, 1)
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data=[torch.ones(1)], samples_per_step=1)
+for step in job.steps(10**6):
+    for x in step:
+        step.backward(model(x).mean())
+    if step.number == 3:
+        open("trains", "w").close()
+        time.sleep(3)
+    print(step.number, flush=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_a_job_is_saved_when_its_terminal_closes_and_a_scheduler_warns_all_its_processes(tmp_path):
+    master, terminal = pty.openpty()
+    job = launch(tmp_path, PRINTS, stdout=terminal)
+    os.close(terminal)
+    turn_until(Loop(), (tmp_path / "trains").exists, 120)
+    os.close(master)
+    for process in (psutil.Process(job.pid), *psutil.Process(job.pid).children()):
+        process.send_signal(signal.SIGUSR1)
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        job.send_signal(number)
+    said = job.communicate(timeout=120)[1]
+    assert job.returncode == 1 and "the job has stopped, and step 3 is saved" in said, said
