@@ -149,7 +149,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as site:
         statements = mark_runtime(Path(site))
         if arguments or not options.lines:
-            campaign = [sys.executable, "-m", "fthsdp.crashtest.campaign", *arguments]
+            campaign = [sys.executable, "-m", "tests.campaign", *arguments]
             status, executed = run_marked(campaign, Path(site), statements)
         if options.stand_in:
             tests = [options.stand_in, "-m", "pytest", "-q", str(RUNTIME.parent / "tests/cuda")]

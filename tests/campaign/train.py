@@ -1,6 +1,6 @@
 """The training script of a drawn job, written as the manual tells a user to.
 
-fthsdp launch ... -- -m fthsdp.crashtest.campaign.train RECIPE
+fthsdp launch ... -- -m tests.campaign.train RECIPE
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import parallel
 
 import fthsdp
+from fthsdp.crashtest.probe.install import install
+from fthsdp.crashtest.records import probe_settings
 from ftruntime.checkpoints.catalogue import recorded
 from ftruntime.train.job import Job
 
-from ..probe.install import install
-from ..records import probe_settings
 from . import parts
 from .data import data_arguments
 from .recipe import BATCH, EXPORTED, PLAIN_DATA, STEPS, Recipe

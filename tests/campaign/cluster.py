@@ -16,12 +16,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from fthsdp.crashtest import services
+from fthsdp.crashtest.records import REPAIRED, probe_settings
+from fthsdp.crashtest.scheduler import SITE
+from fthsdp.crashtest.submission import run_observed, run_with_forked_ranks
 from ftruntime.launch.command import launch as launch_command
 
-from .. import services
-from ..records import REPAIRED, probe_settings
-from ..scheduler import SITE
-from ..submission import run_observed, run_with_forked_ranks
 from .recipe import CLUSTERS, INTERPRETED, Recipe
 
 LOOPBACK: Final = "127.0.0.1"

@@ -1,6 +1,6 @@
 """The reference of a drawn job: a plain loop in one process, which uses nothing of the runtime.
 
-    python -m fthsdp.crashtest.campaign.plain RECIPE STEPS
+    python -m tests.campaign.plain RECIPE STEPS
 
 STEPS lists, for each step, the microbatches that the tested job was seen to train.
 """
@@ -12,7 +12,8 @@ import sys
 import msgspec
 import torch
 
-from ..probe.tensors import row_digests
+from fthsdp.crashtest.probe.tensors import row_digests
+
 from . import parts
 from .recipe import ObservedStep, Recipe
 

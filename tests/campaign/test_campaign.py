@@ -1,14 +1,14 @@
-"""The quick part of the campaign on our own runtime. Longer ones: python -m fthsdp.crashtest.campaign."""
+"""The quick part of the campaign on our own runtime. Longer ones: python -m tests.campaign."""
 
 import contextlib
 import shutil
 
 import pytest
 
-from fthsdp.crashtest.campaign.recipe import CHOICES, Recipe, draw_recipes
-from fthsdp.crashtest.campaign.trial import Trial
 from fthsdp.crashtest.compare import Aspect
 from fthsdp.crashtest.faults import read_case
+from tests.campaign.recipe import CHOICES, Recipe, draw_recipes
+from tests.campaign.trial import Trial
 
 
 def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():

@@ -1,4 +1,4 @@
-"""The command line of the campaign: ``python -m fthsdp.crashtest.campaign --help``."""
+"""The command line of the campaign: ``python -m tests.campaign --help``."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import click
 import msgspec
 
 from faultinject import ScheduleError
+from fthsdp.crashtest.faults import Case, read_case
+from fthsdp.crashtest.report import Report
+from fthsdp.crashtest.scheduler import Stopped
+from fthsdp.crashtest.servers import Servers
 
-from ..faults import Case, read_case
-from ..report import Report
-from ..scheduler import Stopped
-from ..servers import Servers
 from .cluster import available_clusters
 from .recipe import Recipe, draw_recipes
 from .trial import Trial

@@ -12,21 +12,21 @@ from typing import Final
 import msgspec
 
 from faultinject import vocabulary as v
+from fthsdp.crashtest.compare import PARTS, Aspect, Comparison, Finding
+from fthsdp.crashtest.faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, SUPPORTED, Case, Menu, as_json
+from fthsdp.crashtest.history import History, history_of
+from fthsdp.crashtest.job import Job
+from fthsdp.crashtest.judge import Verdict, newest_save, why_unfinished
+from fthsdp.crashtest.records import TestFault
+from fthsdp.crashtest.run import Run
+from fthsdp.crashtest.servers import Servers
+from fthsdp.crashtest.session import CrashTest
 from ftruntime.protocol.errors import ConfigError
 
-from ..compare import PARTS, Aspect, Comparison, Finding
-from ..faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, SUPPORTED, Case, Menu, as_json
-from ..history import History, history_of
-from ..job import Job
-from ..judge import Verdict, newest_save, why_unfinished
-from ..records import TestFault
-from ..run import Run
-from ..servers import Servers
-from ..session import CrashTest
 from . import cluster
 from .recipe import CHANGES, EARLY_ENDS, EPOCH_SAMPLES, EPOCHS, EXPORTED, REPEATING_DATA, ObservedStep, Recipe
 
-PACKAGE: Final = "fthsdp.crashtest.campaign"
+PACKAGE: Final = "tests.campaign"
 PATIENCE_S: Final = 30.0
 LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step on a full disk
 LONG_PAUSE_S: Final = 5.0  # more than twice the hasty ``timeouts.chunk``
@@ -62,10 +62,12 @@ EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
 
 
 class Trial(CrashTest):
-    """Tests the job of ``recipe``. ``folder`` is an empty one, since the job needs no files."""
+    """Tests the job of ``recipe``. ``folder`` is an empty one, which gets a link to this package."""
 
     def __init__(self, recipe: Recipe, folder: Path, servers: Servers, say: Callable[[str], object]) -> None:
         self.recipe = recipe
+        if not (folder / "tests").exists():
+            (folder / "tests").symlink_to(Path(__file__).resolve().parents[1])
         self._is_right_undisturbed = True  # otherwise each case would only repeat that failure
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
         shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
