@@ -90,6 +90,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     worker_timeout:     seconds that workers wait for each other at most
     clock:              "virtual", or "wall": workers are hosts that can be killed, each with whole replicas
     speed:              virtual seconds in a second of the wall clock
+    revision:           of the protocol's rules; a run that an earlier release has stored replays with its own
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """
 
@@ -146,6 +147,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     worker_timeout: float = 300.0
     clock: Literal["virtual", "wall"] = "virtual"
     speed: float = 1.0
+    revision: Literal[1, 2] = JOB.revision
     overrides: dict[str, Any] = {}
 
     def __post_init__(self) -> None:
@@ -186,6 +188,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         }
         own = {**same, "ftar": ftar, "catch_up": {"mode": self.catch_up}, "timeouts": self._timeouts()}
         own["on_unreadable"] = "skip"  # no operator watches an emulated job
+        if self.revision == 1:
+            own["commit_wait"] = 0.0
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:

@@ -21,7 +21,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .settings import RunSettings, merge
 
-SCHEMA = 1
+SCHEMA = 2
 SCHEMA_KEY = "run_schema"  # in the file that a run directory keeps
 MOST_BYTES = 1 << 20
 TABLES: dict[str, type[msgspec.Struct]] = {"ftar": Ftar, "catch_up": CatchUp, "timeouts": Timeouts}
@@ -112,9 +112,10 @@ def _parse(raw: bytes, as_json: bool) -> dict[str, Any]:
 
 def _sorted_out(raw: dict[str, Any]) -> dict[str, Any]:
     """Fields of RunSettings as they are, the other keys of JobConfig under "overrides"."""
-    if why := refusal(raw.pop(SCHEMA_KEY, FIRST), SCHEMA, SCHEMA_KEY):
+    schema = raw.pop(SCHEMA_KEY, SCHEMA)
+    if why := refusal(schema, SCHEMA, SCHEMA_KEY):
         raise ConfigError(why)
-    fields: dict[str, Any] = {}
+    fields: dict[str, Any] = {"revision": 1} if schema == FIRST else {}
     overrides: dict[str, Any] = {}
     nested = _table("overrides", raw.pop("overrides", {}))
     for key, value in [*nested.items(), *raw.items()]:

@@ -356,6 +356,8 @@ class Process(ProcessState):
         self._note_computed(plan, samples, launched.reused, now)
         if self.leads:
             self.job.hub_of_leaders.computing(self, plan.round, launched.ready[0], now)
+            if self.job.config.revision > 1 and not launched.reused:
+                self.job.kernel.at(begin, self.handler, e.UpdateKnown(plan, UPDATE_SETTINGS))
         if expected and (wrong := self.device.differing_bucket(expected)) >= 0:
             self.job.kernel.at(launched.ready[wrong], self._miscomputed, passes_differ(plan.base.step, wrong))
             return
@@ -536,6 +538,7 @@ class Process(ProcessState):
 
 RING: Final = frozenset({m.Join, m.Chunk, m.Ack})  # messages of a lane; others of a ring may lead to a no
 FETCH: Final = frozenset({m.RangeRequest, m.NotHere})  # over the network of the hosts, with the ranges
+UPDATE_SETTINGS: Final = (("lr", "the job's"),)  # all emulated replicas have one optimizer
 STALL_AFTER_S: Final = 2.5e-3  # a rank that joins and stalls forwards chunks for so long
 
 

@@ -40,6 +40,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                    moment after that restart, and the replica grows
     pace:          ``quickest-first`` tries every order only among events of one kind of duration
                    (``job.Duration``), and faults at any moment. Then an exploration can span many rounds
+    turns:         1: leaders compare their update settings and leave commits to one, as in a real job. 0: any
+                   leader commits as soon as it can, which allows all those orders of commits and more
     max_states:    give up (the report says so) beyond this many states
     liveness_every:  a fair continuation is tried from every state in which only time can pass, and from
                    every so many-th other state; 0 means from none of the others
@@ -70,6 +72,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_states: int = 1_000_000
     liveness_every: int = 1000
     blind: int = 0
+    turns: int = 0
 
     def shrunk(self) -> ShrunkLayout:
         """The shrunk layout. Its positions share processes, so the explored orders include all real ones."""
@@ -88,6 +91,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 batch=self.batch,
                 served_rounds=self.served_rounds,
                 scalars=0,
+                commit_wait=JobConfig().commit_wait if self.turns else 0.0,
                 max_stream_lag=1 if self.start == "lagging" else JobConfig().max_stream_lag,
                 checkpoint_every=self.checkpoint_every or 2 * (self.start == "restoring"),
                 trail=self.older > 0,  # trails make almost all states distinct

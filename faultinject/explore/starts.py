@@ -26,7 +26,7 @@ from .job import Job, Move, Row
 from .world import World
 
 CALLS = ("request", "answer", "watch")
-PASSING = ("round", "close", "grace")  # timers that fire when nothing else can happen
+PASSING = ("turn", "round", "close", "grace")  # timers that fire when nothing else can happen
 LIMIT = 10_000
 
 

@@ -289,6 +289,8 @@ class World:
     def _compute(self, at: Address, device: WorldDevice, effect: f.Effect, event: e.Event) -> None:
         match effect:
             case f.Launch():
+                if self.config.commit_wait and at[1] == 0 and not effect.reuse:  # see ``Bounds.turns``
+                    device.pending += (e.UpdateKnown(effect.plan, (("lr", "1"),)),)
                 device.launch(effect)
             case f.Hold():
                 device.hold(effect)

@@ -34,6 +34,7 @@ VALUES: Final[dict[str, Sequence[Any]]] = {
     "max_skipped": (8,),
     "chain_limit": (128,),
     "trail": (False,),
+    "commit_wait": (0.0, 5.0),
     "batch": ("constant",),
     "stragglers": ("name", "ease", "replace"),
     "slow_factor": (1.05, 2.0),
@@ -63,6 +64,7 @@ VALUES: Final[dict[str, Sequence[Any]]] = {
 # Settings that cases cannot have, each with the reason.
 NOT_DRAWN: Final = {
     "origin.skips": "only an operator's order makes them",
+    "revision": "it serves only to replay stored runs",
     "ftar.sums": "emulated ranks have only the protocol's ring",
     "ftar.wire_dtype": "it needs ftar.sums ftar",
     "replaces": "it names the stopped job that a second submission takes over, and a case is one submission",

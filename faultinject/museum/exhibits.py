@@ -22,6 +22,7 @@ SMALL: Final[dict[str, Any]] = {
     "streams": 2,
     "samples_per_step": 1,
     "scalars": 0,
+    "commit_wait": 0,  # a schedule chooses the leader that commits
     "ftar": {"buckets": [1]},
     "catch_up": {"ranges": 2, "outstanding": 1},
 }

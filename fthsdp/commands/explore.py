@@ -49,6 +49,7 @@ HELP = {
     "served_rounds": "Rounds for which applied sums are kept for a catcher that lacks them.",
     "shrinks": "Times that the last replica loses a GPU, returns without it, and grows again.",
     "pace": "quickest-first: messages arrive before devices finish, so that many rounds can be explored.",
+    "turns": "1: leaders compare update settings and commit in turn. 0: any leader commits at once.",
     "max_states": "Give up after this many states.",
     "liveness_every": "Check that a commit can follow in one of so many states; 0: only in idle states.",
 }

@@ -271,20 +271,53 @@ def _open(
 
 
 def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, ...]) -> tuple[Commit, ...]:
-    """Forget commits older than every rollback target, and keep no more than the last ``chain_limit``.
+    """Forget the commits that nobody can need, and keep no more than the last ``chain_limit``.
 
     The genesis and recorded checkpoints stay, however old. A rollback may go back to what any current
-    member holds or fetches, leased or not, so those stay too. ``chain_limit`` is at least twice the
-    catch-up window: a member that falls off the chain is out of every fetch and every open round.
+    member holds or fetches, leased or not, and a catcher walks on from there, so all later commits stay too.
+    ``chain_limit`` is at least twice the catch-up window: a member that falls off the chain is out of every
+    fetch and every open round.
     """
-    targets = [c.step for c in head.checkpoints]
-    for record in members.records:
-        if head.current(record.member):
-            targets += [s for s in _steps_of(record) if s > 0]
-    kept_from = min([*targets, chain[-1].step - MIN_CHAIN])
-    recent = max(kept_from, chain[-1].step - config.chain_limit + 1)
+    oldest = chain[-1].step - config.chain_limit + 1
+    records = [record for record in members.records if head.current(record.member)]
     stored = {c.lineage for c in head.checkpoints}
+    if config.revision == 1:
+        needed = [c.step for c in head.checkpoints] + [s for r in records for s in _steps_of(r) if s > 0]
+    else:
+        needed = [step for step in _steps_in_use(head, records, chain) if step >= oldest]
+        stored |= {c.lineage for c in _maybe_being_saved(config, head) if c.step >= oldest}
+    recent = max(min([*needed, chain[-1].step - MIN_CHAIN]), oldest)
     return (chain[0], *(c for c in chain[1:] if c.step >= recent or c.lineage in stored))
+
+
+def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) -> list[int]:
+    """The steps that members may hold or fetch, or save for an operator.
+
+    Healthy contributors write no records, so theirs may be of any age. One that has contributed to a commit
+    since its record holds at least the base of that commit.
+    """
+    steps = []
+    unseen = {record.member: record for record in records}
+    for commit in reversed(chain):
+        if not unseen:
+            break
+        for member in commit.contributors:
+            if member in unseen and unseen[member].round <= commit.round:
+                del unseen[member]
+                steps.append(commit.step - 1)
+    steps += [step for record in unseen.values() for step in _steps_of(record) if step > chain[0].step]
+    request = head.steering.save
+    if request is not None and not any(map(request.met_by, head.checkpoints)):
+        steps.append(request.step)
+    return steps
+
+
+def _maybe_being_saved(config: JobConfig, head: Head) -> list[Commit]:
+    """The commits whose regular checkpoint may still be listed: only a state on the chain can be (!)."""
+    every = config.checkpoint_every
+    rotating = [c.step for c in head.checkpoints if not c.milestone]
+    after = rotating[0] if len(rotating) >= config.checkpoints_kept else 0
+    return [c for c in head.chain if every and c.step % every == 0 and c.step > after]
 
 
 def _steps_of(record: Record) -> list[int]:

@@ -91,12 +91,17 @@ def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) 
     return result.head.plan.gist() != head.plan.gist()
 
 
+def is_disturbed(head: Head, members: Members) -> bool:
+    """Whether a contributor of the open round is gone or has voted no."""
+    return any(not members.live(head, m) or members.said_no(m, head.round) for m in head.plan.contributors)
+
+
 def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
     """Whether to delay the commit of the open round for a catcher.
 
     Never if a contributor is gone or voted no: other leaders might close the round meanwhile (!).
     """
-    if any(not members.live(head, m) or members.said_no(m, head.round) for m in head.plan.contributors):
+    if not head.plan.catchers or is_disturbed(head, members):
         return False
     return any(
         _hurries(config, head, members, catcher.member) or _lacks_sums(head, members, catcher)

@@ -7,6 +7,7 @@ a file or a command line) and refuses what cannot work with one line that names 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import Any, Literal, TypeAlias
@@ -177,6 +178,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replaces:            the stopped job that this process may take over (``registry.identity``)
     random_key:          seeds the random numbers of steps in place of ``initial_digest``, so that a job draws
                          the same ones after it has continued from a checkpoint
+    commit_wait:         the seconds for which the other leaders leave a commit to the last contributor's
+    revision:            of the protocol's rules; 1 serves only to replay emulations of earlier releases
     """
 
     replicas: int = 12
@@ -218,6 +221,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     save_last: bool | None = None
     replaces: str = ""
     random_key: str = ""
+    commit_wait: float = 0.5
+    revision: Literal[1, 2] = 2
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -262,6 +267,8 @@ ADVISORY: tuple[str, ...] = (
     "on_unreadable",
     "save_last",
     "replaces",
+    "commit_wait",
+    "revision",
 )
 # Settings that the first release did not have, as "timeouts.name". With their defaults they are no part of
 # the digest: a job that an earlier release began is the same job, and goes on.
@@ -338,6 +345,8 @@ def _complaints(c: JobConfig) -> Iterator[str]:
     ):
         if getattr(c, name) < 0:
             yield f"{name} is {getattr(c, name)}: it must not be negative"
+    if not 0 <= c.commit_wait < math.inf:
+        yield f"commit_wait is {c.commit_wait}: it must be 0 or more seconds"
     if c.milestone_every and not c.checkpoint_every:
         yield f"milestone_every is {c.milestone_every}, but no checkpoints are written: set save_every too"
     if c.max_skipped and not c.scalars:

@@ -38,7 +38,7 @@ from .orders import Orders, without_fault
 from .pacing import Pacing
 from .plan import Kind, Plan
 from .record import Record, Stance
-from .run import Run, RunState
+from .run import RunState
 from .session import Phase
 from .shrink import ShrunkLayout
 
@@ -159,11 +159,19 @@ class Leader(Orders):
     def update_known(self, plan: Plan, settings: m.Settings, out: list[Effect]) -> None:
         """The script will apply ``plan`` with ``settings`` (``update_check.py``)."""
         self.updates.announce(self.session.me, plan, settings)
-        self._reconcile(out)
+        self._review_update(out)
 
     def update_heard(self, message: m.UpdateSettings, out: list[Effect]) -> None:
         self.updates.heard(message)
-        self._reconcile(out)
+        self._review_update(out)
+
+    def _review_update(self, out: list[Effect]) -> None:
+        if self.run is None or self.session.phase is not Phase.ACTIVE:
+            return
+        if self.run.state is RunState.COMPLETE:
+            self._reconcile(out)
+        else:  # nothing else depends on the settings yet
+            self.updates.review(self.run.plan, out)
 
     def timer(self, name: str, tag: int, out: list[Effect]) -> None:
         """Handle a timer that fired. Obsolete timers are ignored."""
@@ -177,8 +185,10 @@ class Leader(Orders):
         elif name == "poll":
             self.session.poll(out)
             self._restore_again(out)
-            if self.run is not None and self.run.state is RunState.COMPLETE:
-                self.updates.repeat(self.run.plan, out)
+            self._repeat_settings(out)
+        elif name == "turn" and self.run is not None:
+            self.run.waits = False
+            self._repeat_settings(out)
         elif name == "save":
             self._last_save.pausing = False
         elif name == "close":
@@ -217,6 +227,8 @@ class Leader(Orders):
         if name in ("round", "silent"):
             wanted = RunState.RUNNING if name == "round" else RunState.SEALING
             return run is not None and run.round == tag and run.state is wanted
+        if name == "turn":
+            return run is not None and run.round == tag == opened and run.waits
         if name == "late":
             return tag in self.way.rounds or (run is not None and run.round == tag)
         if name == "order":
@@ -241,8 +253,7 @@ class Leader(Orders):
             if vote.timing is not None and vote.timing.step == run.plan.base.step:
                 self._pacing.measured(vote.timing, missed=False)
             if run.state in (RunState.RUNNING, RunState.KEPT):
-                run.move(RunState.COMPLETE)
-                out.append(Note("voted", run.round, "yes"))
+                self._complete(run, out)
         elif run.state is RunState.RUNNING and vote.report is not None:
             self._seal(run, vote.report, out)
         self._reconcile(out)
@@ -268,16 +279,6 @@ class Leader(Orders):
             self._after_seal(run, answer, out)
             out.append(Note("sealed", run.round, run.state.name.lower()))
         self._reconcile(out)
-
-    def _after_seal(self, run: Run, answer: m.Sealed, out: list[Effect]) -> None:
-        if not answer.complete:
-            run.move(RunState.DROPPED)
-            self._command(m.Verdict.DROP, run.round, (), None, out)
-            return
-        run.move(RunState.KEPT)
-        run.scalars = answer.scalars
-        if run.yes:
-            run.move(RunState.COMPLETE)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Every rank has carried order ``number`` out; or one could not write its shard of a checkpoint."""
@@ -347,7 +348,8 @@ class Leader(Orders):
             self._review_pace(head, out)
             self._report(head, out)
             self._go(head, out)
-            self.session.pursue(None if self._gives_time(head, out) else self._intent(head), out)
+            waits = self._gives_time(head, out) or self._is_waiting(head)
+            self.session.pursue(None if waits else self._intent(head), out)
             self._end(head, out)
             self._stop(head, out)
         elif self.session.draft is not None and self.session.draft.held != self.held:
@@ -543,8 +545,8 @@ class Leader(Orders):
         took_back = said is not None and said.round == head.round and said.stance is Stance.NO
         if said is not None and (said.pace != record.pace or said.paused or self._paused):
             self.session.publish(record, out)
-        if stance is Stance.YES and self.updates.blocks(head.plan):  # or nobody would close the round early
-            self.session.publish(record, out)
+        if stance is Stance.YES and self.updates.blocks(head.plan) and not self._is_waiting(head):
+            self.session.publish(record, out)  # or nobody would close the round early
         if said is not None and (said.growing, said.stalled) != (record.growing, record.stalled):
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:

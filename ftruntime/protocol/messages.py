@@ -239,12 +239,18 @@ class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 class UpdateSettings(Message, frozen=True, array_like=True, tag=True):
     """Between leaders: the settings with which ``member``, which has trained since round ``since``, will
-    update the state ``lineage``."""
+    update the state ``lineage``.
+
+    result, equal:  on the way round the ring of the plan that leads to ``result``, the number of leaders in a
+                    row that had these settings; 0 in a message to all leaders
+    """
 
     lineage: Lineage
     member: MemberId
     since: Round
     settings: Settings
+    result: Lineage = ""
+    equal: int = 0
 
 
 # -- catch-up ---------------------------------------------------------------------------------

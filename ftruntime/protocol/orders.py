@@ -11,6 +11,7 @@ import math
 from typing import NamedTuple
 
 from . import messages as m
+from .advice import is_disturbed
 from .batch import passes, stretch
 from .catch_up_path import CatchUpPath
 from .config import JobConfig
@@ -158,6 +159,40 @@ class Orders:
             return True
         self._lag(run, head, out)
         return False
+
+    def _complete(self, run: Run, out: list[Effect]) -> None:
+        """All ranks have voted yes. The last contributor commits, because it is the first to know that all
+        update settings are equal. The others only step in, or each would send the store a whole head."""
+        run.move(RunState.COMPLETE)
+        out.append(Note("voted", run.round, "yes"))
+        is_next = self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan)
+        if self._config.commit_wait and not is_next:
+            run.waits = True
+            out.append(SetTimer("turn", run.round, self._config.commit_wait))
+
+    def _is_waiting(self, head: Head) -> bool:
+        """Whether this replica has completed the open round, and expects that another commits it soon. In a
+        disturbed round nobody waits, because the first leader that gives up may close it."""
+        run = self.run
+        if run is None or not run.waits or run.round != head.round or head.status is not Status.RUNNING:
+            return False
+        if self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan):
+            return False
+        return not is_disturbed(head, self.session.client.members)
+
+    def _repeat_settings(self, out: list[Effect]) -> None:
+        if self.run is not None and self.run.state is RunState.COMPLETE:
+            self.updates.repeat(self.run.plan, out)
+
+    def _after_seal(self, run: Run, answer: m.Sealed, out: list[Effect]) -> None:
+        if not answer.complete:
+            run.move(RunState.DROPPED)
+            self._command(m.Verdict.DROP, run.round, (), None, out)
+            return
+        run.move(RunState.KEPT)
+        run.scalars = answer.scalars
+        if run.yes:
+            run.move(RunState.COMPLETE)
 
     def _lag(self, run: Run, head: Head, out: list[Effect]) -> None:
         """The round is committed, but a rank here lacks a bucket. Neighbours serve it for a limited time."""

@@ -37,6 +37,7 @@ LEADER_TIMERS = frozenset(
         "linger",
         "save",
         "tap",
+        "turn",
     }
 )
 

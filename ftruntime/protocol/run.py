@@ -2,7 +2,7 @@
 
     state      event                        next       what the leader does
     ---------  ---------------------------  ---------  ------------------------------------------
-    RUNNING    all ranks vote yes           COMPLETE   asks the store to commit
+    RUNNING    all ranks vote yes           COMPLETE   asks the store to commit, in its turn
     RUNNING    a no, a time-out, a peer's   SEALING    seals the round at every rank
                no, or ``recovering``
     SEALING    every rank has every bucket  KEPT       says no (advice) and keeps the buckets
@@ -53,16 +53,17 @@ WHOLE = (RunState.KEPT, RunState.COMPLETE)  # every rank has every bucket
 
 class Run:
     """One contributor's round. ``report`` is the first reason why it may not finish; ``yes``: all
-    ranks have voted yes, which a seal that is under way does not undo; ``late``: the late timer fired."""
+    ranks have voted yes, which a seal that is under way does not undo; ``late``: the late timer fired;
+    ``waits``: the commit is left to another leader until the turn timer fires."""
 
-    __slots__ = ("late", "plan", "report", "scalars", "state", "yes")
+    __slots__ = ("late", "plan", "report", "scalars", "state", "waits", "yes")
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.state = RunState.RUNNING
         self.scalars: Scalars = ()
         self.report: ErrorReport | None = None
-        self.yes = self.late = False
+        self.yes = self.late = self.waits = False
 
     @property
     def round(self) -> Round:

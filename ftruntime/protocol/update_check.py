@@ -1,13 +1,14 @@
 """Stops a replica whose script would make another update from the same sums (design 3.10).
 
 The rate and the optimizer's options come from each replica's own script, which may have been edited since the
-others started. So before it computes a step, each contributor's leader sends the settings of the coming
-update to the other leaders, and no leader commits the step until all contributors have sent equal ones.
-A replica that differs from the job's settings exits for good, and the others repeat the step without it. The
-job's settings are those of the replica that has trained longest, then those of the majority, then those of
-the lowest replica.
+others started. So no leader commits a step until it knows that all contributors have equal settings for its
+update. Before the forward pass, the first contributor's leader sends its settings to the next, which passes
+them on if it has the same. After two turns of the ring, every leader knows that all are equal.
 
-The messages are sent before the forward pass, so a commit waits for them only if some were lost.
+A leader that has other settings, or that has waited in vain, sends its own to all others, and so does each
+that hears of this. A replica that differs from the job's settings then exits for good, and the others repeat
+the step without it. The job's settings are those of the replica that has trained longest, then those of the
+majority, then those of the lowest replica.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from typing import Final
+
+from msgspec.structs import replace
 
 from .effects import Effect, Exit, Send
 from .ids import Lineage, MemberId, Round
@@ -28,12 +31,13 @@ class UpdateCheck:
     """The comparison of one leader's update settings with those of its peers. It does nothing in a step for
     which the driver has reported no settings."""
 
-    __slots__ = ("_heard", "_own", "_since", "_told")
+    __slots__ = ("_equal", "_heard", "_own", "_since", "_told")
 
     def __init__(self) -> None:
         self._own: UpdateSettings | None = None
         self._since: Round = 0  # the first round to which this incarnation contributed
-        self._told: tuple[MemberId, ...] = ()
+        self._told: frozenset[MemberId] = frozenset()  # empty until this leader turns to all
+        self._equal: tuple[Lineage, int] = ("", 0)  # ``result`` and ``equal`` as they have come this far
         self._heard: dict[Lineage, dict[MemberId, UpdateSettings]] = {}
 
     def clone(self) -> UpdateCheck:
@@ -45,7 +49,7 @@ class UpdateCheck:
         """Store the settings with which this replica will update the base of ``plan``."""
         self._since = self._since or plan.round
         self._own = UpdateSettings(plan.base.lineage, me, self._since, settings)
-        self._told = (me,)
+        self._told = frozenset()
 
     def heard(self, message: UpdateSettings) -> None:
         self._heard.setdefault(message.lineage, {})[message.member] = message
@@ -53,12 +57,16 @@ class UpdateCheck:
             del self._heard[next(iter(self._heard))]
 
     def review(self, plan: Plan, out: list[Effect]) -> None:
-        """Tell the contributors of ``plan`` that were not told yet, and exit if this replica differs."""
+        """Pass the settings on, or tell the contributors that were not told yet and exit if they differ."""
         own = self._own
         if own is None or own.lineage != plan.base.lineage:
             return
-        untold = tuple(peer for peer in plan.contributors if peer not in self._told)
-        self._told += untold
+        heard = self._heard.get(own.lineage, {})
+        if not self._told and all(one.equal and one.settings == own.settings for one in heard.values()):
+            self._pass_on(own, plan, out)
+            return
+        untold = [peer for peer in plan.contributors if peer not in self._told and peer != own.member]
+        self._told |= {own.member, *untold}
         out.extend(Send((peer.replica, 0), own) for peer in untold)
         known = self._known(own, plan)
         if len(known) == len(plan.contributors) and not _agree(known):
@@ -66,21 +74,40 @@ class UpdateCheck:
                 remedy = "undo the change, or start the whole job again"
                 out.append(Exit(f"its update would differ from the job's: {difference}; {remedy}", False))
 
+    def _pass_on(self, own: UpdateSettings, plan: Plan, out: list[Effect]) -> None:
+        ring = plan.contributors
+        index = ring.index(own.member)
+        equal = 1 if index == 0 else 0
+        of_left = self._heard.get(own.lineage, {}).get(ring[index - 1])
+        if of_left is not None and of_left.result == plan.lineage_after:
+            equal = of_left.equal + 1
+        if equal <= self._equal_in(plan):
+            return
+        self._equal = (plan.lineage_after, equal)
+        if equal < 2 * len(ring) - 1:  # or the right neighbour knows already that all are equal
+            right = ring[(index + 1) % len(ring)]
+            out.append(Send((right.replica, 0), replace(own, result=plan.lineage_after, equal=equal)))
+
+    def _equal_in(self, plan: Plan) -> int:
+        """Count the contributors in a row, up to this one, that are known to have equal settings."""
+        result, equal = self._equal
+        return equal if result == plan.lineage_after else 0
+
     def blocks(self, plan: Plan) -> bool:
         """Whether ``plan`` must not be committed, because a contributor's settings are unknown or differ."""
         own = self._own
-        if own is None or own.lineage != plan.base.lineage:
+        if own is None or own.lineage != plan.base.lineage or self._equal_in(plan) >= len(plan.contributors):
             return False
         known = self._known(own, plan)
         return len(known) < len(plan.contributors) or not _agree(known)
 
     def repeat(self, plan: Plan, out: list[Effect]) -> None:
-        """Send the settings again, in case some were lost. Those of the peers go on round the ring, because
+        """Turn to all leaders, in case a message was lost. The peers' settings go on round the ring, because
         leaders that are not neighbours may be unable to reach each other."""
         own = self._own
         if own is None or not self.blocks(plan):
             return
-        self._told = (own.member,)
+        self._told = frozenset({own.member})
         ring = plan.contributors
         right = ring[(ring.index(own.member) + 1) % len(ring)]
         others = (one for one in self._known(own, plan) if one.member not in (own.member, right))

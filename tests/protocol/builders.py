@@ -32,6 +32,7 @@ def job(replicas: int = 3, **changes: Any) -> JobConfig:
         "ftar": {"buckets": [64], "chunk_bytes": 16, "slots": 4},
         "catch_up": {"window": 4, "donors": 2, "ranges": 2, "fruitless": 2},
         "chain_limit": 16,
+        "commit_wait": 0,
     }
     return load(values | changes)
 

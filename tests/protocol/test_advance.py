@@ -10,7 +10,7 @@ import pytest
 
 from ftruntime.protocol.advance import Next, NotYet, Settled, advance, unreachable_holders
 from ftruntime.protocol.advice import should_close
-from ftruntime.protocol.head import Commit, Fate, Penalty, Status
+from ftruntime.protocol.head import Commit, Fate, Penalty, SaveRequest, Status, Steering
 from ftruntime.protocol.plan import Catcher, Kind
 from ftruntime.protocol.record import Stance
 
@@ -460,11 +460,14 @@ def long_head(config, step, **changes):
     ("records", "kept_from"),
     [
         ((), 13),
-        ((word(CONFIG, life(1), 9, 22),), 9),
-        ((word(CONFIG, life(1), 0, 22),), 13),  # the genesis stays anyway
-        ((word(CONFIG, life(1), 0, 22, fetching=target(CONFIG, 11)),), 11),
-        ((word(CONFIG, life(1), 12, 22), word(CONFIG, life(2), 10, 22)), 10),
-        ((word(CONFIG, life(1, 2), 9, 22),), 13),  # of a life that is not the current one
+        ((word(CONFIG, life(1), 9, 23),), 9),
+        ((word(CONFIG, life(1), 9, 11),), 13),  # it has contributed since
+        ((word(CONFIG, life(1), 0, 23),), 13),  # the genesis stays anyway
+        ((word(CONFIG, life(1), 0, 23, fetching=target(CONFIG, 11)),), 11),
+        ((word(CONFIG, life(1), 12, 23), word(CONFIG, life(2), 10, 23)), 10),
+        ((word(CONFIG, life(1, 2), 9, 23),), 13),  # of a life that is not the current one
+        ((word(CONFIG, life(1), 6, 23),), 6),
+        ((word(CONFIG, life(1), 5, 23),), 13),  # beyond chain_limit
     ],
 )
 @pytest.mark.parametrize("leased", [True, False])
@@ -476,14 +479,23 @@ def test_commits_older_than_every_rollback_target_are_forgotten(records, kept_fr
     assert steps(new) == [0, *range(kept_from, 22)]
 
 
-def test_commits_back_to_a_recorded_checkpoint_stay_in_the_chain():
-    new = ended(long_head(CONFIG, 20, checkpoints=(stored(CONFIG, 10),)), COMMIT, QUIET)
-    assert steps(new) == [0, *range(10, 22)]
+def test_the_state_of_a_contributor_that_fell_silent_stays_although_its_record_is_older():
+    links = (*chain(CONFIG, 10), *chain(CONFIG, 20, lives(0, 2))[11:])
+    head = head_of(CONFIG, train_plan(CONFIG, 20, lives(0, 2)), chain=links)
+    assert steps(ended(head, COMMIT, said(word(CONFIG, life(1), 0, 1), leased=ALL))) == [0, *range(9, 22)]
 
 
-def test_the_chain_keeps_at_most_chain_limit_commits_and_the_genesis():
-    new = ended(long_head(CONFIG, 40), COMMIT, said(word(CONFIG, life(1), 1, 42), leased=ALL))
-    assert steps(new) == [0, *range(41 - CONFIG.chain_limit + 1, 42)]
+@pytest.mark.parametrize(("revision", "kept"), [(1, range(10, 22)), (2, [10, *range(13, 22)])])
+def test_a_recorded_checkpoint_keeps_its_own_commit_in_the_chain(revision, kept):
+    head = long_head(CONFIG, 20, checkpoints=(stored(CONFIG, 10),))
+    assert steps(ended(head, COMMIT, QUIET, config=job(revision=revision))) == [0, *kept]
+
+
+def test_the_commit_of_a_slow_checkpoint_stays_until_it_can_be_listed():
+    new = ended(long_head(CONFIG, 20), COMMIT, QUIET, config=job(checkpoint_every=7))
+    assert steps(new) == [0, 7, *range(13, 22)]
+    asked = long_head(CONFIG, 20, steering=Steering(save=SaveRequest(1, 8, False)))
+    assert steps(ended(asked, COMMIT, QUIET)) == [0, *range(8, 22)]
 
 
 def test_an_old_checkpoint_stays_a_rollback_target_however_long_the_chain_grows():

@@ -56,19 +56,17 @@ class Beside(World):
     def __init__(self, config):
         super().__init__(config)
         self.summing, self.laid, self.whole, self.asked, self.gone = {}, {}, set(), set(), set()
-        self.commits = {}
+        self.chain = self.undone = ()
 
     def _publish(self):
         if self.head is not None:
-            self.commits |= {commit.lineage: commit for commit in self.head.chain}
+            self.undone += tuple(commit for commit in self.chain if commit.step > self.head.end.step)
+            self.chain = self.head.chain
         super()._publish()
 
     def cut(self):
         """Commits of several contributors that a rollback has cut off."""
-        back = self.head and self.head.rollback
-        cut = self.cut_off() if back else ()
-        commits = [self.commits[lineage] for lineage in cut]
-        return [c for c in commits if c.step > back.to_step and len(c.contributors) > 1]
+        return [commit for commit in self.undone if len(commit.contributors) > 1]
 
     def _compute(self, at, device, effect, event):
         if isinstance(effect, f.Abort):

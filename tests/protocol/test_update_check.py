@@ -27,6 +27,7 @@ class Leaders:
         self.plan = train_plan(config, STEP, lives(*range(len(rates))))
         self.cut = cut
         self.exits = {}
+        self.sent = []
         for replica in seniors:
             self.checks[replica].announce(life(replica), train_plan(config, STEP - 1, lives(*seniors)), ())
         for replica in order or range(len(rates)):
@@ -40,6 +41,7 @@ class Leaders:
                 assert not effect.restart
                 self.exits[replica] = effect.reason
             elif {replica, effect.to[0]} not in self.cut:
+                self.sent.append((replica, effect.to[0]))
                 self.checks[effect.to[0]].heard(effect.message)
                 self.review(effect.to[0], [])
 
@@ -87,8 +89,26 @@ def test_lost_settings_block_the_commit_until_they_are_sent_again():
     assert any(leaders.may_commit)
 
 
-def test_leaders_that_reach_only_their_neighbours_commit_after_a_poll():
-    leaders = Leaders(["0.1"] * 4, cut=[{0, 2}, {1, 3}])
+def test_equal_settings_go_twice_round_the_ring_and_nowhere_else():
+    for order in permutations(range(4)):
+        assert Leaders(["0.1"] * 4, order=order).sent == [(0, 1), (1, 2), (2, 3), (3, 0), (0, 1), (1, 2)]
+
+
+def test_nobody_may_commit_while_one_contributor_has_not_told_its_settings():
+    for silent in range(4):
+        leaders = Leaders(["0.1"] * 4, order=[replica for replica in range(4) if replica != silent])
+        leaders.poll()
+        assert leaders.may_commit == [replica == silent for replica in range(4)]  # it has nothing to commit
+
+
+def test_an_agreement_does_not_hold_for_a_retry_with_other_contributors():
+    leaders = Leaders(["0.1"] * 2)
+    retry = train_plan(CONFIG, STEP, lives(0, 1, 2), round=99, lineage_after="another")
+    assert all(check.blocks(retry) for check in leaders.checks)
+
+
+def test_leaders_commit_after_a_poll_if_a_link_of_the_ring_is_cut():
+    leaders = Leaders(["0.1"] * 4, cut=[{0, 1}])
     assert not any(leaders.may_commit)
     leaders.poll()
     assert any(leaders.may_commit)

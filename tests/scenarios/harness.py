@@ -52,6 +52,7 @@ TURNS = 2000
 SMALL = {
     "ranks_per_replica": 1,
     "scalars": 0,
+    "commit_wait": 0,  # a scenario chooses the leader that commits
     "samples_per_step": 4,
     "max_stream_lag": 16,
     "ftar": {"buckets": [64, 64], "chunk_bytes": 32, "slots": 4},
