@@ -24,7 +24,7 @@ _LEADER = {
     "store.renew": "renews its lease",
     "store.found": "writes the first head of the job",
     "store.register": "enters a new life of its replica in the head",
-    "store.commit": "asks to commit the open round",
+    "store.commit": "asks to commit the open round, or begins to wait for another leader to do so",
     "store.close": "asks to close the open round",
     "store.recover": "asks for a recovering head: the first half of a rollback",
     "store.rollback": "asks to plan from what is left: the second half of a rollback",

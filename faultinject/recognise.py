@@ -163,6 +163,7 @@ _HEARD: dict[type[Any], Name] = {
 _EFFECTS: dict[type[Any], Callable[[Rank, Any], str]] = {
     f.Send: _sent,
     f.StoreCall: _asked,
+    f.SetTimer: _named(lambda timer: "store.commit" if timer.name == "turn" else ""),
     f.Note: _noted,
     f.PostTap: _named("tap.post"),
     f.StoreTap: _named("tap.store"),

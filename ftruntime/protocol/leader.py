@@ -28,7 +28,6 @@ from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
 from .ending import EndingState as End
-from .errors import ErrorClass
 from .going_back import Announcer, describe_saved
 from .head import Fate, Head, Status
 from .ids import MemberId, Replica, Round, Step
@@ -262,16 +261,6 @@ class Leader(Orders):
         self._pacing.measured(message.timing, missed=True)
         self._reconcile(out)
 
-    def _held_vote(self, vote: m.Vote, out: list[Effect]) -> None:
-        self.way.vote(vote.round, vote.yes, vote.scalars)
-        lost = vote.report is not None and vote.report.error_class is ErrorClass.PEER_LOST
-        self.tap_lag = self.tap_lag.lost() if lost else self.tap_lag.delivered()
-        if not lost and (head := self.session.client.head) is not None:
-            broken = self.way.broken(vote.round)
-            self._watch_tap(head, self.way.incomplete(head) if broken else 0, out, broken)
-        if vote.report is not None:
-            self._accused = vote.report.accused
-
     def sealed(self, answer: m.Sealed, out: list[Effect]) -> None:
         """Every rank has sealed the round; ``answer`` says whether all of them have every bucket."""
         run = self.run
@@ -498,19 +487,6 @@ class Leader(Orders):
                 return
 
     # -- record and intent ---------------------------------------------------------------------------
-
-    def _as_of(self, head: Head) -> Round:
-        """The newest round such that the outcome of every earlier one has been carried out here (!)."""
-        rounds = [head.round]
-        if self.run is not None:
-            # Under ``recovering`` no round is open, so an unsettled round counts as an earlier one.
-            rounds.append(min(self.run.round, head.round - (head.status is not Status.RUNNING)))
-        settled = self.way.oldest_settled(head)
-        if settled is not None:
-            rounds.append(settled)
-        if self._order is not None and self._order.what == "install":
-            rounds.append(head.round - 1)  # a promise made now would name a state that is being replaced
-        return min(rounds)
 
     def _report(self, head: Head, out: list[Effect]) -> None:
         """Publish this replica's record when required. Healthy contributors write nothing."""

@@ -236,6 +236,19 @@ class Orders:
         if run is not None and run.round == round and run.state is RunState.SEALING:
             out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
 
+    def _as_of(self, head: Head) -> Round:
+        """The newest round such that the outcome of every earlier one has been carried out here (!)."""
+        rounds = [head.round]
+        if self.run is not None:
+            # Under ``recovering`` no round is open, so an unsettled round counts as an earlier one.
+            rounds.append(min(self.run.round, head.round - (head.status is not Status.RUNNING)))
+        settled = self.way.oldest_settled(head)
+        if settled is not None:
+            rounds.append(settled)
+        if self._order is not None and self._order.what == "install":
+            rounds.append(head.round - 1)  # a promise made now would name a state that is being replaced
+        return min(rounds)
+
     # -- walk ------------------------------------------------------------------------------------
 
     def _walk(self, head: Head, out: list[Effect]) -> bool:
@@ -511,6 +524,16 @@ class Orders:
             catcher = head.plan.catcher(self.session.me)
             if catcher is not None and head.plan.restore:
                 self._catch_up(head, head.plan, catcher, out)
+
+    def _held_vote(self, vote: m.Vote, out: list[Effect]) -> None:
+        self.way.vote(vote.round, vote.yes, vote.scalars)
+        lost = vote.report is not None and vote.report.error_class is ErrorClass.PEER_LOST
+        self.tap_lag = self.tap_lag.lost() if lost else self.tap_lag.delivered()
+        if not lost and (head := self.session.client.head) is not None:
+            broken = self.way.broken(vote.round)
+            self._watch_tap(head, self.way.incomplete(head) if broken else 0, out, broken)
+        if vote.report is not None:
+            self._accused = vote.report.accused
 
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
         """Name this replica, and have the others wait for it, if its sums are too many ``steps`` late."""

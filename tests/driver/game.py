@@ -33,7 +33,7 @@ class Game:
     def __init__(self, folder, pause=0.1, sums="ring"):
         self.folder, self.struck, self.missed, self._turns = folder, [], [], 0
         shards = {"checkpoints": folder / "checkpoints"}
-        config = summed_by(sums, checkpoint_every=EVERY)
+        config = summed_by(sums, checkpoint_every=EVERY, commit_wait=0)  # so any leader meets store.taken
         self.cluster = Cluster(
             folder, config, pause, traps=folder, more=lambda replica: shards, host=TrappedHost
         )
