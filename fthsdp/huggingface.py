@@ -191,7 +191,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
         if self.args.load_best_model_at_end:
-            self.job._refuse_next_phase(AFTER_BEST)
+            self.job.refuse_next_phase(AFTER_BEST)
         if self._writes:
             self.control.should_evaluate = self.args.eval_strategy != "no"
             self.control.should_save = self.args.save_strategy != "no"

@@ -31,6 +31,7 @@ ERROR_LINE: Final = re.compile(
     r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+/\d+ of .* ends: .*)$"
 )
 GOOD_NEWS: Final = re.compile(r"replica \d+ was back after ")  # explains no later failure
+REFUSAL: Final = re.compile(r"^(?:Config|Misfit)Error: .*\n", re.MULTILINE)
 # Colours and progress bars pass; any other control character is shown escaped.
 CONTROL: Final = re.compile(r"(\x1b\[(?:[\d;]*m|A|2?K))|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
@@ -73,6 +74,7 @@ class ErrorOutput:
         self._folder = folder
         self._limit_bytes = math.inf if keep_all else log_bytes()
         self._outputs: dict[str, _Output] = {}  # of the present lives
+        self._refusal = ""  # the last one that was forwarded
         self._changes = FileChanges(loop, self._poll_soon)
         self._timer = loop.after(POLL_S, self._poll)
 
@@ -108,9 +110,15 @@ class ErrorOutput:
 
     def _forward(self, output: _Output) -> None:
         with ignoring_write_errors():
-            if text := output.read(self._limit_bytes):
+            if text := REFUSAL.sub(self._unless_repeated, output.read(self._limit_bytes)):
                 sys.stderr.write(CONTROL.sub(lambda found: found[1] or plain(found[0]), text))
                 sys.stderr.flush()
+
+    def _unless_repeated(self, refusal: re.Match[str]) -> str:
+        """All ranks run one script, so they refuse alike. The terminal needs that line once."""
+        repeated = refusal[0] == self._refusal
+        self._refusal = refusal[0]
+        return "" if repeated else refusal[0]
 
     def close(self) -> None:
         self._timer.cancel()

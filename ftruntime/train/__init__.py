@@ -9,10 +9,12 @@ if TYPE_CHECKING:
     from ftruntime.protocol.errors import ConfigError
 
     from .arguments import Config
+    from .checkpoints.stored_values import stored_values
     from .feeds import Mixture, RandomBatches, Repeated, SampleError, Sharded, TokenFile
     from .job import Job
     from .loop.step import Step
-    from .membership.process_group import replica_mesh
+    from .membership.failure_report import final_refusals
+    from .membership.process_group import init_replica_group, replica_mesh
     from .model.accelerator import local_device
     from .size import JobSize, job_size
     from .trainer import Trainer
@@ -31,7 +33,9 @@ _LAZY = {
     "Update": ".update",
     "Trainer": ".trainer",
     "local_device": ".model.accelerator",
-    "replica_mesh": ".membership.process_group",
+    "final_refusals": ".membership.failure_report",
+    **dict.fromkeys(("init_replica_group", "replica_mesh"), ".membership.process_group"),
+    "stored_values": ".checkpoints.stored_values",
 }
 __all__ = [
     "Config",
@@ -47,9 +51,12 @@ __all__ = [
     "TokenFile",
     "Trainer",
     "Update",
+    "final_refusals",
+    "init_replica_group",
     "job_size",
     "local_device",
     "replica_mesh",
+    "stored_values",
 ]
 
 

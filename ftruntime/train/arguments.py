@@ -21,7 +21,7 @@ from .update import Schedule, UpdateHook
 class Config(TypedDict, total=False):
     """Settings for ``Trainer(config=...)``, which all replicas must share.
 
-    The other fields of ``JobConfig`` are accepted too, unless they contradict an argument of the Trainer.
+    ``checksum_every`` and the other fields of ``JobConfig`` are older spellings (docs/train.md).
 
     min_replicas:      the job waits while fewer replicas than this can train (default 1)
     lr_scaling:        how the rate follows an elastic batch that has shrunk (default ``sqrt``)
@@ -29,7 +29,6 @@ class Config(TypedDict, total=False):
     checkpoints_kept:  how many checkpoints stay on the disk (default 3)
     on_unreadable:     ``skip`` lets a rollback pass over checkpoints that no replica can read
     compare_every:     steps between comparisons of the replicas' states (default 100); 0 turns them off
-    checksum_every:    the same, but the job reports a difference without a majority and continues
     not_finite:        ``exclude`` repeats a step without the replica whose gradient is not finite
     max_skipped:       the job ends after this many skipped updates in a row; 0 sets no limit
     stragglers:        what happens to a slow replica (default ``ease``)

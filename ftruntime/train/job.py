@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 import weakref
+import zlib
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property, partial
@@ -258,6 +259,16 @@ class Job:
         return self.driver.device.state.step if end is None else end.step
 
     @property
+    def batch_size(self) -> int:
+        """The samples of a full microbatch at one rank."""
+        return self._feed.batch
+
+    @property
+    def key(self) -> str:
+        """A short name for files of this job. It is the same in all processes and launches of the job."""
+        return f"{zlib.crc32((self.config.random_key or self.config.initial_digest).encode()):08x}"
+
+    @property
     def last_update(self) -> Update | None:
         """The newest update that this process has applied, or None if it has applied none."""
         return self.trainee.last_update
@@ -318,13 +329,20 @@ class Job:
         self._lead_on(partial(self._process.phase.following, self._process.head))
         self._failures.finished(self._name, self.step)
         self._close()
+        self.after_loop()
+
+    def after_loop(self) -> None:
+        """Runs at all ranks when the loop has ended without a ``break``. A subclass may override it."""
 
     def _lead_on(self, next_phase: Callable[[], Phase]) -> None:
         if self._standalone is None:
             Job._next_phase[self._membership] = next_phase
 
-    def _refuse_next_phase(self, after: str) -> None:
-        """Let a later Trainer raise ConfigError. ``after`` says what it follows, and the remedy."""
+    def refuse_next_phase(self, after: str) -> None:
+        """Let a later Trainer raise ConfigError, as when the model was changed at one replica after the loop.
+
+        ``after`` says what that Trainer would follow, and the remedy.
+        """
 
         def refuse() -> Phase:
             raise ConfigError(f"a second Trainer follows {after}")
@@ -360,7 +378,7 @@ class Job:
     def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
         self._left_early = True
-        self._refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
+        self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
         if sys.is_finalizing() or threading.get_ident() != loop_thread:
             return  # the loop was only collected as garbage, and the driver could not answer

@@ -182,6 +182,7 @@ class RankProcess:
             return config
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
+            self._feed.state.earlier = self._resumption.earlier_feed
         config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
         self._resumption.check_data(config.initial_digest)
         trainee.content.commit()

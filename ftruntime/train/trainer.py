@@ -41,21 +41,17 @@ class Trainer(Job):
 
     model:             A module, or a list of this rank's pipeline stages.
     optimizer:         One optimizer, a list of them, or a container with a ``step`` method.
-    source:            The data, if it is given by position. An object with a ``tokens`` method selects the
-                       first release's loop, whose body calls ``backward`` on a sum over samples.
-    data:              A DataLoader, a dataset or a feed (docs/data.md).
+    data:              A DataLoader or a feed (docs/data.md). It is usually given as the third argument.
     epochs:            The job ends when every sample was trained this often.
     max_damaged:       How many unreadable samples a process may skip.
     accumulation:      The microbatches of a rank in a step. A dict such as ``{0: 1, 1000: 4}`` gives them
                        from each of its steps on.
-    samples_per_step:  The samples of a replica in a step, as an alternative to ``accumulation``.
     batch:             While a replica is away, the global batch shrinks (``elastic``, the default) or stays
                        ``constant``.
     lr:                A function of ``step.number`` that returns one rate, or one for each parameter group.
     scheduler:         One or several schedulers in place of ``lr``. They are stepped after each update.
     max_norm:          Gradients are clipped to this norm over all ranks and replicas, unless it is 0.
     state:             More state by name: dicts, or objects with a ``state_dict``.
-    others:            More such objects, without names.
     values_bytes:      The room for what the state holds besides tensors, if that grows beyond 64 KiB.
     buffers:           Patterns of buffer names, each with ``mean``, ``sum``, ``constant`` or ``local``.
     before_update:     Is called with the ``Update`` when the parameters have their summed, clipped gradients.
@@ -74,6 +70,8 @@ class Trainer(Job):
     metrics:           The names for ``step.log`` and ``job.share``.
     losses:            The names for ``step.backward(name=)``, each with the module or parameters that it
                        trains.
+
+    ``source``, ``others`` and ``samples_per_step`` are older spellings (docs/train.md).
     """
 
     def __init__(

@@ -145,6 +145,11 @@ class Resumption:
         return self.joins and (self.stateless or (head is not None and bool(head.checkpoints)))
 
     @property
+    def earlier_feed(self) -> dict[str, int] | None:
+        """The feed's constants in the run that this process joins or continues, or None in a new job."""
+        return None if self._previous is None else self._previous.feed
+
+    @property
     def inherited_feed(self) -> dict[str, int]:
         """The feed's constants that a stateless process would have found in the initial state."""
         return self._previous.feed if self.stateless and self._previous is not None else {}

@@ -55,6 +55,7 @@ class FeedState:
     other numbers of replicas or ranks can continue at the same sample."""
 
     holds_settings = False  # the script does not choose these, so a difference is no edit
+    earlier: dict[str, int] | None = None  # what the job has noted of them, unless it is new
 
     def __init__(self, *names: str) -> None:
         self.values = dict.fromkeys(names, 0)

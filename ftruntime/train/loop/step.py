@@ -23,10 +23,12 @@ from .submitted import SubmittedGradients
 
 class Step:
     """One attempt at step ``number``, counted from 0. Iterating gives this rank's microbatches, on its
-    device.
+    device, and ``len`` gives their number.
 
     number:         The number of updates that the state contains before this step.
     warm_up:        Whether the gradients of this attempt are thrown away.
+    first_attempt:  Whether this is no warm-up, and this process runs the body for the first time in the step.
+    main_replica:   Whether this replica is the one of the step that should evaluate and export.
     epoch:          The epoch of the step's first sample.
     batch_samples:  The samples in the present microbatch. It is 0 for a filler, which keeps ranks in step.
     samples:        This rank's samples as bytes, if the Trainer has a ``source``.
@@ -58,6 +60,9 @@ class Step:
             self._set_last(start + of >= len(self.samples))
             self.batch_samples = 0 if self._filler else len(batch)
             yield batch
+
+    def __len__(self) -> int:
+        return 1
 
     def __iter__(self) -> Iterator[Any]:
         yield self.samples

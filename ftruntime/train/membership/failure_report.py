@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Final
@@ -29,7 +29,7 @@ class LayoutError(ConfigError):
 
 
 class MisfitError(ConfigError):
-    """The script does not fit the job that is running, so it would be refused on any host."""
+    """The script does not fit its job or its adapter, so it would be refused on any host."""
 
 
 class FailureReport:
@@ -84,6 +84,21 @@ class FailureReport:
                 f", from sample {self._samples[1]} of stream {self._samples[0]}" if self._samples else ""
             )
             say(f"{self._rank} ends: at step {self._step}{samples}: {text}")
+
+
+@contextlib.contextmanager
+def final_refusals() -> Iterator[None]:
+    """Mark a ConfigError from this block or decorated function as one that no restart would mend.
+
+    If the script does not catch it, it is printed as one line, and the launcher gives the replica up at once.
+    """
+    try:
+        yield
+    except ConfigError as error:
+        # Only now, because the hook that a process group installs would swallow the line of an earlier one.
+        if not isinstance(sys.excepthook, FailureReport):
+            FailureReport()
+        raise MisfitError(str(error)).with_traceback(error.__traceback__) from None
 
 
 def _line_of_script(trace: TracebackType | None) -> str:

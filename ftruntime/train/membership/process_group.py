@@ -35,7 +35,10 @@ def replica_mesh(**dims: int) -> DeviceMesh:
 
 
 def init_replica_group(device: torch.device, timeout: timedelta | None = None) -> None:
-    """Create the default process group. Without a launcher it contains only this process."""
+    """Create the default process group of this replica's ranks, for a framework that makes its own meshes.
+
+    Without a launcher it contains only this process.
+    """
     own, rank, ranks = replica_store() if "RANK" in os.environ else (dist.HashStore(), 0, 1)
     dist.init_process_group(backend_of(device), store=own, rank=rank, world_size=ranks, timeout=timeout)
 
