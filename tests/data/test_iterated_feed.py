@@ -6,10 +6,10 @@ import itertools
 import multiprocessing
 import os
 import random
+import re
 from collections import Counter
 
 import pytest
-import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -86,13 +86,31 @@ def test_the_state_of_workers_is_restored_and_they_outlast_a_notice(tmp_path, ca
     job.close()
 
 
-def test_a_whole_loader_is_split_by_batches(tmp_path, capfd):
-    job = FedJob(lambda: StatefulDataLoader(Counting(size=21), 2), folder=tmp_path).run(2)
-    job.restart(1)
-    first = [batch for batch in job.run(2).trained if batch.epoch == 0]
-    assert sorted(torch.cat([batch.content for batch in first]).tolist()) == list(range(21))
-    assert sum(batch.samples for batch in first) == 21
-    assert "each of 2 shards reads all" in capfd.readouterr().err
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("size", [3, 21, 701])
+def test_a_whole_loader_is_trained_as_its_plain_loop_despite_failures(kind, size, tmp_path, capfd):
+    job = FedJob(lambda: kind(Counting(size=size), 2), 3, 1, 16, tmp_path, config={"batch": "constant"})
+    job.run(16).restart(1)
+    job.run(8, random.Random(3))
+    plain = itertools.cycle(batch.tolist() for batch in DataLoader(Counting(size=size), 2))
+    trained = [batch.content.tolist() for batch in job.trained]
+    assert sorted(trained) == sorted(itertools.islice(plain, len(trained)))
+    assert sum(batch.samples for batch in job.trained) == len(job.values())
+    assert list(tmp_path.rglob("301.bookmark"))
+    said = capfd.readouterr().err
+    assert "each of 3 shards reads all" in said and "begins again" not in said
+
+
+def test_a_job_of_an_earlier_release_keeps_the_shards_that_its_ledger_counts():
+    stored = {"state": {"shards": 2, "batch": 2}, "config": {"origin": Origin(1, (4, 4))}}
+    job = FedJob(lambda: DataLoader(Counting(size=10), 2), **stored).run(1)
+    assert job.values() == [8, 9, 0, 1, 2, 3, 6, 7]
+
+
+def test_a_shard_that_ends_is_announced_once_for_each_length(tmp_path, capfd):
+    FedJob(lambda: Sharded(lambda shard, shards: range(shard, 10, shards), 1), 3, folder=tmp_path).run(3)
+    said = re.findall(r"shard (\d) of 3 ends after (\d) batches and begins again", capfd.readouterr().err)
+    assert sorted(said) == [("0", "4"), ("1", "3")]
 
 
 def test_data_that_changed_is_refused(tmp_path):
@@ -139,8 +157,11 @@ def test_hugging_face_streams_are_sharded_and_resumed(tmp_path):
     # The shuffle buffer is not in the state_dict: restoring that alone would lose its samples.
     stream = table.to_iterable_dataset(4).shuffle(seed=1, buffer_size=16).with_format("torch")
     job = FedJob(lambda: StatefulDataLoader(stream, 2), samples=20, folder=tmp_path).run(11)
-    assert list(tmp_path.rglob("100.bookmark"))
+    assert list(tmp_path.rglob("200.bookmark"))
     job.restart(1)
     assert Counter(job.run(13).values("id")) == dict.fromkeys(range(480), 2)
+    unequal = table.to_iterable_dataset(2).filter(lambda row: row["id"] < 280)  # files of 240 and 40 rows
+    job = FedJob(lambda: DataLoader(unequal, 2), samples=20).run(7)
+    assert sorted(job.values("id")) == list(range(280))
     with pytest.raises(ConfigError, match="already split over 2"):
         feed_of(DataLoader(split_dataset_by_node(stream, 0, 2)))

@@ -82,8 +82,7 @@ def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
     parts = getattr(split, "world_size", getattr(loader, "dp_world_size", 1))
     if parts > 1:
         raise ConfigError(f"the loader is already split over {parts} data-parallel ranks: give {_SHARDED}")
-    files = dataset.num_shards if is_hugging_face(dataset) else 1
-    return IteratedFeed(Sharded(partial(shard_of, loader), batch), files)
+    return IteratedFeed(Sharded(partial(shard_of, loader), batch), is_whole=True)
 
 
 def _loader_for(dataset: Any) -> DataLoader[Any]:

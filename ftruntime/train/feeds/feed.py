@@ -64,7 +64,7 @@ class FeedState:
         return dict(self.values)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if state.keys() != self.values.keys():
+        if not self.values.keys() <= state.keys():
             raise ConfigError("the checkpoint was trained on another kind of data: give the same kind")
         self.values = dict(state)
 

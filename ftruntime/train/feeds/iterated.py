@@ -1,5 +1,14 @@
 """The feed for iterable data. Each data stream has one shard for each rank, and the stream's position in the
-ledger says how many of their batches are trained."""
+ledger says how many of their batches are trained.
+
+    data                       the batches of shard s of n
+    -------------------------  ---------------------------------------------------------------------------
+    ``Sharded``                those of ``make(s, n)``, which begins its next epoch when it ends
+    a loader over all of it    s, s + n, s + 2n and so on of the plain loop, counted through all its epochs
+
+Only the second gives each row once in an epoch whatever the lengths are: no shard can know in time that
+another has ended, unless it reads what that one reads.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +39,15 @@ _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker
 
 
 class IteratedFeed(Feed):
-    """Reads the shards of iterable data. ``files`` is the number of parts into which the data can be split
-    without reading it, or 0 if the script does the splitting."""
+    """Reads the shards of iterable data. ``is_whole`` says that the script has not split it."""
 
     state: FeedState
 
-    def __init__(self, data: Sharded, files: int = 0) -> None:
+    def __init__(self, data: Sharded, is_whole: bool = False) -> None:
         self._data = data
         self.batch = data.batch_size
-        self._files = files
+        self._is_whole = is_whole
+        self._may_drift = False  # whether shards end by themselves, and this process has not said so yet
         self.state = FeedState("shards", "batch")
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
 
@@ -49,12 +58,20 @@ class IteratedFeed(Feed):
         self._shards = config.streams * ranks
         saved = self.state.values
         shape = {"shards": self._shards, "batch": self.batch}
-        if config.origin.ledger and saved != shape:
+        if config.origin.ledger and not shape.items() <= saved.items():
             raise ConfigError(
                 f"the checkpoint read {saved['shards']} shards in batches of {saved['batch']}, this job has "
                 f"{self._shards} and {self.batch}: with iterable data, keep the ranks and the batch size"
             )
+        # A job of an earlier release has no "stride", and keeps the shards that its ledger counts.
+        earlier = saved if config.origin.ledger else self.state.earlier
+        if self._is_whole and (earlier is None or "stride" in earlier):
+            shape["stride"] = self._shards
+        elif earlier is not None and earlier.get("stride", 1) > 1:
+            raise ConfigError("the job was trained on one loader, whose order Sharded lacks: give that again")
         saved.update(shape)
+        self._stride = shape.get("stride", 1)
+        self._may_drift = self._stride < self._shards
         self._kept = 2 * config.samples_per_step // ranks // self.batch
         self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
         self._identity = fingerprint(self._first)
@@ -72,7 +89,7 @@ class IteratedFeed(Feed):
             self._check_first(self._shard(stream), self._reader(stream).get(0)[0])
             mark = self._bookmarks(stream).newest(math.inf)
             begins = self._sampler.ledger[stream] // (self.batch * share.ranks)
-            self._reader(stream).get(max(begins, mark.number if mark else 0))
+            self._reader(stream).get(max(begins, mark.number // self._stride if mark else 0))
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches; prefetching is left to the script's loaders. The warm-up gets copies of
@@ -82,6 +99,8 @@ class IteratedFeed(Feed):
         if plan is None:
             return [self._batch(copy.deepcopy(self._first), 0) for _ in firsts]
         batches = [self._batch(*self._reader(stream).get(index // stride)) for stream, index in firsts]
+        if self._may_drift:
+            self._announce_end()
         for stream in [s for s in self._readers if s not in self._own][:-_MAX_FOREIGN_READERS]:
             del self._readers[stream]
         return batches
@@ -106,8 +125,9 @@ class IteratedFeed(Feed):
         return stream * self._share.ranks + self._share.part
 
     def _bookmarks(self, stream: int) -> Bookmarks:
-        folder = self._folder / f"{self._shard(stream)}-of-{self._shards}" if self._folder else None
-        return Bookmarks(folder, self._data.bookmark_every)
+        name = f"{self._shard(stream)}-of-{self._shards}" + ("-strided" if self._stride > 1 else "")
+        folder = self._folder / name if self._folder else None
+        return Bookmarks(folder, self._data.bookmark_every * self._stride)
 
     def _reader(self, stream: int) -> ShardReader:
         reader = self._readers.pop(stream, None) or self._open_shard(
@@ -117,8 +137,9 @@ class IteratedFeed(Feed):
         return reader
 
     def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
-        make = partial(self._data.make, shard, self._shards)
-        return ShardReader(f"shard {shard} of {self._shards}", make, bookmarks, self._kept)
+        make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
+        name = f"shard {shard} of {self._shards}"
+        return ShardReader(name, make, bookmarks, self._kept, shard % self._stride, self._stride)
 
     def _check_first(self, shard: int, content: Any) -> None:
         same = fingerprint(content) == self._identity
@@ -126,17 +147,40 @@ class IteratedFeed(Feed):
             raise ConfigError(
                 "the loader begins with another batch each time it is built: give it a fixed seed"
             )
-        if shard != 0 and same:
+        if shard >= self._stride and same:
             raise ConfigError(
                 f"shards 0 and {shard} have the same first batch: Sharded's function must split the data "
                 "by its arguments (shard, shards)"
             )
 
+    def _announce_end(self) -> None:
+        """Say that a shard begins again. Of the shards with one length, only the first to end does."""
+        for stream, reader in self._readers.items():
+            if not reader.length:
+                continue
+            self._may_drift = False
+            if self._folder is None or _is_first(self._folder / f"ended-after-{reader.length}"):
+                say(
+                    f"fthsdp: shard {self._shard(stream)} of {self._shards} ends after {reader.length} "
+                    "batches and begins again, even if others have rows left. For each row once in an epoch, "
+                    "keep shards equally long, or begin a job with one DataLoader over all the data"
+                )
+
     def _warn(self, config: JobConfig) -> None:
-        if self._files % self._shards:
+        if self._stride > 1:
             say(
                 f"fthsdp: each of {self._shards} shards reads all the iterable data and keeps its part; to "
                 "read it once, give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
             )
         if self._folder is None and config.replicas > 1:
             say("fthsdp: FTHSDP_CHECKPOINTS is not set: a restarted replica reads its shards from the start")
+
+
+def _is_first(marker: Path) -> bool:
+    """Create the empty file ``marker``. Returns False only if another process has done so before."""
+    try:
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch(exist_ok=False)
+    except OSError as error:
+        return not isinstance(error, FileExistsError)
+    return True

@@ -26,9 +26,19 @@ class ShardReader:
     loader for each epoch. The last ``kept`` batches are cached for retries.
 
     Seeds do not depend on the shard: a loader that shuffles and then splits needs one order in all shards.
+
+    first, stride:  the shard has batch ``first`` of the loader and each ``stride``-th after it, counted
+                    through all epochs. Bookmarks and private methods count the loader's batches
+    length:         the batches of the loader's first epoch, once this reader has seen its end
     """
 
-    def __init__(self, name: str, make: Callable[[], Any], bookmarks: Bookmarks, kept: int) -> None:
+    length = 0
+
+    def __init__(
+        self, name: str, make: Callable[[], Any], bookmarks: Bookmarks, kept: int, first: int, stride: int
+    ) -> None:
+        self._first = first
+        self._stride = stride
         self._name = name
         self._make = make
         self._bookmarks = bookmarks
@@ -44,6 +54,7 @@ class ShardReader:
         The content is a copy. The caller may modify it, and the loader may fill the same tensors again while
         the caller reads the other microbatches of its step (!).
         """
+        number = number * self._stride + self._first
         if number not in self._recent and number != self._number:
             self._seek(number)
         if number not in self._recent:
@@ -104,7 +115,7 @@ class ShardReader:
     def _next(self, save: bool = True) -> Any:
         if self._iterator is None:
             self._start()
-        due = save and self._bookmarks.due(self._number)
+        due = save and self._bookmarks.due(self._number - self._first)
         stateful = due and self._offset and hasattr(self._loader, "state_dict")
         state = pickle.dumps(self._loader.state_dict()) if stateful else b""
         content = self._read()
@@ -114,6 +125,8 @@ class ShardReader:
                     f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "
                     "data for every shard"
                 )
+            if self._epoch == 0:
+                self.length = self._offset
             self._epoch = self._epoch + 1
             self._offset = 0
             self._iterator = None
@@ -122,8 +135,9 @@ class ShardReader:
             self._bookmarks.save(
                 Bookmark(self._number, self._epoch, self._offset, state, fingerprint(content))
             )
-        self._recent[self._number] = copy.deepcopy(content), self._epoch
-        self._recent.pop(self._number - self._kept, None)
+        if self._number % self._stride == self._first:
+            self._recent[self._number] = copy.deepcopy(content), self._epoch
+            self._recent.pop(self._number - self._kept * self._stride, None)
         self._number = self._number + 1
         self._offset = self._offset + 1
         return content
