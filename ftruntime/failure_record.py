@@ -42,18 +42,33 @@ class FailureRecord(msgspec.Struct, frozen=True):
 
 def write_failure(record: FailureRecord) -> None:
     """Hand ``record`` to the launcher, if there is one. A full disk must not hide the failure itself, so
-    errors are ignored."""
+    errors are ignored. The record of a hang stays, because later errors only follow from the life's end."""
     if path := os.environ.get(VARIABLE):
+        earlier = _read(Path(path))
+        if earlier is not None and earlier.kind == HANG and record.kind != HANG:
+            return
         short = msgspec.structs.replace(record, message=record.message[:MESSAGE_CHARACTERS])
         with contextlib.suppress(OSError, UnicodeError):
             Path(path).write_bytes(msgspec.json.encode(short))
 
 
+def withdraw_failure() -> None:
+    """Take back the record of a hang that has ended by itself."""
+    if path := os.environ.get(VARIABLE):
+        take_failure(Path(path))
+
+
 def take_failure(path: Path) -> FailureRecord | None:
     """Read and delete the record in ``path``. Returns None if the rank left none that can be read."""
+    record = _read(path)
+    with contextlib.suppress(OSError, UnicodeError):
+        path.unlink()
+    return record
+
+
+def _read(path: Path) -> FailureRecord | None:
     try:
         content = path.read_bytes()
-        path.unlink()
         return None if refusal_of_json(content, FORMAT) else msgspec.json.decode(content, type=FailureRecord)
     except (OSError, UnicodeError, msgspec.DecodeError):
         return None

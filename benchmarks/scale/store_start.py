@@ -49,7 +49,7 @@ class Start:
         return EmbeddedClient(self._loop, self._store, TOKEN, who, callbacks, source, of)
 
     def _leader(self, replica: int) -> EmbeddedClient:
-        children = ChildLinks(0, FAN_OUT, print)
+        children = ChildLinks(0, FAN_OUT)
 
         def heard(seats: tuple[RankEndpoint, ...]) -> None:
             children.update_endpoints(seats)

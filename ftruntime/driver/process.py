@@ -207,7 +207,7 @@ class Driver:
             self._observer,
             Access(self._token, self._identity, self._own_address),
         )
-        WaitReports(
+        self._waits = WaitReports(
             parts, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect])
         )
         self._soon = parts.soon
@@ -315,7 +315,12 @@ class Driver:
             self._observer.event(event)
         if isinstance(event, e.LocalError):  # it ends the rank
             write_failure(FailureRecord(self.device.state.step, "local error", event.report.reason))
-        self._carry_out(self.rank.step(event, self.loop.now()))
+        effects = self.rank.step(event, self.loop.now())
+        # A rank may also die while another is slow, and then the slow one is not to blame.
+        if self._waits.holdups.found is not None:
+            if not (self._leaving or isinstance(event, e.LocalError | e.PeerLost)):
+                effects = self._waits.explained(effects)
+        self._carry_out(effects)
 
     def _carry_out(self, effects: list[f.Effect]) -> None:
         if self._observer is not None:
@@ -374,11 +379,16 @@ class Driver:
         on the control thread, which may be the one that hangs, even while writing to standard error."""
         threading.Timer(2 * REPORT_S, os._exit, [AGAIN]).start()
         step = self.device.state.step
-        if step:  # a rank that cannot join keeps trying, so that is not counted
-            write_failure(FailureRecord(step, "hang", f"{reason} (FTHSDP_HANG_SECONDS)"))
-        prefix = f"at step {step}: " if step else ""
-        effect = f.Exit(f"{prefix}{reason} (FTHSDP_HANG_SECONDS)", restart=True)
-        say(stack.rstrip())
+        found = self._waits.holdups.found
+        reason += " (FTHSDP_HANG_SECONDS)"
+        verdict = self._waits.record_hang(reason if found is None else "FTHSDP_HANG_SECONDS have passed")
+        # Thousands of ranks may only wait. The stack to see is the culprit's, or else the leader's.
+        if found is None or self.address[1] == next(iter(found.culprits), 0):
+            say(stack.rstrip())
+        else:
+            reason = verdict
+            time.sleep(REPORT_S / 2)
+        effect = f.Exit(f"at step {step}: {reason}" if step else reason, restart=True)
         self.loop.call(lambda: self._carry_out([effect]))
         time.sleep(REPORT_S)
         self._say_exit(effect)

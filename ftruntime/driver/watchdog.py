@@ -7,15 +7,59 @@ process that was suspended has not hung.
 
 from __future__ import annotations
 
+import linecache
+import os
 import sys
+import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from types import FrameType
+from typing import Final, NamedTuple
 
 TICK_S: Final = 1.0
 Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
+LIBRARIES: Final = ("torch", "ftruntime", "fthsdp")  # these may also be installed in place
+LIBRARY_FOLDERS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+COMMUNICATION: Final = ("torch.distributed.distributed_c10d", "torch.distributed._functional_collectives")
+
+
+class BusyThread(NamedTuple):
+    """A thread that has not come back to its queue.
+
+    place:         its line of Python; "" if it has never answered, so that its identity is unknown
+    communicates:  that line waits for other ranks
+    """
+
+    name: str
+    seconds: float
+    place: str = ""
+    communicates: bool = False
+
+    def __str__(self) -> str:
+        where = f" in {self.place}" if self.place else ""
+        return f"its {self.name} thread has been busy for {self.seconds:.0f} s{where}"
+
+
+def _place(frame: FrameType) -> str:
+    """Name the line of ``frame``, and the script's line that has led there if the former is in a library."""
+
+    def line(frame: FrameType) -> str:
+        return f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
+
+    for caller, _ in traceback.walk_stack(frame):
+        package = caller.f_globals.get("__name__", "").partition(".")[0]
+        if package not in LIBRARIES and not caller.f_code.co_filename.startswith((*LIBRARY_FOLDERS, "<")):
+            return line(frame) if caller is frame else f"{line(frame)} from {line(caller)}"
+    return line(frame)
+
+
+def _communicates(frame: FrameType) -> bool:
+    """gloo records no messages between two ranks, so only the line shows a wait for one. Python's own
+    ``wait`` methods have a frame, so an innermost line that calls one is in a library such as torch."""
+    in_torch = frame.f_globals.get("__name__") in COMMUNICATION
+    return in_torch or ".wait(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
 
 
 @dataclass
@@ -30,11 +74,11 @@ class _Probe:
         self.thread = threading.get_ident()
         self.pending = False
 
-    def describe(self) -> str:
-        """Say how long the thread has been busy, and at which line if it has answered a probe before."""
+    def describe(self) -> BusyThread:
         frame = sys._current_frames().get(self.thread)
-        place = f" in {frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})" if frame else ""
-        return f"its {self.name} thread has been busy for {self.waited_s:.0f} s{place}"
+        if frame is None:
+            return BusyThread(self.name, self.waited_s)
+        return BusyThread(self.name, self.waited_s, _place(frame), _communicates(frame))
 
 
 class Watchdog:
@@ -62,10 +106,15 @@ class Watchdog:
         with self._lock:
             self._closed.set()
 
-    def busy(self, longer_than_s: float) -> str:
-        """Describes the thread that has been busy longest; "" if none exceeds ``longer_than_s``."""
+    @property
+    def busy_s(self) -> float:
+        """How long the slowest thread has been busy."""
+        return self._slowest().waited_s
+
+    def busy(self) -> BusyThread | None:
+        """Describe the thread that has been busy longest, if any is."""
         probe = self._slowest()
-        return probe.describe() if probe.waited_s > longer_than_s else ""
+        return probe.describe() if probe.waited_s else None
 
     def _slowest(self) -> _Probe:
         return max(self._probes, key=lambda probe: probe.waited_s)
@@ -78,7 +127,7 @@ class Watchdog:
                 return
             if (probe := self._slowest()).waited_s >= self._limit_s:
                 frame = sys._current_frames().get(probe.thread)
-                self._hung(probe.describe(), "".join(traceback.format_stack(frame)) if frame else "")
+                self._hung(str(probe.describe()), "".join(traceback.format_stack(frame)) if frame else "")
                 return
 
     def _tick(self) -> None:

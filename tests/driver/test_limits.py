@@ -52,7 +52,7 @@ def test_a_stuck_thread_is_named_with_its_line_unless_the_script_has_paused(monk
             found.get(timeout=0.2)
         dog.paused = False
         reason, stack = found.get(timeout=30)
-    assert "training thread" in reason and f"in stuck_in_a_library ({__file__}:" in reason
+    assert "training thread" in reason and "in stuck_in_a_library (test_limits.py:" in reason
     assert "release.acquire()" in stack
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from ftruntime.driver.peers.relay import CHILD, ChildLinks, ParentLink
 from ftruntime.driver.peers.replica_assembly import ReplicaAssembly
-from ftruntime.observe import Observer, Report
+from ftruntime.observe import Observer
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
@@ -60,8 +60,7 @@ class StoreRequests:
         self._replica = settings.replica
         self._leads = settings.position == 0
         self._parent_position = parent(settings.position, settings.config.fan_out)
-        self.children = ChildLinks(settings.position, settings.config.fan_out, self.pass_to_leader)
-        self.wait_of_rank = ""
+        self.children = ChildLinks(settings.position, settings.config.fan_out)
         self._client: Client | None = None
         self._adopted: dict[Position, RankEndpoint] = {}
         self.handlers: Handlers = {f.StoreCall: self.store_call}
@@ -185,13 +184,10 @@ class StoreRequests:
         missing = sorted(self._assembly.missing)
         return f"cannot join yet, not started: {self._ranks(missing)}" if missing else ""
 
-    def pass_to_leader(self, wait: str) -> None:
-        """Tell the leader what this rank is waiting for, or with "" that the wait is over. The leader keeps
-        the newest report in ``wait_of_rank``."""
-        if self._leads:
-            self.wait_of_rank = wait
-        elif self._client is not None:
-            self._client.publish(Report("rank", self._replica, 0, 0.0, "", waiting=wait))
+    @property
+    def parent(self) -> ParentLink | None:
+        """The connection to this rank's parent in the tree; None at the leader, and before ``open``."""
+        return self._client if isinstance(self._client, ParentLink) else None
 
     def _absent(self, positions: list[Position], seconds: float) -> None:
         if self._observer is not None:

@@ -9,7 +9,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from ftruntime.driver.watchdog import Watchdog
+from ftruntime.failure_record import HANG, FailureRecord, withdraw_failure, write_failure
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import Observer, say
 from ftruntime.protocol import effects as f
@@ -22,11 +25,13 @@ from ftruntime.wire import UnknownHost, local_address
 from ftruntime.wire.handshake import is_refusal
 
 from .driver_parts import DriverParts
+from .holdups import Holdups
 from .store_requests import StoreRequests
 
 TICK_S: Final = 1.0
 LATE_TICKS: Final = 5  # before a wait is reported; a step gets its usual time on top
 REPEAT_TICKS: Final = 30
+HANG_TICKS: Final = 10  # after which a late rank is blamed for whatever ends its replica
 
 
 class StartupWait:
@@ -83,25 +88,26 @@ class WaitReports:
         self._step = -1
         self._step_ticks = self._problem_ticks = self._waiting_ticks = 0
         self._earlier_steps_ticks: list[int] = []
-        self._kind = ""
+        self._kind: object = ""
+        self.holdups = Holdups(parts, store, watchdog)
+        self._held_ticks = 0
         parts.loop.after(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._parts.loop.after(TICK_S, self._tick)
         self._time_steps()
+        self.holdups.tick(self._patience_s())
+        found = self.holdups.found
         reasons = {
             "connection": self._connection_wait(),
-            "thread": self._thread_wait(),
+            ("ranks", found and found.culprits): self._ranks_wait(),  # a new culprit gets a new line
             "job": self._job_wait(),
         }
         kind, reason = next(((kind, reason) for kind, reason in reasons.items() if reason), ("", ""))
         self._waiting_ticks = self._waiting_ticks + 1 if kind == self._kind else 0
-        before = self._kind
         self._kind = kind
         if self._waiting_ticks % REPEAT_TICKS:
             return
-        if self._parts.settings.position and "thread" in (before, kind):
-            self._store.pass_to_leader(reasons["thread"])
         if reason:
             say(f"replica {self._parts.settings.replica} {reason}")
         if self._observer is not None:
@@ -133,13 +139,49 @@ class WaitReports:
     def _late_ticks(self) -> float:
         return LATE_TICKS + 1.1 * min(self._earlier_steps_ticks[-2:])
 
-    def _thread_wait(self) -> str:
-        """Describe a thread that has been busy for too long, or return "". Until a step has been timed the
-        limit is ``timeouts.round``, so that a long first step does not make every rank write a line."""
-        settings = self._parts.settings
+    def _patience_s(self) -> float:
+        """Return how long a rank may be busy or silent before it is late. Nothing tells how long the first
+        steps may take, but the verdict must be there before a timeout ends the life."""
+        round_s = self._parts.settings.config.timeouts.round
         timed = len(self._earlier_steps_ticks) > 2
-        busy = self._watchdog.busy(self._late_ticks() * TICK_S if timed else settings.config.timeouts.round)
-        return f"waits for rank {settings.position}: {busy}" if busy else self._store.wait_of_rank
+        return min(self._late_ticks() * TICK_S if timed else round_s / 2, round_s, self._limit_s / 2)
+
+    def _ranks_wait(self) -> str:
+        """Name the ranks that hold the replica up. The leader does so, or rank 1 if the leader is silent."""
+        position = self._parts.settings.position
+        found = self.holdups.found if self.holdups.late and position <= 1 else None
+        # The life may end without a last word: NCCL aborts a rank whose wait times out, and the launcher
+        # kills the ranks of a silent leader. So a hang is recorded ahead, and withdrawn if it passes.
+        due_ticks = HANG_TICKS if position == 0 else 1
+        if found is None and self._held_ticks >= due_ticks:
+            withdraw_failure()
+        self._held_ticks = 0 if found is None else self._held_ticks + 1
+        if self._held_ticks >= due_ticks:
+            self.record_hang("")
+        return "" if found is None else found.line
+
+    def explained(self, effects: list[f.Effect]) -> list[f.Effect]:
+        """Add the culprit to an order to restart that comes while the replica is held up, and record it."""
+        return [
+            msgspec.structs.replace(effect, reason=self.record_hang(effect.reason))
+            if isinstance(effect, f.Exit) and effect.restart
+            else effect
+            for effect in effects
+        ]
+
+    def record_hang(self, reason: str) -> str:
+        """Tell the launcher that this life ends in a hang, and whose it is. Returns the line for people.
+        The watchdog's thread calls this too."""
+        found = self.holdups.found
+        if found is not None:
+            reason = f"it {found.line}; {reason}" if reason else f"it {found.line}"
+        culprits = () if found is None else found.culprits
+        if (busy := self._watchdog.busy()) is not None and busy.name == "control" and busy.seconds > 1:
+            culprits = (self._parts.settings.position,)  # no verdict can reach it
+        step = self._parts.device.state.step
+        if step or culprits:  # a rank that cannot join keeps trying, so that is not counted
+            write_failure(FailureRecord(step, HANG, reason, culprits=culprits))
+        return reason
 
     def _job_wait(self) -> str:
         leader = self._parts.rank.leader

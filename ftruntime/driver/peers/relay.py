@@ -4,6 +4,8 @@ A rank looks up its parent's endpoint in the store, connects to the parent, and 
 endpoint. So when the leader has seen all endpoints, the tree stands. A parent sends each child the endpoints
 that its subtree needs: those of the same positions in all replicas. A rank leaves the store when its own
 endpoint has come down the tree, because from then on the leader would restore it to a store that lost it.
+
+The same connections carry the surveys by which a replica finds a rank that hangs (``handlers/holdups.py``).
 """
 
 from __future__ import annotations
@@ -11,19 +13,46 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+import msgspec
+
 from ftruntime.observe import Report
+from ftruntime.observe.holdup import Group, Holdup, Survey
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Position
 from ftruntime.protocol.tree import parent
 from ftruntime.stores import Client, RankEndpoint, StoreCallbacks
-from ftruntime.stores.messages import Publish, RankEndpoints
+from ftruntime.stores.messages import RankEndpoints
 from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, decoder
 
 CHILD: Final = "child"  # the kind of a connection to the parent
 REST_S: Final = 0.2  # before a parent that hung up is dialled again
-_decode_up = decoder(Publish)
-_decode_down = decoder(RankEndpoints)
 Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store that watches one rank's endpoint
+
+
+class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Goes down the tree once a second.
+
+    host:    the sender's
+    late:    a rank is late, so all must say what they are doing
+    groups:  the process groups whose counts the leader needs
+    found:   the leader's verdict
+    """
+
+    host: str
+    late: bool = False
+    groups: tuple[Group, ...] = ()
+    found: Holdup | None = None
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Goes up the tree once a second, from a rank on ``host``."""
+
+    host: str
+    survey: Survey
+
+
+_decode_up = decoder(Answer)
+_decode_down = decoder(RankEndpoints, Inquiry)
 
 
 class ParentLink:
@@ -56,6 +85,7 @@ class ParentLink:
         self._connection: Connection | None = None
         self.up = False
         self.reason = ""
+        self.on_inquiry: Callable[[Inquiry], object] = lambda inquiry: None
         self.lookup: Client | None = lookup(
             StoreCallbacks(lambda call, answer: None, None, self._found), self._parent_address
         )
@@ -88,7 +118,7 @@ class ParentLink:
         )
 
     def _met(self, connection: Connection, who: PeerIdentity) -> None:
-        connection.on_message = lambda message, _: self._relayed(message.seats)
+        connection.on_message = lambda message, _: self._relayed(message)
         connection.on_lost = self._lost
         self._connection = connection
         self.up = True
@@ -96,10 +126,13 @@ class ParentLink:
         if self._own is not None:
             self.announce(self._own)
 
-    def _relayed(self, endpoints: tuple[RankEndpoint, ...]) -> None:
-        if self.lookup is not None and self._own in endpoints:
+    def _relayed(self, message: RankEndpoints | Inquiry) -> None:
+        if isinstance(message, Inquiry):
+            self.on_inquiry(message)
+            return
+        if self.lookup is not None and self._own in message.seats:
             self._hang_up()
-        self._callbacks.seats(endpoints)
+        self._callbacks.seats(message.seats)
 
     def _lost(self, reason: str) -> None:
         """Redial. A live parent accepts at once; a dead one ends the replica, as the links report."""
@@ -118,9 +151,11 @@ class ParentLink:
         raise AssertionError("only the first rank of a replica asks the store")
 
     def publish(self, report: Report) -> None:
-        """Pass a rank's wait towards the leader."""
+        raise AssertionError("only the first rank of a replica reports to the store")
+
+    def answer(self, answer: Answer) -> None:
         if self._connection is not None:
-            self._connection.send(Frame(Publish(report)))
+            self._connection.send(Frame(answer))
 
     def drain(self, seconds: float) -> None:
         """Do nothing, because messages are passed to the socket at once."""
@@ -132,12 +167,12 @@ class ParentLink:
 
 
 class ChildLinks:
-    """Serves the children of the rank at ``position``, and passes what they wait for to ``waiting``."""
+    """Serves the children of the rank at ``position``."""
 
-    def __init__(self, position: Position, fan_out: int, waiting: Callable[[str], object]) -> None:
+    def __init__(self, position: Position, fan_out: int) -> None:
         self._position = position
         self._fan_out = fan_out
-        self._waiting = waiting
+        self.on_answer: Callable[[Position, Answer], object] = lambda child, answer: None
         self._children: dict[Position, Connection] = {}
         self._endpoints: dict[Address, RankEndpoint] = {}  # of positions below this one
 
@@ -146,7 +181,7 @@ class ChildLinks:
         subtree."""
         self._children[child] = connection
         connection.decode = _decode_up
-        connection.on_message = lambda message, _: self._waiting(message.report.waiting)
+        connection.on_message = lambda message, _: self.on_answer(child, message)
         connection.on_lost = lambda reason: self._gone(child, connection)
         known = tuple(
             endpoint for endpoint in self._endpoints.values() if self._towards(endpoint.position) == child
@@ -156,6 +191,14 @@ class ChildLinks:
     def _gone(self, child: Position, connection: Connection) -> None:
         if self._children.get(child) is connection:
             del self._children[child]
+
+    def __contains__(self, child: Position) -> bool:
+        """Whether ``child`` is connected."""
+        return child in self._children
+
+    def inquire(self, child: Position, inquiry: Inquiry) -> None:
+        if child in self._children:
+            self._children[child].send(Frame(inquiry))
 
     def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
         """Send each child the endpoints that its subtree needs."""

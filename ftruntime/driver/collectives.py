@@ -1,0 +1,75 @@
+"""Reads from torch's flight recorder which collectives this rank has begun and finished."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from ftruntime.observe.holdup import Activity, Group
+
+# One recorder is gloo's and one NCCL's. A build without NCCL lacks the second.
+DUMPS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+
+
+class Entry(msgspec.Struct):
+    """One operation in the recorder. gloo only retires an entry, while NCCL completes it first."""
+
+    process_group: tuple[str, str]  # its name and its description
+    collective_seq_id: int
+    profiling_name: str
+    state: str
+    retired: bool
+    is_p2p: bool
+    time_created_ns: int
+    input_sizes: list[list[int]] = []
+
+    @property
+    def group(self) -> Group:
+        name, description = self.process_group
+        return description, name
+
+    @property
+    def operation(self) -> str:
+        """With its size where all members must give the same, so that two all-reduces can be told apart."""
+        is_sized = self.profiling_name.endswith("all_reduce") and self.input_sizes
+        return f"{self.profiling_name} of {self.input_sizes[0]}" if is_sized else self.profiling_name
+
+
+class _Dump(msgspec.Struct):
+    entries: list[Entry] = []
+
+
+def recorded_entries() -> list[Entry]:
+    """Return the last operations of this process. There are none without torch, or if the recorder is off."""
+    library = sys.modules.get("torch._C._distributed_c10d")
+    entries = []
+    for name in DUMPS:
+        if (dump := getattr(library, name, None)) is not None:
+            try:
+                entries += msgspec.json.decode(dump(), type=_Dump).entries
+            except (RuntimeError, msgspec.DecodeError):  # a broken GPU, or another torch: no evidence
+                continue
+    return entries
+
+
+def with_collectives(rank: Activity, entries: Iterable[Entry]) -> Activity:
+    """Add to ``rank`` how far it has got in each process group, and what it waits for."""
+    # Groups without a name sum between replicas. The protocol itself finds who is missing there.
+    named = sorted((one for one in entries if one.process_group[0]), key=lambda one: one.time_created_ns)
+    unfinished = [entry for entry in named if entry.state != "completed" and not entry.retired]
+    reached = {entry.group: entry.collective_seq_id for entry in named if not entry.is_p2p}
+    finished = dict(reached)
+    for entry in reversed(unfinished):
+        if not entry.is_p2p:
+            finished[entry.group] = entry.collective_seq_id - 1
+    rank = msgspec.structs.replace(rank, reached=reached, finished=finished)
+    if not unfinished:
+        return rank
+    oldest = unfinished[0]
+    if oldest.is_p2p:
+        return msgspec.structs.replace(rank, waits=True)
+    collective = (oldest.group, oldest.collective_seq_id, oldest.operation)
+    return msgspec.structs.replace(rank, waits=True, collective=collective, since_ns=oldest.time_created_ns)

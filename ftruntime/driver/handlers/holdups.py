@@ -1,0 +1,118 @@
+"""Gathers along a replica's tree what its ranks are doing, so that one line can name a rank that hangs.
+
+Once a second each rank sends an ``Answer`` to its parent and an ``Inquiry`` to each child. While nothing is
+late these are empty, and only show that the sender runs. Otherwise the answers merge on their way up, the
+leader judges them (``observe/holdup.py``), and its verdict goes down again: any rank may be the one that ends
+the life, and must then tell the launcher.
+"""
+
+from __future__ import annotations
+
+import socket
+from typing import Final
+
+from ftruntime.driver.collectives import recorded_entries, with_collectives
+from ftruntime.driver.peers.relay import Answer, Inquiry
+from ftruntime.driver.watchdog import Watchdog
+from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
+from ftruntime.protocol.ids import Position
+from ftruntime.protocol.tree import parent
+
+from .driver_parts import DriverParts
+from .store_requests import StoreRequests
+
+SILENT_TICKS: Final = 3  # after which a neighbour's last report no longer counts
+
+
+class Holdups:
+    """Runs on the control thread. Time is counted in calls of ``tick``, so a rank that was itself frozen
+    does not take its neighbours for silent.
+
+    found:  why the replica's own ranks make no progress, if that is known
+    late:   it has lasted long enough to be reported
+    """
+
+    def __init__(self, parts: DriverParts, store: StoreRequests, watchdog: Watchdog) -> None:
+        self._store = store
+        self._watchdog = watchdog
+        self._position = parts.settings.position
+        self._config = parts.settings.config
+        self._host = socket.gethostname()
+        self._ticks = 0
+        self._answers: dict[Position, tuple[int, Answer]] = {}  # with the tick at which each came
+        self._inquiry: Inquiry | None = None
+        self._inquiry_tick = 0
+        self._candidate: Holdup | None = None
+        self.found: Holdup | None = None
+        self.late = False
+        store.children.on_answer = self._answered
+
+    def _answered(self, child: Position, answer: Answer) -> None:
+        self._answers[child] = (self._ticks, answer)
+
+    def _inquired(self, inquiry: Inquiry) -> None:
+        self._inquiry = inquiry
+        self._inquiry_tick = self._ticks
+
+    def tick(self, patience_s: float) -> None:
+        """Send this second's reports. A rank is late if it has been busy or silent for ``patience_s``."""
+        self._ticks += 1
+        asked = self._inquiry or Inquiry(self._host)
+        below = [self._below(child, patience_s) for child in self._answers if child in self._store.children]
+        survey = merge([self._own(asked.late, patience_s), *below], asked.groups)
+        if (link := self._store.parent) is not None:
+            link.on_inquiry = self._inquired
+            link.answer(Answer(self._host, survey))
+            self._follow(asked, link.up, patience_s)
+        else:
+            self._judge(survey)
+            asked = self._inquiry = Inquiry(self._host, survey.late, groups_of_suspects(survey))
+        inquiry = Inquiry(self._host, asked.late, asked.groups, self.found)
+        for child, (tick, _) in self._answers.items():
+            if self._ticks - tick <= SILENT_TICKS:  # nothing piles up for a child that does not read
+                self._store.children.inquire(child, inquiry)
+
+    def _own(self, asked: bool, patience_s: float) -> Survey:
+        late = self._watchdog.busy_s > patience_s
+        if not (late or asked):  # reading the recorder takes milliseconds, which a healthy step is spared
+            return Survey(unseen=1)
+        rank = Activity(self._position, self._host)
+        if (busy := self._watchdog.busy()) is not None:
+            rank = Activity(self._position, self._host, str(busy), busy.place, busy.communicates)
+        return survey_of(with_collectives(rank, recorded_entries()), late)
+
+    def _below(self, child: Position, patience_s: float) -> Survey:
+        tick, answer = self._answers[child]
+        silent_s = self._ticks - tick
+        if silent_s <= SILENT_TICKS:
+            return answer.survey
+        return Survey(late=silent_s > patience_s, silent=(_silent(child, answer.host, silent_s),))
+
+    def _judge(self, survey: Survey) -> None:
+        """Ranks are examined at different moments, so one that is merely on its way can look missing. A
+        verdict therefore counts when it has come twice in a row. Silence has lasted already."""
+        before = self._candidate
+        self._candidate = None
+        if survey.late or survey.silent:
+            self._candidate = holdup(survey, self._config.ranks_per_replica)
+        now = self._candidate
+        if now is None or survey.silent or (before is not None and before.culprits == now.culprits):
+            self.found = now
+        self.late = survey.late
+
+    def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float) -> None:
+        """Take over the leader's verdict. If the parent is silent, none comes, and it is the culprit."""
+        silent_s = self._ticks - self._inquiry_tick
+        above = parent(self._position, self._config.fan_out)
+        assert above is not None
+        if self._inquiry is None or not connected or silent_s <= SILENT_TICKS:
+            self.found = inquiry.found
+            self.late = False
+        else:
+            self.found = holdup(Survey(silent=(_silent(above, inquiry.host, silent_s),)), 0)
+            self.late = silent_s > patience_s
+
+
+def _silent(position: Position, host: str, seconds: int) -> Activity:
+    doing = f"it has been silent for {seconds} s (frozen, cut off, or holding the interpreter's lock)"
+    return Activity(position, host, doing)

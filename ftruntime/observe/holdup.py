@@ -1,0 +1,198 @@
+"""Decides which ranks hold a replica up, from what each of its ranks is doing (docs/operate.md).
+
+Most ranks of a hung replica only wait, and their lines of Python mislead: a GPU's host runs ahead of it, and
+pipeline stages differ anyway. So the numbers of collectives decide. The first rule that names a rank applies:
+
+    evidence                                                              the rank
+    --------------------------------------------------------------------  ----------------------------------
+    it sends no reports                                                   is frozen, or holds the GIL
+    it waits for nobody, and others wait in a collective that it has      hangs in Python, or has skipped it
+    not reached
+    it waits in a collective, and a peer has finished a later one         has a stuck device
+    it alone has called another operation where two or more others wait   has skipped a collective
+    all others wait in one collective, and it waits where none has been   has skipped a collective
+    only ranks of its host, at one line, are busy and wait for nobody     hangs between two messages
+
+A ``Survey`` describes a subtree of ranks in bounded size. It keeps the likeliest suspects, and the counts of
+a bounded number of process groups. The leader asks for the groups of its suspects, so that these are kept.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+
+from ftruntime.protocol.ids import Position
+
+SUSPECTS: Final = 16  # of each kind in a survey
+GROUPS: Final = 128  # in a survey: enough for all suspects in four dimensions
+NAMED: Final = 4  # further culprits in a line
+# No member finishes these before all have begun. The root of a broadcast does.
+MUTUAL: Final = ("all", "reduce_scatter", "barrier")
+
+Group: TypeAlias = tuple[str, str]  # a process group's kind, such as "mesh_tp", and its name
+Collective: TypeAlias = tuple[Group, int, str]  # with its number in the group, and its operation
+
+
+class Activity(msgspec.Struct, frozen=True, array_like=True):
+    """What one rank is doing.
+
+    doing:       for people; "" if its threads are idle
+    place:       the line of Python at which it is busy
+    waits:       it waits for other ranks, in ``collective`` or for a message
+    collective:  the oldest that it has not finished
+    since_ns:    when it began that one. Clocks differ, so this only chooses whom to examine
+    reached:     for each of its groups, the number of the last collective that it has begun
+    finished:    for each of its groups, the number up to which it has finished all
+    """
+
+    position: Position
+    host: str
+    doing: str = ""
+    place: str = ""
+    waits: bool = False
+    collective: Collective | None = None
+    since_ns: int = 0
+    reached: dict[Group, int] = {}
+    finished: dict[Group, int] = {}
+
+
+class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """What the ranks of a subtree are doing.
+
+    late:      one of them has been busy or silent for too long
+    unseen:    those that have not been examined, because nothing was late
+    busy:      those whose threads are not idle, and which wait for nobody
+    silent, free, oldest:  the first ranks that do not report, wait for nobody, or have waited longest
+    waits:     how many ranks wait in each collective
+    finished:  for each group, the furthest that any member has got
+    """
+
+    late: bool = False
+    unseen: int = 0
+    busy: int = 0
+    silent: tuple[Activity, ...] = ()
+    free: tuple[Activity, ...] = ()
+    oldest: tuple[Activity, ...] = ()
+    waits: dict[Collective, int] = {}
+    finished: dict[Group, int] = {}
+
+
+class Holdup(msgspec.Struct, frozen=True, array_like=True):
+    """Why a replica makes no progress. ``culprits`` is empty if the evidence names nobody, and ``line``
+    continues "replica 3 ..."."""
+
+    culprits: tuple[Position, ...]
+    line: str
+
+
+def survey_of(rank: Activity, late: bool) -> Survey:
+    """Return the survey of one rank that has been examined."""
+    if not rank.waits:
+        return Survey(late, busy=int(bool(rank.doing)), free=(rank,), finished=rank.finished)
+    if rank.collective is None:
+        return Survey(late, finished=rank.finished)
+    return Survey(late, oldest=(rank,), waits={rank.collective: 1}, finished=rank.finished)
+
+
+def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
+    """Return one survey for the ranks of all ``surveys``. The counts of the ``asked`` groups are kept."""
+    waits: Counter[Collective] = Counter()
+    finished: dict[Group, int] = {}
+    for survey in surveys:
+        waits.update(survey.waits)
+        for group, number in survey.finished.items():
+            finished[group] = max(number, finished.get(group, 0))
+    kept = set(sorted(finished, key=lambda group: (group not in asked, group))[:GROUPS])
+    silent = sorted((rank for one in surveys for rank in one.silent), key=lambda rank: rank.position)
+    free = sorted((rank for one in surveys for rank in one.free), key=lambda r: (not r.doing, r.position))
+    oldest = sorted((rank for one in surveys for rank in one.oldest), key=lambda rank: rank.since_ns)
+    return Survey(
+        late=any(survey.late for survey in surveys),
+        unseen=sum(survey.unseen for survey in surveys),
+        busy=sum(survey.busy for survey in surveys),
+        silent=tuple(silent[:SUSPECTS]),
+        free=tuple(free[:SUSPECTS]),
+        oldest=tuple(oldest[:SUSPECTS]),
+        waits={collective: count for collective, count in waits.items() if collective[0] in kept},
+        finished={group: finished[group] for group in kept},
+    )
+
+
+def groups_of_suspects(survey: Survey) -> tuple[Group, ...]:
+    """Return the groups whose counts ``holdup`` needs."""
+    groups = {group for rank in survey.free for group in rank.reached}
+    groups |= {rank.collective[0] for rank in survey.oldest if rank.collective is not None}
+    return tuple(sorted(groups)[:GROUPS])
+
+
+def holdup(survey: Survey, ranks: int) -> Holdup | None:
+    """Judge the survey of a whole replica of ``ranks``. Returns None while some are yet to be examined."""
+    if survey.silent:
+        return _naming([(rank, "") for rank in survey.silent])
+    if survey.unseen:
+        return None
+    for rule in (_missing(survey), _stuck(survey), _out_of_step(survey), _astray(survey, ranks)):
+        if found := list(rule):
+            return _naming(found)
+    busy = [rank for rank in survey.free if rank.doing]
+    # If all ranks are busy by themselves, as in a slow step, none of them holds another up.
+    stands_out = survey.busy < ranks or ranks == 1
+    if stands_out and len(busy) == survey.busy and len({(rank.host, rank.place) for rank in busy}) == 1:
+        return _naming([(rank, "") for rank in busy])
+    example = next(iter((*busy, *survey.oldest)), None)
+    more = f"; at rank {example.position} {example.doing}" if example is not None and example.doing else ""
+    return Holdup((), f"waits for its own ranks, and the evidence names none of them{more}")
+
+
+def _missing(survey: Survey) -> Iterable[tuple[Activity, str]]:
+    for rank in survey.free:
+        for group, number, operation in survey.waits:
+            if rank.reached.get(group, number) < number:
+                yield rank, f"it has not reached {operation} number {number}"
+                break
+
+
+def _stuck(survey: Survey) -> Iterable[tuple[Activity, str]]:
+    for rank in survey.oldest:
+        assert rank.collective is not None
+        group, number, operation = rank.collective
+        if any(word in operation for word in MUTUAL) and survey.finished.get(group, 0) > number:
+            yield rank, f"its device has not finished {operation} number {number}, which its peers are past"
+
+
+def _out_of_step(survey: Survey) -> Iterable[tuple[Activity, str]]:
+    for rank in survey.oldest:
+        assert rank.collective is not None
+        others = {other: count for other, count in survey.waits.items() if other[:2] == rank.collective[:2]}
+        if others.pop(rank.collective, 0) == 1 and len(others) == 1:
+            ((usual, count),) = others.items()
+            if count > 1:
+                yield rank, f"it has called {rank.collective[2]} where {count} ranks have called {usual[2]}"
+
+
+def _astray(survey: Survey, ranks: int) -> Iterable[tuple[Activity, str]]:
+    """A rank also waits alone if the only peer in its group has skipped ahead. Then other groups of that
+    kind have finished the collective."""
+    crowded = [collective for collective, count in survey.waits.items() if count == ranks - 1 > 1]
+    for rank in survey.oldest if crowded else ():
+        assert rank.collective is not None
+        (kind, _), number, operation = rank.collective
+        is_usual = any(group[0] == kind and last >= number for group, last in survey.finished.items())
+        if rank.collective != crowded[0] and not is_usual:
+            yield rank, f"it has gone on to {operation}, while all others wait in {crowded[0][2]}"
+
+
+def _naming(found: list[tuple[Activity, str]]) -> Holdup:
+    found = sorted(found, key=lambda one: one[0].position)
+    (first, evidence), *others = found
+    line = f"waits for rank {first.position}: {first.doing or 'it has ended its step'}, on host {first.host}"
+    if others:
+        named = ", ".join(f"{rank.position} on {rank.host}" for rank, _ in others[:NAMED])
+        line += f"; also for rank {named}" + (" and more" if len(others) > NAMED else "")
+    if evidence:
+        line += f"; {evidence}"
+    return Holdup(tuple(rank.position for rank, _ in found), line)
