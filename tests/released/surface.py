@@ -1,7 +1,7 @@
 """Reads what users can call, set and ask for in a source tree, as plain data by which two trees are compared.
 
-``surface.json`` is what this file found in release 033fc3d, and ``surface-4eab3f2.json`` what it found in
-4eab3f2. Each was written once, with its release on the path::
+``surface.json`` is what this file found in release 033fc3d, and ``surface-RELEASE.json`` what it found in
+a later one. Each was written once, with its release on the path::
 
     PYTHONPATH=CHECKOUT python tests/released/surface.py CHECKOUT > tests/released/surface.json
 
@@ -43,6 +43,8 @@ MODULES = (
     "ftruntime.stores.serve", "ftruntime.train",
     # since 4eab3f2
     "conformance.loaders", "fthsdp", "ftruntime.stores",
+    # since ba86b44e
+    "conformance.jobs",
 )  # fmt: skip
 # Single names of modules that are no part of the surface otherwise.
 NAMES = (

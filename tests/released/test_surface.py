@@ -17,7 +17,11 @@ from tests.released import surface
 ROOT = Path(__file__).resolve().parents[2]
 SURFACES = {
     release: json.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
-    for release, name in (("033fc3d", "surface.json"), ("4eab3f2", "surface-4eab3f2.json"))
+    for release, name in (
+        ("033fc3d", "surface.json"),
+        ("4eab3f2", "surface-4eab3f2.json"),
+        ("ba86b44e", "surface-ba86b44e.json"),
+    )
 }
 RELEASED = SURFACES["033fc3d"]
 
