@@ -311,6 +311,7 @@ class Driver:
     # -- events --------------------------------------------------------------------------------
 
     def handle(self, event: e.Event) -> None:
+        """Pass ``event`` to the protocol, and carry out its effects. Only the control thread calls this."""
         if self._observer is not None:
             self._observer.event(event)
         if isinstance(event, e.LocalError):  # it ends the rank
