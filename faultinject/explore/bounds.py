@@ -9,7 +9,9 @@ import msgspec
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.protocol.shrink import ShrunkLayout
 
-Start: TypeAlias = Literal["training", "returning", "lagging", "cut", "abandoned", "succeeded", "restoring"]
+Start: TypeAlias = Literal[
+    "training", "returning", "lagging", "cut", "abandoned", "succeeded", "restoring", "ending", "unsaved"
+]
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -74,6 +76,11 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     blind: int = 0
     turns: int = 0
 
+    @property
+    def until(self) -> int:
+        """The job's last step, or 0 if it has no end."""
+        return int(self.start in ("ending", "unsaved"))
+
     def shrunk(self) -> ShrunkLayout:
         """The shrunk layout. Its positions share processes, so the explored orders include all real ones."""
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
@@ -94,6 +101,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 commit_wait=JobConfig().commit_wait if self.turns else 0.0,
                 max_stream_lag=1 if self.start == "lagging" else JobConfig().max_stream_lag,
                 checkpoint_every=self.checkpoint_every or 2 * (self.start == "restoring"),
+                save_last={"ending": True, "unsaved": False}.get(self.start),
                 trail=self.older > 0,  # trails make almost all states distinct
                 timeouts=Timeouts(rollback_grace=Timeouts().poll),
                 ftar=Ftar(buckets=(16,) * self.buckets, chunk_bytes=1 << 20, slots=2),

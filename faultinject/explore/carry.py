@@ -34,7 +34,7 @@ from .layout import (
     Row,
     Seat,
 )
-from .nodes import Outcome
+from .nodes import OVER, Outcome
 from .registers import Served
 from .under_way import Move, UnderWay
 
@@ -127,6 +127,9 @@ class Carrier(UnderWay):
         if outcome.ending or not outcome.node:
             wrong = self.invariants.grows(tuple(new), seat) if outcome.ending == GROWS else ()
             new[self.budget + RESTARTS] += outcome.ending == GROWS
+            if outcome.ending == OVER:
+                wrong = self.invariants.ends(tuple(new), seat)
+                new[self.ended] = self.queues.push(new[self.ended], self.nodes.table[new[i]].member)
             self._die(new, seat)
             return outcome.wrong + wrong
         new[i] = outcome.node

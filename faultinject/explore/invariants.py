@@ -142,6 +142,15 @@ class Invariants:
             return (f"{member} exits to grow, but round {head.round} needs it",)
         return ()
 
+    def ends(self, row: Row, seat: Seat) -> tuple[str, ...]:
+        """The member in ``seat`` ends well. Unless it has been replaced, its state ends the chain."""
+        job, head = self._job, self._job.head(row)
+        node = job.nodes.table[row[seat * job.width]]
+        assert node.member is not None
+        if head is not None and head.current(node.member) and node.device.state[1] != head.end.lineage:
+            return (f"{node.member} ends with {node.device.state}, which was rolled back",)
+        return ()
+
     # -- a rollback ----------------------------------------------------------------------------------
 
     def cut(self, row: Row, lineages: tuple[Lineage, ...]) -> tuple[str, ...]:
@@ -153,7 +162,8 @@ class Invariants:
         register = job.registers.table[row[job.register]]
         head, dead = register.head, job.queues.items[row[job.dead]]
         assert head is not None
-        wrong = []
+        ended = [member for member in job.queues.items[row[job.ended]] if head.current(member)]
+        wrong = [f"{member} has ended with a state that is rolled back" for member in ended]
         for member in register.leases:
             if head.current(member) and job.leader(row, member) is not None:
                 wrong += [

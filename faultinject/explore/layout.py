@@ -24,7 +24,7 @@ class Layout:
     store may still execute; the content of the store; per rank, pending connection resets; starts per
     replica; the remaining fault budget; committed lineages that are no longer on the chain; those that the
     store lost; members that died; partitioned pairs of replicas; whether the operator has confirmed a
-    rebuild; whether the last replica lacks a GPU.
+    rebuild; whether the last replica lacks a GPU; members that have ended well.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -49,7 +49,8 @@ class Layout:
         self.severed = self.dead + 1
         self.confirmed = self.severed + 1
         self.gpu_lost = self.confirmed + 1
-        self.length = self.gpu_lost + 1
+        self.ended = self.gpu_lost + 1
+        self.length = self.ended + 1
 
     def ranks(self, seat: Seat) -> range:
         """The nodes of ``seat``; its leader's is the first."""

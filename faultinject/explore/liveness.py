@@ -1,4 +1,4 @@
-"""From a state, a fair continuation (``fair.py``) must come to a commit by all replicas.
+"""From a state, a fair continuation (``fair.py``) must come to a commit by all replicas, or end the job.
 
 A job that comes to rest for good, or runs on without such a commit, is stuck.
 """
@@ -28,7 +28,7 @@ class Liveness:
             return "", ()
         seen: list[Row] = []
         moves: list[Move] = []
-        while row not in self._live:
+        while row not in self._live and not row[job.ended]:
             if len(moves) >= LIMIT:
                 return f"no commit by all replicas within {LIMIT} moves without faults", tuple(moves)
             if not job.progress(row) and (wrong := job.invariants.at_rest(row)):
@@ -51,7 +51,7 @@ class Liveness:
 
     def _all_committed(self, before: Row, after: Row) -> bool:
         old, new = self._job.head(before), self._job.head(after)
-        if old is None or new is None:
+        if old is None or new is None or self._job.bounds.until:
             return False
         everybody = new.end.round > old.end.round and len(new.end.contributors) == self._job.replicas
         return everybody and not self._must_grow(after, new.end.contributors[-1])

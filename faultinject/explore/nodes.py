@@ -22,7 +22,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Status
-from ftruntime.protocol.ids import Address, MemberId, Round
+from ftruntime.protocol.ids import Address, MemberId, Round, Step
 from ftruntime.protocol.plan import Target
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.session import Phase
@@ -38,6 +38,7 @@ from .world_device import WorldDevice
 IDLE_TIMERS = frozenset({"chunk", "range", "renew", "poll", "store"})
 UNAWAITED = frozenset({"put", "renew"})
 BREAKDOWN_TIMERS = frozenset({"silent", "order"})
+OVER = "it has ended with the last state"
 
 Event = tuple[object, ...]
 
@@ -92,9 +93,10 @@ class Outcome(NamedTuple):
 class Nodes:
     """All nodes that were ever reached, and every step between them."""
 
-    def __init__(self, config: JobConfig, blind: int = 0) -> None:
+    def __init__(self, config: JobConfig, blind: int = 0, until: Step = 0) -> None:
         self.config = config
         self._blind = blind
+        self._until = until
         self.table: Table[Node] = Table()
         self.pending: list[bool] = [False]  # per node: its device has a pending event
         self.calls: list[tuple[int, ...]] = [()]  # per node: its ``calls``
@@ -134,6 +136,7 @@ class Nodes:
         found = self._started.get((at, life, layout))
         if found is None:
             world = World(self.config)
+            world.until = self._until
             world.lives[at[0]] = life
             world.start(at[0], layout)
             found = self._started[at, life, layout] = self._harvest(world, at, None, 0)
@@ -189,7 +192,7 @@ class Nodes:
         )
         asked = world.requests.get(at[0], ()) if at[1] == 0 else ()
         if at not in world.ranks:
-            return Outcome(0, sends, (), (), world.exits[-1][1])
+            return Outcome(0, sends, (), (), OVER if world.over else world.exits[-1][1])
         rank, device = world.ranks[at], world.devices[at]
         wrong = [f"device {at}: {text}" for text in device.wrong]
         if before is not None:

@@ -10,6 +10,8 @@ abandoned  replica 1 lost its lease while catching up, and its source, replica 0
 succeeded  replica 1 was taken for dead and has a successor, with which all train; a chunk that the
            old process sent to replica 0 is still under way
 restoring  all replicas died one step after a checkpoint, and have just been started again
+ending     all replicas have begun the job's last step, which they are to save
+unsaved    the same without ``save_last``
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ class NoWay(Exception):
 def start_world(bounds: Bounds) -> World:
     """The world in which the exploration begins. Raises NoWay."""
     world, everybody = World(bounds.config()), range(bounds.replicas)
+    world.until = bounds.until
     if bounds.start == "cut":
         _cut(world, everybody)
         return world

@@ -22,7 +22,7 @@ class UnderWay(Layout):
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
         self.bounds, self.config = bounds, bounds.config()
-        self.nodes = Nodes(self.config, bounds.blind)
+        self.nodes = Nodes(self.config, bounds.blind, bounds.until)
         self.registers = Registers(self.config, self.nodes)
         self.queues = Queues()
         self._queue_moves = self._moves_of_queues()

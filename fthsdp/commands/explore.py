@@ -95,6 +95,8 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
       abandoned  replica 1 lost its lease and its donor while catching up
       restoring  all replicas died after a checkpoint, and have restarted
       succeeded  replica 1 was replaced; a chunk of its old process is in flight
+      ending     all replicas have begun the job's last step, and are to save it
+      unsaved    the same, in a job that does not save its last step
 
     \b
     Examples:

@@ -13,7 +13,7 @@ import msgspec
 
 from .blame import accusations, culprits, punish, quarrels, reconsider
 from .config import JobConfig
-from .ending import readable
+from .ending import is_final, readable
 from .head import Commit, Fate, Head, Penalty, Quarrel, Status, successor
 from .ids import MemberId, Replica, Round
 from .ledger import exhausted
@@ -139,7 +139,7 @@ def _close(config: JobConfig, head: Head, by: MemberId, members: Members) -> Adv
     # A listed checkpoint needs no holder, and restoring it may be slow or have to wait for its storage.
     listed = plan.restore in ("initial", *(checkpoint.name for checkpoint in head.checkpoints))
     restoring = listed and plan.restore not in members.given_up(config, head)
-    if head.finished:
+    if (head.finished and holders) or is_final(config, head, members):
         if not holders and not readable(head, members):
             return NotYet(f"the job is over at step {head.end.step}, and nobody has that state")
     elif unreachable or not (holders or restoring):

@@ -1,17 +1,18 @@
 """The end of a job: a leader tracks which replicas lack the final state, and when to exit (design 3.7).
 
-A head whose chain has reached ``until`` is final: no commit or rollback follows. Its plan and all later ones
-are of kind CATCH_UP: replicas that have the final state serve it to the others.
+A head whose chain has reached ``until`` is finished: no commit follows. Its plan and all later ones are of
+kind CATCH_UP: replicas that have the last state serve it to the others. If that state is lost, the job rolls
+back as from any other step, unless the step is final (``is_final``).
 
     state      event                          next       what the leader does
     ---------  -----------------------------  ---------  ------------------------------------------
-    WORKING    the head is final              LINGERING  waits for ``linger`` seconds at most
+    WORKING    the head is finished           LINGERING  waits for ``linger`` seconds at most
     LINGERING  everybody has the last state,  OVER       tells its ranks, releases its lease; the
                or ``linger`` has passed                  processes exit successfully
-    LINGERING  it lacks the last state, and   UNSERVED   exits for good with an error
-               no source is left
-    LINGERING  a process has registered that  WORKING    trains on
-               asks for more steps
+    LINGERING  the last step is final, and    UNSERVED   exits for good with an error
+               nobody can hand it over
+    LINGERING  the job rolls back, or is      WORKING    trains on
+               asked for more steps
 
 Replicas wait ``PATIENCE`` times as long for a live replica that is fetching as for an absent one.
 """
@@ -73,16 +74,18 @@ class Ending:
             self._wait(config, out)
 
     def see(self, head: Head, config: JobConfig, out: list[Effect]) -> None:
-        """Start lingering when the head becomes final; resume work if the job is extended."""
+        """Start lingering when the head is finished; resume work if the job is extended or rolls back."""
+        # A leader may miss all heads between two ends of the job.
+        if self.state is EndingState.LINGERING and not (head.finished and head.end == self.last):
+            self._move(EndingState.WORKING)
+            self.last = None
+            goal = f"to step {head.until}" if head.until else "to the end of its data"
+            out.append(Note("goes-on", head.round, f"the job goes on {goal}"))
         if self.state is EndingState.WORKING and head.finished:
             self._move(EndingState.LINGERING)
             self.last, self._passed = head.end, 0
             out.append(Note("final", head.end.round, f"step {head.end.step} is the last"))
             self._wait(config, out)
-        elif self.state is EndingState.LINGERING and not head.finished:
-            self._move(EndingState.WORKING)
-            self.last = None
-            out.append(Note("goes-on", head.round, f"the job goes on to step {head.until}"))
 
     def part(self, head: Head, config: JobConfig, members: Members, me: MemberId, busy: bool) -> bool:
         """Whether this replica, which has the final state, may exit. ``busy``: a checkpoint is pending."""
@@ -91,16 +94,23 @@ class Ending:
         waits = self._passed == 0 and bool(awaited(head, members))
         if busy or waits or any(m != me for m in behind(head, members)):
             return False
-        return self._over()
+        # A replica that exits without a checkpoint must leave the record that forbids a rollback (!).
+        on_record = head.status is Status.RUNNING and _has_it(head, members.record(me))
+        is_safe = on_record or config.revision == 1 or head.stored(head.end.lineage)
+        return bool(is_safe) and self._over()
 
     def headless(self) -> bool:
         """Whether this replica, which has the final state, has waited long enough for a lost head."""
         return self._passed > 0 and self._over()
 
-    def stranded(self, head: Head, members: Members, me: MemberId) -> bool:
+    def stranded(self, head: Head, config: JobConfig, members: Members, me: MemberId) -> bool:
         """Whether this replica, which lacks the final state, must give up: no source or no time is left."""
         hope = bool(servers(head, members, me) or readable(head, members))
-        if head.status is not Status.RUNNING:  # leases were lost with the store and will be renewed
+        if not hope and not is_final(config, head, members):
+            return False  # a rollback follows
+        # The record of a replica that has ended stops counting if the whole job is just starting again.
+        may_restart = config.revision > 1 and not head.stored(head.end.lineage)
+        if may_restart or head.status is not Status.RUNNING:  # leases lost with the store will be renewed
             hope = hope or self._passed == 0
         if hope and self._passed < PATIENCE:
             return False
@@ -118,6 +128,22 @@ class Ending:
     def _move(self, state: EndingState) -> None:
         assert state in MOVES[self.state], f"ending: {self.state.name} to {state.name}"
         self.state = state
+
+
+def is_final(config: JobConfig, head: Head, members: Members) -> bool:
+    """Whether the job has reached its last step, and must not roll back from it.
+
+    That is so once a checkpoint has the last state, or while a replica may have ended well with it: its
+    script may have exported that model, and training the step again would give the job a second result (!).
+    With ``save_last`` no replica ends well without the checkpoint.
+    """
+    if not head.finished or config.revision == 1:
+        return head.finished
+    saved = head.stored(head.end.lineage)
+    if saved and saved not in members.given_up(config, head):
+        return True
+    holds = any(head.current(record.member) and _has_it(head, record) for record in members.records)
+    return holds and bool(saved or not config.save_last)
 
 
 def _has_it(head: Head, record: Record | None) -> bool:

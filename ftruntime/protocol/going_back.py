@@ -44,8 +44,8 @@ class Announcer:
         if self.problem:
             return f"{end}, and this replica {self.problem}"
         return (
-            f"{end}, and nobody is left who could hand it over: to train on from a checkpoint ask for more "
-            "steps, to begin anew give a new store"
+            f"{end}, and the replicas that had that state have exited without saving it: to train the last "
+            "steps again, start all replicas"
         )
 
 

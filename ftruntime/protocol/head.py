@@ -161,7 +161,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def finished(self) -> bool:
-        """The chain has reached its last step: nothing is committed or cut any more (!)."""
+        """The chain has reached its last step: nothing more is committed on it (!)."""
         return 0 < self.until <= self.end.step
 
     @property

@@ -16,7 +16,7 @@ from .advice import should_close
 from .client import StoreClient
 from .config import JobConfig
 from .head import Checkpoint, Fate
-from .ids import MemberId, Round
+from .ids import MemberId, Round, Step
 from .planner import Members
 from .recovery import record_checkpoint, recover
 
@@ -49,11 +49,17 @@ class Intent(msgspec.Struct, frozen=True):
 
 
 def evaluate(
-    config: JobConfig, client: StoreClient, intent: Intent, me: MemberId, members: Members | None = None
+    config: JobConfig,
+    client: StoreClient,
+    intent: Intent,
+    me: MemberId,
+    members: Members | None = None,
+    until: Step = 0,
 ) -> Advance:
     """The head to write for ``intent``, or why the intent is obsolete or must wait.
 
     members: the result of a fresh read; by default, the view maintained by the watch
+    until:   the last step that this process was asked for
     """
     head, members = client.head, members or client.members
     if head is None:
@@ -67,6 +73,6 @@ def evaluate(
             return NotYet(f"nothing speaks for closing round {intent.round} yet")
         return advance(config, head, intent.round, Fate.CLOSED, me, members)
     if intent.want is Want.RECOVER:
-        return recover(config, head, intent.round, me, members, intent.grace_over)
+        return recover(config, head, intent.round, me, members, intent.grace_over, until)
     assert intent.checkpoint is not None
     return record_checkpoint(config, head, intent.checkpoint, me)

@@ -361,7 +361,7 @@ class Leader(Orders):
             if ending.part(head, self._config, members, me, busy):
                 self._finish(out)
         elif not self.way.staged and self.way.pending(head, self.held.lineage) is None:
-            if ending.stranded(head, members, me):
+            if ending.stranded(head, self._config, members, me):
                 out.append(Exit(self.announcer.describe_stranded(head), restart=False))
 
     def _stop(self, head: Head, out: list[Effect]) -> None:

@@ -12,9 +12,10 @@ import msgspec
 
 from .advance import Advance, Next, NotYet, Settled, unreachable_holders
 from .config import JobConfig
-from .ending import readable
+from .ending import is_final, readable
 from .head import Checkpoint, Fate, Head, Rollback, Status, successor
-from .ids import MemberId, Round
+from .ids import MemberId, Round, Step
+from .ledger import exhausted
 from .milestones import listed
 from .plan import Base, beginning
 from .planner import Members, make_plan
@@ -28,11 +29,14 @@ def recover(
     by: MemberId,
     members: Members,
     grace_over: bool,
+    until: Step = 0,
 ) -> Advance:
     """Leave ``recovering`` with a plan made of promises, one from every leased member.
 
     Targets are live states on the chain and recorded checkpoints; the highest step wins, a live
     one before a stored one. Cutting the chain deletes later checkpoints and is put on record.
+
+    until: the last step that the process of ``by`` was asked for; 0: none
     """
     if head.round != round or head.status is not Status.RECOVERING:
         return Settled(head.fate(round) if round < head.round else Fate.OPEN)
@@ -43,11 +47,15 @@ def recover(
         return NotYet(waiting)
     promises = [r for r in members.live_records(head) if r.as_of >= head.round]
     usable = _reachable(config, head, members, promises)
-    if head.finished:  # recovery from a lost store never rolls back a finished job
+    if is_final(config, head, members):
         base, source = head.plan.base, readable(head, members)
     else:
         base, source = _target(config, head, usable, members.given_up(config, head))
     opened = _cut(head, base, source, by)
+    # The end of the data has set the last step, and fewer replicas would need more steps to get there.
+    had_ended = exhausted(head.plan.base.ledger, config.stream_ends) and head.steering.goal is None
+    if had_ended and not exhausted(base.ledger, config.stream_ends) and config.revision > 1:
+        opened = msgspec.structs.replace(opened, until=until)
     holders = [r.member for r in usable if r.holds(base.lineage)]
     restore = "" if holders else source
     plan = make_plan(config, opened, base, holders, members, restore)

@@ -243,7 +243,7 @@ class Session:
         return any(self.client.busy(purpose) for purpose in ("cas", "again", "fresh"))
 
     def _decide(self, intent: Intent, members: Members, out: list[Effect]) -> None:
-        result = evaluate(self._config, self.client, intent, self.me, members)
+        result = evaluate(self._config, self.client, intent, self.me, members, self._until)
         if isinstance(result, Next):
             self._cas(result.head, out)
         elif isinstance(result, NotYet):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import sys
 from typing import get_args
 
 import pytest
@@ -316,3 +317,28 @@ def test_a_rollback_behind_an_unreadable_checkpoint_is_found(monkeypatch):
 def test_a_rollback_that_is_not_announced_is_found(monkeypatch):
     monkeypatch.setattr(Announcer, "see", lambda self, head, out: None)
     assert "does not announce" in walk(RESTORING, 3000, 1).violation.invariant
+
+
+def ending(start):
+    return Bounds(start=start, crashes=2, restarts=2, lost_answers=0, timers=1, lapses=1, rounds=6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["ending", "unsaved"])
+def test_a_job_ends_with_one_result_whoever_dies_in_its_last_step(start):
+    report = walk(ending(start), 120, 1)
+    assert report.violation is None, report.text()
+
+
+@pytest.mark.parametrize(
+    ("start", "is_final", "found"),
+    [("unsaved", False, "has ended with a state that is rolled back"), ("ending", True, "no commit")],
+)
+def test_a_last_step_that_is_always_or_never_final_is_found(monkeypatch, start, is_final, found):
+    for module in ("advance", "ending", "recovery"):
+        monkeypatch.setattr(
+            sys.modules[f"ftruntime.protocol.{module}"],
+            "is_final",
+            lambda c, head, m: is_final and head.finished,
+        )
+    assert found in walk(ending(start), 3000, 1).violation.invariant

@@ -1,5 +1,5 @@
-"""Tests the end of a job: the last commit is final, and replicas wait a bounded time to hand the last state
-to others."""
+"""Tests the end of a job: a lost last step is trained again, and replicas wait a bounded time to hand the
+last state to others."""
 
 from __future__ import annotations
 
@@ -80,13 +80,31 @@ def test_a_replica_that_registers_after_the_last_commit_fetches_the_last_state()
     assert set(catcher.donors) == set(lives(0, 2))
 
 
-def test_the_final_commit_is_not_rolled_back_even_if_no_replica_holds_it():
-    late = word(CONFIG, life(0), 1, ROUND)
-    result = advance(CONFIG, FINAL, ROUND, Fate.CLOSED, ALL[0], said(late))
-    assert result == NotYet("the job is over at step 3, and nobody has that state")
-    endless = msgspec.structs.replace(FINAL, until=0)
-    gone = advance(CONFIG, endless, ROUND, Fate.CLOSED, ALL[0], said(late))
-    assert isinstance(gone, Next) and gone.head.status is Status.RECOVERING
+def closed(config, head, *records):
+    return advance(config, head, ROUND, Fate.CLOSED, ALL[0], said(*records, leased=lives(0)))
+
+
+def test_a_last_step_that_nobody_holds_is_rolled_back():
+    head = msgspec.structs.replace(FINAL, checkpoints=(stored(CONFIG, 2),))
+    head = closed(CONFIG, head, word(CONFIG, life(0), 1, ROUND)).head
+    promise = said(word(CONFIG, life(0), 1, head.round))
+    head = recover(CONFIG, head, head.round, ALL[0], promise, grace_over=True, until=LAST).head
+    assert (head.finished, head.until, head.plan.restore) == (False, LAST, "step-2")
+
+
+def test_a_last_step_with_which_a_replica_may_have_ended_stays():
+    records = (word(CONFIG, life(0), 1, ROUND), HAVE_IT[1])
+    assert closed(CONFIG, FINAL, *records) == NotYet("the job is over at step 3, and nobody has that state")
+    assert closed(CONFIG, succeeded(FINAL, 1), *records).head.status is Status.RECOVERING
+    assert closed(job(save_last=True), FINAL, *records).head.status is Status.RECOVERING
+
+
+@pytest.mark.parametrize("asked", [0, 100])
+def test_a_rollback_from_the_end_of_the_data_may_take_more_steps_to_return_there(asked):
+    config = msgspec.structs.replace(CONFIG, stream_ends=FINAL.plan.base.ledger)
+    head = recovering(FINAL)
+    promise = said(word(CONFIG, life(0), 1, head.round))
+    assert recover(config, head, head.round, ALL[0], promise, True, asked).head.until == asked
 
 
 def test_the_final_state_is_restored_from_a_checkpoint_if_one_is_readable():
@@ -111,7 +129,9 @@ def test_a_rebuilt_store_keeps_the_jobs_last_step():
     result = rebuild(CONFIG, words, None, False)
     assert isinstance(result, Next) and result.head.finished
     head = result.head
-    promises = said(*(word(CONFIG, who, 0, head.round) for who in ALL))
+    promises = said(
+        *(word(CONFIG, who, 0, head.round) for who in ALL[:2]), word(CONFIG, ALL[2], LAST, head.round)
+    )
     again = recover(CONFIG, head, head.round, ALL[0], promises, grace_over=True)
     assert isinstance(again, Next) and again.head.finished and again.head.chain == FINAL.chain
     assert again.head.plan.base == base(CONFIG, LAST) and again.head.rollback is None
@@ -223,10 +243,12 @@ def test_the_writer_of_the_last_checkpoint_stays_until_it_is_recorded():
     assert writers == 1
 
 
-def test_a_replica_without_any_donor_for_the_last_state_exits_at_once_without_restart():
-    c = seated(step=1, leased=lives(0))
+def test_a_replica_that_comes_after_the_others_have_ended_exits_after_linger_without_restart():
+    c = seated(HAVE_IT[1], step=1, leased=lives(0))
+    assert not c.exits()
+    linger(c)
     (exit,) = c.exits()
-    assert exit.reason.startswith("the job is over at step 3 (L3), and nobody is left") and not exit.restart
+    assert exit.reason.startswith("the job is over at step 3 (L3), and the replicas") and not exit.restart
 
 
 @pytest.mark.parametrize(
@@ -235,7 +257,7 @@ def test_a_replica_without_any_donor_for_the_last_state_exits_at_once_without_re
         {"records": HAVE_IT[1:2], "leased": lives(0, 1)},
         {"leased": lives(0, 2)},
         {"leased": lives(0), "head": msgspec.structs.replace(FINAL, checkpoints=(stored(CONFIG, LAST),))},
-        {"leased": lives(0), "head": recovering(FINAL)},
+        {"records": HAVE_IT[1:2], "leased": lives(0), "head": recovering(FINAL)},
     ],
 )
 def test_a_replica_that_may_still_get_the_last_state_waits_a_bounded_time(hope):

@@ -9,7 +9,6 @@ import pytest
 
 from faultinject.explore.nodes import BREAKDOWN_TIMERS
 from faultinject.explore.world import World
-from ftruntime.protocol.head import Status
 
 from .builders import job
 
@@ -31,9 +30,8 @@ class Ending(World):
 
     def _publish(self):
         head = self.register.head
-        if head is not None and self.final is not None:
-            assert head.chain[-1] == self.final, "the job was over"
-            assert head.status is Status.RUNNING
+        if head is not None and self.over and self.final is not None:
+            assert head.chain[-1] == self.final, "a replica has ended with that state"
         if head is not None and head.finished:
             self.final = head.end
         super()._publish()
