@@ -22,6 +22,8 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any, Final, NamedTuple, NoReturn
 
+from ftruntime.launch.warm_generators import reseed
+
 START: Final = "import sys; from conformance.fork_server import serve; serve(int(sys.argv[1]))"
 
 
@@ -46,7 +48,7 @@ class ForkServer:
         near, far = socket.socketpair()
         with far:
             self._process = subprocess.Popen(
-                [sys.executable, "-c", START, str(far.fileno())], pass_fds=[far.fileno()],
+                [sys.executable, "-P", "-c", START, str(far.fileno())], pass_fds=[far.fileno()],
                 env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(path)},
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
             )  # fmt: skip
@@ -157,6 +159,4 @@ def _apply(request: Fork) -> None:
     os.chdir(request.folder)
     sys.path[:] = request.path
     importlib.invalidate_caches()
-    for name in ("numpy.random", "torch"):
-        if name in sys.modules:
-            sys.modules[name].seed()
+    reseed()

@@ -19,7 +19,7 @@ from typing import Any, Final
 from .after_import import when_imported
 from .exit_status import FOR_GOOD
 
-PACKAGES: Final = ("fthsdp", "ftruntime")
+PACKAGES: Final = ("fthsdp", "ftruntime", "_fthsdp")
 NOT_THE_SCRIPTS: Final = frozenset(
     (*PACKAGES, *sys.stdlib_module_names, "conformance", "emulator", "faultinject", "sitecustomize", "torch")
 )

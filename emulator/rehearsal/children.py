@@ -1,12 +1,13 @@
-"""Passes mock GPUs on to the processes that a rehearsed program starts.
+"""Passes mock GPUs on to the ranks of a rehearsal, and to the processes that they start.
 
-A temporary folder goes first on ``PATH``, ``PYTHONPATH`` and ``LD_LIBRARY_PATH``. It holds ``nvidia-smi``,
-NVML, the rehearsal's settings, and ``child_site.py`` as Python's ``sitecustomize``.
+Every Python gets them through the launcher's hook. A temporary folder goes first on ``PATH`` and
+``LD_LIBRARY_PATH``, and holds ``nvidia-smi``, NVML and the rehearsal's settings.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import pickle
 import shlex
@@ -16,25 +17,34 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ..gpu import management
-from .child_site import SETTINGS
-from .settings import Rehearsal
+from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER
+from ftruntime.launch.hook import hook_variables
+
+from ..gpu import backend, management
+from ..gpu.models import VISIBLE_DEVICES
+from .settings import SETTINGS_VARIABLE, Rehearsal
+
+SETTINGS = "rehearsal.pickle"
 
 
 class Children:
     """The folder through which children inherit the mock. Raises BuildError and OSError."""
 
     def __init__(self) -> None:
+        backend.build()  # here, so that an error is reported once
         nvml = management.build_nvml()
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         self._earlier = _child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))
         (folder / management.NVML).symlink_to(nvml)
-        shutil.copy(Path(__file__).with_name("child_site.py"), folder / "sitecustomize.py")
-        command = shlex.join([sys.executable, "-m", management.__name__])
+        command = shlex.join([sys.executable, "-P", "-m", management.__name__])
         (folder / "nvidia-smi").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         (folder / "nvidia-smi").chmod(0o700)
-        for name in ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH"):
+        for name in ("PATH", "LD_LIBRARY_PATH"):
             os.environ[name] = os.pathsep.join(filter(None, (str(folder), os.environ.get(name))))
+        os.environ.pop(VISIBLE_DEVICES, None)  # it names this machine's own GPUs
+        os.environ[SETTINGS_VARIABLE] = str(folder / SETTINGS)
+        os.environ.update(hook_variables("emulator.rehearsal.rank"))
 
     def describe(self, rehearsal: Rehearsal) -> None:
         """Store the settings that children read from now on."""

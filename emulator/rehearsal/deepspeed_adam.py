@@ -8,9 +8,10 @@ from typing import Any
 
 import torch
 
+from ftruntime.after_import import when_imported
+
 from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
-from .child_site import AfterImport
 
 MODULE = "deepspeed.ops.adam.fused_adam"
 ADAMW_MODE = 1
@@ -27,7 +28,7 @@ def adapt_deepspeed(machine: Machine) -> None:
     def adapt() -> None:
         replace(sys.modules[MODULE], FusedAdamBuilder=lambda: SimpleNamespace(load=load))
 
-    sys.meta_path.insert(0, AfterImport(MODULE, adapt))
+    when_imported(MODULE, adapt)
 
 
 def multi_tensor_adam(

@@ -45,7 +45,7 @@ class FoldedLeader(StrikingDriver):
 
     def start(self, until: int = 0) -> None:
         own = {"FTHSDP_NOTICE_SECONDS": "0", "PYTHONPATH": os.pathsep.join(sys.path[1:])}
-        command = bound([sys.executable, "-P", "-m", __name__])
+        command = bound([sys.executable, "-P", "-c", f"from {__name__} import main; main()"])
         self._child = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, env=os.environ | own)
         self._tell((self.rehearsal, self.settings))
         threading.Thread(target=self._watch_child, name="ft-folded", daemon=True).start()
@@ -140,7 +140,3 @@ def main() -> None:
                 rank.digests.put(digest)
         for rank in ranks:
             rank.pause(True, final=True)
-
-
-if __name__ == "__main__":
-    main()

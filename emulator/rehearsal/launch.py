@@ -10,26 +10,24 @@ import signal
 import subprocess
 import time
 from functools import partial
-from typing import IO
+from pathlib import Path
 
 from conformance.journals.run_log import FAULTS
 from ftruntime.launch.command import run_job
-from ftruntime.launch.forks import Forked, ForkServer
 from ftruntime.launch.job import Options
 from ftruntime.launch.meeting import MeetingPoint
-from ftruntime.launch.processes import ThisMachine, kill_all
+from ftruntime.launch.processes import Process, ThisMachine, kill_all
+from ftruntime.launch.warm_ranks import WarmRanks
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop
 
 from ..gpu.exchange import REAL_RANKS
-from ..gpu.machine import Machine
 from ..gpu.models import parse_gpus
 from .children import Children
 from .faults import struck_file
-from .program import is_python, preload
-from .rank import prepare, run_rank
-from .report import Failure, Finding, Unfold, read_reports, report, take_reports
+from .origin import ForkedOrigin
+from .report import Failure, Finding, Unfold, own_rank, read_reports, report, take_reports
 from .settings import MAX_PROCESSES, Rehearsal
 from .step_time import take_recordings
 
@@ -52,31 +50,39 @@ class Launch:
         self.rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic(), launcher_pid=os.getpid())
 
     def run(self) -> int:
-        """Run the rehearsal and return its exit status. Mock GPUs stay installed in this process.
-
-        Raises ConfigError or BuildError.
-        """
+        """Run the rehearsal and return its exit status. Raises ConfigError or BuildError."""
         for name in JOB_VARIABLES:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        machine = prepare(self.rehearsal)
-        with contextlib.closing(Children()) as children:
-            children.describe(self.rehearsal)
-            if is_python(self.rehearsal.command):
-                preload(self.rehearsal.command)
-            return self._attempts(machine, children)
-
-    def _attempts(self, machine: Machine, children: Children) -> int:
-        run = _run_replicas if self.rehearsal.replicas else _run_once
-        with contextlib.closing(ForkServer(partial(run_rank, machine=machine))) as server:
+        with (
+            contextlib.closing(Children()) as children,
+            contextlib.closing(ForkedOrigin(self._adapt, partial(report_failure, self.rehearsal.folder))),
+        ):
+            run = _run_replicas if self.rehearsal.replicas else _run_once
             for starts_left in reversed(range(MAX_STARTS)):
-                status = run(self.rehearsal, server)
+                children.describe(self.rehearsal)
+                status = run(self.rehearsal)
                 requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]
                 if not requests:
                     break
                 self._unfold({rank for request in requests for rank in request.ranks}, starts_left)
-                children.describe(self.rehearsal)
         return status
+
+    def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
+        """Tell a rank of the launcher its place among the folded ranks, and report a needless restart."""
+        rehearsal = self.rehearsal
+        if not rehearsal.replicas:
+            return environment
+        rank = rehearsal.real_ranks[int(environment["RANK"])]
+        replica = int(environment["FTHSDP_REPLICA"])
+        life = int(environment["FTHSDP_LIFE"])
+        folder = rehearsal.folder
+        indices = range(len(rehearsal.faults))
+        struck = sum(struck_file(folder, index, replica).exists() for index in indices)
+        if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
+            text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
+            report(rehearsal.folder, Finding(f"{replica}/0", text))
+        return environment | _rank_variables(rehearsal, rank)
 
     def _unfold(self, ranks: set[int], starts_left: int) -> None:
         old = self.rehearsal
@@ -109,21 +115,13 @@ def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
     }
 
 
-def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
-    """Run a fault-tolerant job under the real launcher, with forked ranks."""
+def report_failure(folder: Path, text: str) -> None:
+    """Report the uncaught exception of the calling rank."""
+    report(folder, Failure(own_rank(), text))
 
-    def start(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
-        rank = rehearsal.real_ranks[int(environment["RANK"])]
-        replica = int(environment["FTHSDP_REPLICA"])
-        life = int(environment["FTHSDP_LIFE"])
-        folder = rehearsal.folder
-        indices = range(len(rehearsal.faults))
-        struck = sum(struck_file(folder, index, replica).exists() for index in indices)
-        if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
-            text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
-            report(rehearsal.folder, Finding(f"{replica}/0", text))
-        return server.start(rehearsal, environment | _rank_variables(rehearsal, rank), stderr.fileno())
 
+def _run_replicas(rehearsal: Rehearsal) -> int:
+    """Run a fault-tolerant job under the real launcher."""
     options = Options(
         command=rehearsal.command,
         replicas=rehearsal.replicas,
@@ -133,16 +131,17 @@ def _run_replicas(rehearsal: Rehearsal, server: ForkServer) -> int:
         rest=0.1,
         tries=1 + len(rehearsal.faults),
     )
-    return run_job(options, start)
+    return run_job(options)
 
 
-def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
+def _run_once(rehearsal: Rehearsal) -> int:
     """Run a job without fault tolerance, as torchrun would: the first failure ends all ranks.
 
     A job of a single rank gets none of torchrun's variables.
     """
     loop = Loop()
-    processes = dict[int, Forked]()
+    processes = dict[int, Process]()
+    warm = WarmRanks(loop, rehearsal.command)
     meeting = MeetingPoint(loop, LOOPBACK)
     torchrun_variables = {
         "MASTER_ADDR": LOOPBACK,
@@ -158,12 +157,16 @@ def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
         if all(process.poll() is not None for process in processes.values()):
             loop.stop()
 
-    try:
+    def start() -> None:
         for rank in rehearsal.real_ranks:
             own = torchrun_variables | _rank_variables(rehearsal, rank) if rehearsal.ranks > 1 else {}
-            processes[rank] = server.start(rehearsal, {**os.environ, **own}, 2)
+            processes[rank] = warm.start(list(rehearsal.command), {**os.environ, **own}, stderr)
             ThisMachine(loop).watch(processes[rank], partial(exited, rank))
-        loop.run()
+
+    try:
+        with open(2, "wb", closefd=False) as stderr:
+            warm.prepare(dict(os.environ), 1, start)
+            loop.run()
     except KeyboardInterrupt:  # the ranks print where they were
         running = [process for process in processes.values() if process.poll() is None]
         for process in running:
@@ -174,4 +177,5 @@ def _run_once(rehearsal: Rehearsal, server: ForkServer) -> int:
         raise
     finally:
         kill_all(processes.values())
+        warm.close()
     return int(any(process.poll() for process in processes.values()))

@@ -1,19 +1,14 @@
-"""Runs the user's program in this process, as ``python SCRIPT`` or ``python -m MODULE`` would."""
+"""Tells what kind of program the user has named, and checks that it exists."""
 
 from __future__ import annotations
 
-import atexit
-import contextlib
-import gc
 import importlib.util
+import os
 import shutil
-import sys
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from ftruntime.launch.local_ranks import check_script
-from ftruntime.launch.program import LibraryImports, home_of, run_main
 from ftruntime.protocol.errors import ConfigError
 
 LAUNCHERS = ("torchrun", "accelerate", "deepspeed")
@@ -25,6 +20,7 @@ def check_command(command: Sequence[str]) -> None:
         raise ConfigError(f"{command[0]} is no program: write SCRIPT or -m MODULE after --")
     if is_python(command):
         check_script(command)
+        _check_module(command)
 
 
 def is_python(command: Sequence[str]) -> bool:
@@ -41,52 +37,13 @@ def is_python(command: Sequence[str]) -> bool:
     return not (is_shell or is_launcher or first.startswith(b"\x7fELF"))
 
 
-def preload(command: Sequence[str]) -> None:
-    """Import the large libraries that may be imported ahead of the program. Raises ConfigError."""
-    as_module = command[0] == "-m"
-    sys.path.insert(0, str(home_of(command)))
-    sys.argv = list(command[as_module:])  # a library may read them when it is imported
-    if as_module:
-        _check_module(command[1])
-    for statement in LibraryImports(command).statements:
-        with contextlib.suppress(Exception):  # the program will meet the same error, and report it
-            exec(statement, {})
-
-
-def _check_module(name: str) -> None:
+def _check_module(command: Sequence[str]) -> None:
+    """Raise ConfigError if ``command`` names a module that does not exist. Its package is not run here."""
+    if command[0] != "-m" or os.path.exists(name := command[1].partition(".")[0]):
+        return
     try:
         spec = importlib.util.find_spec(name)
     except (ImportError, ValueError) as error:
         raise ConfigError(f"-m {name}: {error}") from None
-    if spec is None:
+    if spec is None and not os.path.exists(f"{name}.py"):
         raise ConfigError(f"there is no module {name}: install it, or name a script")
-
-
-def run_program(command: Sequence[str], on_error: Callable[[str], object]) -> int:
-    """Run the program, perform the interpreter's usual clean-up, and return the exit status.
-
-    ``on_error`` receives a description of an uncaught exception.
-    """
-    status = 0
-    earlier_main = sys.modules["__main__"]
-    try:
-        run_main(command)
-    except SystemExit as request:
-        if request.code is not None and not isinstance(request.code, int):
-            print(request.code, file=sys.stderr)
-        status = request.code if isinstance(request.code, int) else int(request.code is not None)
-    except BaseException as error:
-        on_error(f"{type(error).__name__}: {error}")
-        status = 1
-        try:
-            sys.excepthook(type(error), error, error.__traceback__)
-        except SystemExit as request:  # the Trainer's hook chooses the status of a refusal
-            status = request.code if isinstance(request.code, int) else 1
-    if status == 0:
-        threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
-    sys.modules["__main__"] = sys.modules["__mp_main__"] = earlier_main
-    gc.collect()  # closes the files that the program has left open
-    sys.stdout.flush()
-    sys.stderr.flush()
-    return status

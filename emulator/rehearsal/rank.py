@@ -1,4 +1,4 @@
-"""Prepares a process to be a rank of a rehearsal.
+"""The hook of a rehearsal (``ftruntime.launch.hook``): it gives mock GPUs to ranks and to their children.
 
 A child process imports this module while it is still importing torch, perhaps on behalf of the ``Trainer``.
 So the runtime's modules that need torch are imported late.
@@ -15,52 +15,70 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
+from ftruntime.after_import import when_imported
 from ftruntime.observe import say
 
-from ..gpu import install
+from ..gpu import install, installed
 from ..gpu.compilers import note_uncompiled
 from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
 from ..gpu.models import VISIBLE_DEVICES
 from .deepspeed_adam import adapt_deepspeed
-from .program import is_python, run_program
+from .program import is_python
 from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
-from .settings import Rehearsal
+from .settings import SETTINGS_VARIABLE, Rehearsal
 from .step_time import save_recording
 
 
-def prepare(rehearsal: Rehearsal) -> Machine:
-    """Install mock GPUs in this process, and adapt the ``Trainer`` to them. Raises BuildError."""
-    machine = _install(rehearsal)
-    _adapt_trainer(rehearsal, machine)
-    return machine
-
-
-def prepare_child(settings_file: str) -> Callable[[], None]:
-    """Install mock GPUs in a Python that the program has started, which has just imported torch.
-
-    Returns the function that adapts the ``Trainer``, to be called once that has been imported.
-    """
-    rehearsal = pickle.loads(Path(settings_file).read_bytes())
+def prepare() -> None:
+    """Install mock GPUs in this process, and adapt the ``Trainer`` to them once it is imported."""
     visible = os.environ.get(VISIBLE_DEVICES)
-    machine = _install(rehearsal)
+    machine = _install(_settings())
     if visible is not None:  # the program has chosen them for this child
         os.environ[VISIBLE_DEVICES] = visible
-    print_error = sys.excepthook
+    when_imported("ftruntime.train.job", partial(_adapt_trainer, machine))
 
-    def failed(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
-        report(rehearsal.folder, Failure(own_rank(), f"{kind.__name__}: {error}"))
-        print_error(kind, error, traceback)
 
-    sys.excepthook = failed
+def enter(is_fork: bool) -> None:
+    """Begin a rank, which is a fork of the warm process, or a Python that the program has started."""
+    rehearsal = _settings()
+    machine = installed()
+    assert machine is not None
     atexit.register(_report_usage, rehearsal, machine)
-    return partial(_adapt_trainer, rehearsal, machine)
+    if not is_fork:
+        sys.excepthook = partial(_report_error, rehearsal, sys.excepthook)
+        return
+    if not is_python(rehearsal.command):
+        _become(rehearsal.command)
+    if "ftruntime.train.job" in sys.modules:
+        _adapt_trainer(machine)  # a node learns the job's settings after its warm process has started
+    if machine.user_pid:  # a library that was imported early has used CUDA
+        machine.user_pid = os.getpid()
+    torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
+    stdout: Any = sys.stdout
+    stdout.reconfigure(line_buffering=True, write_through=False)
+
+
+class _PrivateUnpickler(pickle.Unpickler):
+    """Makes objects of the classes of this process, which have private names (``ftruntime.launch.hook``)."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return getattr(__import__(module, fromlist=[name]), name)
+
+
+def _settings() -> Rehearsal:
+    with open(os.environ[SETTINGS_VARIABLE], "rb") as file:
+        rehearsal: Rehearsal = _PrivateUnpickler(file).load()
+    return rehearsal
+
+
+def _report_error(rehearsal: Rehearsal, print_error: Callable[..., object], *raised: Any) -> None:
+    report(rehearsal.folder, Failure(own_rank(), f"{raised[0].__name__}: {raised[1]}"))
+    print_error(*raised)
 
 
 def _install(rehearsal: Rehearsal) -> Machine:
@@ -104,35 +122,17 @@ def _install(rehearsal: Rehearsal) -> Machine:
     return machine
 
 
-def _adapt_trainer(rehearsal: Rehearsal, machine: Machine) -> None:
+def _adapt_trainer(machine: Machine) -> None:
     from ftruntime.train.job import Job
 
     from .execution import RehearsedExecution
 
-    RehearsedExecution.rehearsal = rehearsal
+    RehearsedExecution.rehearsal = _settings()
     RehearsedExecution.machine = machine
     Job.execution = RehearsedExecution
-
-
-def run_rank(rehearsal: Rehearsal, machine: Machine) -> int:
-    """Run the program as one rank, in a fork of the prepared process, and return its exit status."""
-
-    def failed(text: str) -> None:
-        report(rehearsal.folder, Failure(own_rank(), text))
-
-    if not is_python(rehearsal.command):
-        _become(rehearsal.command)
-    _adapt_trainer(rehearsal, machine)  # ranks may have been unfolded since ``prepare``
-    if machine.user_pid:  # a library that was imported early has used CUDA
-        machine.user_pid = os.getpid()
-    torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
-    # Forks would share their seeds, and hide that the program sets none.
-    np.random.seed()
-    torch.seed()
-    stdout: Any = sys.stdout
-    stdout.reconfigure(line_buffering=True, write_through=False)
-    atexit.register(_report_usage, rehearsal, machine)
-    return run_program(rehearsal.command, failed)
+    if RehearsedExecution.rehearsal.replicas:  # here, so that the ranks of a warm process share it
+        with contextlib.suppress(ImportError):  # they then use another all-reduce
+            import_module(".mock_ftar", __package__)
 
 
 def _become(command: tuple[str, ...]) -> None:

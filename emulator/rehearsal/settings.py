@@ -13,6 +13,7 @@ from ..shortcuts.position_classes import Seating, classes, combined
 from .faults import is_shared, victims
 
 MAX_PROCESSES = 256
+SETTINGS_VARIABLE = "FTHSDP_REHEARSAL"  # holds the path of the pickled ``Rehearsal``
 
 
 @dataclass(frozen=True)

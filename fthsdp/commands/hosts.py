@@ -78,8 +78,8 @@ def _node_rehearsal(gpus: str, launcher: str, job: str, interface: str, command:
     check_memory(parse_gpus(gpus)[1])
     from emulator.rehearsal.mock_node import mock_ranks  # imports torch
 
-    with mock_ranks(gpus, command) as start:
-        return real.run_node(at, token, job, interface, command, start_rank=start)
+    with mock_ranks(gpus, command):
+        return real.run_node(at, token, job, interface, command)
 
 
 launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN)

@@ -23,6 +23,7 @@ import msgspec
 from conformance.fork_server import Fork
 from emulator.rehearsal.faults import struck_file
 from faultinject import vocabulary as v
+from ftruntime.launch.hook import hook_variables
 
 from . import services, submission
 from .checkpoints import Damage, Save, Unmounted, next_folder, recorded_checkpoints, saves, step_of
@@ -45,8 +46,7 @@ from .servers import Servers, Started
 POLL_S: Final = 0.02
 REPAIR_S: Final = 1.5  # from a Trainer's first failed read of a damaged checkpoint to its repair
 UNNOTICED_S: Final = 15.0  # from the start of a job that does not try to read it
-SITE: Final = Path(__file__).parent / "probe" / "site"
-KEPT_VARIABLES: Final = ("FTHSDP_SUMS", "FTHSDP_HANG_SECONDS", "FTHSDP_NOTICE_SECONDS")
+KEPT_VARIABLES: Final = ("FTHSDP_SUMS", "FTHSDP_HANG_SECONDS", "FTHSDP_NOTICE_SECONDS", "FTHSDP_PRELOAD")
 DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "GLOO_SOCKET_IFNAME": "lo"}
 
 
@@ -197,6 +197,8 @@ class Scheduler:
         server, hash_seed = self._servers.get(self._seed + len(self._run.submissions))
         program = program_of(self._job.command)
         launcher = self._job.launcher if variables else None
+        if variables and launcher is None and not (self._run.faults or self._seed):
+            launcher = submission.run_as_shipped  # too slow for every case, since it imports torch anew
         request = Fork(
             main=partial(submission.supervise, command, launcher, self._settings.writable),
             environment=self._environment() | variables | {"PYTHONHASHSEED": hash_seed},
@@ -240,8 +242,8 @@ class Scheduler:
             **DEFAULT_VARIABLES,
             **own,
             **kept,
+            **hook_variables(submission.PROBE),
             "FTHSDP_TOKEN": secrets.token_hex(16),
-            "PYTHONPATH": os.pathsep.join([str(SITE), *filter(None, [os.environ.get("PYTHONPATH")])]),
             "PWD": str(self._work),
             "TMPDIR": str(self._run.folder / "tmp"),
             "TORCHDYNAMO_DISABLE": "1",  # torch.compile would trace the probe

@@ -1,7 +1,7 @@
 """Runs one submission of a job, in a fork of a server that has imported torch and the job's libraries.
 
 A Python script and ``fthsdp launch`` run in forks, which start in milliseconds. Any other command is
-executed, and its Python processes find the probe through PYTHONPATH.
+executed. The probe gets into all Python processes through the launcher's hook.
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ import tempfile
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO, Any, Final, NoReturn, TypeAlias
+from typing import Final, NoReturn, TypeAlias
 
 import psutil
 
-from emulator.rehearsal.program import preload, run_program
-from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER, Forked, ForkServer
+from emulator.rehearsal.origin import ForkedOrigin, exit_status
+from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER
+from ftruntime.launch.hook import call_hook, free_names, private_names
 from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.launch.program import LibraryImports, run_main
+from ftruntime.launch.warm_generators import noting_generators
 
 from .scratch import confine
 
 Launcher: TypeAlias = Callable[[list[str]], int]  # runs fthsdp launch with these arguments
+PROBE: Final = "fthsdp.crashtest.probe.install"  # the hook of the job's processes
 # Every job imports these sooner or later, and each takes up to a second.
 PRELOADED: Final = (
     "torch._dynamo",
@@ -40,8 +43,6 @@ PRELOADED: Final = (
     "ftruntime.launch.command",
     "ftruntime.launch.tell",
     "fthsdp.commands.status",
-    "fthsdp.crashtest.probe.install",
-    "fthsdp.crashtest.probe.trainer",
 )
 
 
@@ -63,13 +64,13 @@ def python_program(command: Sequence[str]) -> list[str] | None:
 
 @functools.cache
 def import_libraries(folder: str, program: tuple[str, ...]) -> None:
-    """Import in the server the large libraries with which ``program`` begins."""
-    if program[0] == "-m" and "." in program[1] and not program[1].startswith("fthsdp."):
-        return  # finding the module would run its package here, outside the sandbox
-    path = list(sys.path)
-    with contextlib.suppress(ConfigError), contextlib.chdir(folder):
-        preload(program)
-    sys.path[:] = path
+    """Import in the server the probe, and the large libraries with which ``program`` begins."""
+    private_names().load(PROBE)
+    private_names().load("fthsdp.crashtest.probe.trainer")
+    with contextlib.chdir(folder), noting_generators():
+        for statement in LibraryImports(program).statements:
+            with contextlib.suppress(Exception):  # the program will meet the same error, and report it
+                exec(statement, {})
 
 
 def supervise(
@@ -130,7 +131,7 @@ def _run(command: Sequence[str], launcher: Launcher | None) -> int:
         if (arguments := launch_arguments(command)) is not None:
             return launcher(arguments) if launcher else run_with_forked_ranks("launch", arguments)
         if command[0] == "fthsdp":
-            return run_program(["-m", *command], lambda error: None)
+            return exit_status(functools.partial(run_main, ["-m", *command]))
         if (program := python_program(command)) is not None:
             return run_observed(program)
         os.execvp(command[0], list(command))
@@ -143,25 +144,22 @@ def _run(command: Sequence[str], launcher: Launcher | None) -> int:
 
 def run_observed(program: Sequence[str]) -> int:
     """Run a Python script or module in this fork, with probes, and return its exit status."""
-    import torch
-
-    torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
-    stdout: Any = sys.stdout
-    stdout.reconfigure(line_buffering=True)
+    free_names()
     sys.path.insert(0, os.getcwd() if program[0] == "-m" else str(Path(program[0]).absolute().parent))
-    if injector := importlib.import_module("fthsdp.crashtest.probe.install").install():
-        injector.start()
-    return run_program(program, lambda error: None)
+    call_hook("prepare")
+    call_hook("enter", True)
+    return exit_status(functools.partial(run_main, program))
+
+
+def run_as_shipped(arguments: list[str], name: str = "launch") -> int:
+    """Run ``fthsdp launch`` or ``fthsdp node`` here. Its warm process is a new interpreter."""
+    command = getattr(importlib.import_module("ftruntime.launch.command"), name)
+    return int(command.main(arguments, f"fthsdp {name}", standalone_mode=False))
 
 
 def run_with_forked_ranks(name: str, arguments: list[str]) -> int:
-    """Run the shipped command ``fthsdp launch`` or ``fthsdp node`` here, with ranks that are forks."""
-    command: Any = importlib.import_module("ftruntime.launch.command")
-    with contextlib.closing(ForkServer(run_observed)) as server:
-
-        def start(program: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Forked:
-            return server.start(program, environment, stderr.fileno())
-
-        command.run_job = functools.partial(command.run_job, start_rank=start)
-        command.Node = functools.partial(command.Node, start_rank=start)
-        return int(getattr(command, name).main(arguments, f"fthsdp {name}", standalone_mode=False))
+    """Run ``fthsdp launch`` or ``fthsdp node`` here, with a warm process that need not import torch."""
+    if os.environ.get("FTHSDP_PRELOAD") == "off":
+        return run_as_shipped(arguments, name)
+    with contextlib.closing(ForkedOrigin()):
+        return run_as_shipped(arguments, name)

@@ -1,8 +1,7 @@
 """Starts processes as forks of a server that has done their imports, which saves seconds and memory for each.
 
 The server forks twice, so that its client adopts the new process, and can wait for it as for any child. The
-launcher runs a server as a program of its own (``warm_ranks.py``). Rehearsals and crash tests, which patch
-torch first, make one by forking themselves (``ForkServer``).
+server of a job's ranks is its warm process (``warm_server.py``).
 """
 
 from __future__ import annotations
@@ -16,15 +15,15 @@ import signal
 import subprocess
 import sys
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Iterator
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 from .parent_death import PR_SET_PDEATHSIG
 from .pidfd import pidfd
+from .warm_generators import reseed
 
 PR_SET_CHILD_SUBREAPER: Final = 36
 PR_GET_CHILD_SUBREAPER: Final = 37
@@ -123,7 +122,7 @@ def serve_forks(connection: Connection, client: int, answer: Callable[[], object
             os.dup2(stderr, 2)
             os.close(stderr)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            _reseed()
+            reseed()
             return request
         os.close(stderr)
         if os.waitpid(between, 0)[1]:
@@ -137,64 +136,12 @@ def _become_child_of(client: int) -> None:
         os._exit(0)
     while os.getppid() == between:
         time.sleep(ADOPTION_POLL_S)
-    _detach(client)
+    detach(client)
 
 
-def _detach(parent: int) -> None:
+def detach(parent: int) -> None:
     """Start a session, so that Ctrl-C reaches only ``parent``, and arrange to die with that process."""
     os.setsid()
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
-
-
-def _reseed() -> None:
-    """Give the fork random numbers of its own, as a new process has. Python's ``random`` does so itself."""
-    if (numpy_random := sys.modules.get("numpy.random")) is not None:
-        numpy_random.seed()
-    if (torch := sys.modules.get("torch")) is not None:
-        torch.default_generator.seed()
-
-
-class ForkServer:
-    """A fork of this process that forks further ones on request. Each runs ``main(argument)`` and exits with
-    its result, and all end when this process does. Make it before this process has threads or sockets."""
-
-    def __init__(self, main: Callable[[Any], int]) -> None:
-        client = os.getpid()
-        self._connection, other = Pipe()
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
-
-        def serve() -> int:
-            self._connection.close()
-            _detach(client)
-            argument, environment = serve_forks(other, client)
-            os.environ.clear()
-            os.environ.update(environment)
-            return main(argument)
-
-        sys.stdout.flush()
-        gc.freeze()
-        self._pid = os.fork()
-        if self._pid == 0:
-            _exit_with(serve)
-        other.close()
-
-    def start(self, argument: object, environment: dict[str, str], stderr: int) -> Forked:
-        """Fork a process with the given environment and standard error. Raises OSError if the fork fails."""
-        return request_fork(self._connection, Request(argument, environment), stderr)
-
-    def close(self) -> None:
-        os.kill(self._pid, signal.SIGKILL)
-        os.waitpid(self._pid, 0)
-
-
-def _exit_with(function: Callable[[], int]) -> NoReturn:
-    """Run ``function`` and exit with its result, because a fork must never return into its client's code."""
-    status = 1
-    try:
-        status = function()
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(status)

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, ClassVar, Final, Protocol
 
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
@@ -24,6 +24,7 @@ from ftruntime.wire import Loop, Timer
 from ftruntime.wire.loop import READ
 
 from .forks import Request, request_fork
+from .hook import SITE
 from .local_ranks import StartRank, start_python
 from .parent_death import bound
 from .processes import Process, kill_all
@@ -38,20 +39,29 @@ CHECK_S: Final = 30.0  # for the comparison of files
 LATER: Final = ("import torch._dynamo", "import torch.utils.serialization", "import numpy.random")
 
 
+class Origin(Protocol):
+    """Starts warm processes from one that has imported torch, for the many short jobs of a test."""
+
+    def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Process:
+        """Start a process that runs ``warm_server.main`` for the client at ``descriptor``. Raises OSError."""
+
+    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
+        """Return the environment of a rank that is about to start with ``environment``."""
+
+
 class WarmRanks:
-    """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` from its callback.
+    """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` in its callback."""
 
-    instead:  starts the ranks in some other way, which needs no preparation
-    """
+    origin: ClassVar[Origin | None] = None  # without one, each warm process is a new interpreter
 
-    def __init__(self, loop: Loop, command: Sequence[str], instead: StartRank | None = None) -> None:
+    def __init__(self, loop: Loop, command: Sequence[str], start_new: StartRank | None = None) -> None:
         self._loop = loop
-        self._instead = instead
+        self._start_new = start_new or start_python
         self._flags = [word for word in command[:1] if word == "-u"]
         self._command = list(command[len(self._flags) :])
         named = os.environ.get(VARIABLE, "")
         self._libraries = set() if named == "off" else {*LIBRARIES, *named.replace(",", " ").split()}
-        self._server: tuple[subprocess.Popen[bytes], Connection] | None = None
+        self._server: tuple[Process, Connection] | None = None
         self._variables: dict[str, str] = {}  # of the job
         self._statements: list[str] = []
         self._waiting: list[Callable[[], object]] = []
@@ -64,9 +74,6 @@ class WarmRanks:
     def prepare(self, variables: dict[str, str], ranks: int, then: Callable[[], object]) -> None:
         """Call ``then`` on the loop once ranks can start. ``variables`` are those that all ranks of the job
         have, and a replica has ``ranks``."""
-        if self._instead is not None:
-            then()
-            return
         self._waiting.append(then)
         self._meets = ranks > 1
         if len(self._waiting) == 1:
@@ -74,6 +81,8 @@ class WarmRanks:
 
     def start(self, command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
         """Start one rank. This is a ``StartRank``. Raises OSError."""
+        if self.origin is not None:
+            environment = self.origin.adapt(environment)
         if self._server is not None and self._timer is None:
             own = {name: value for name, value in environment.items() if self._variables.get(name) != value}
             try:
@@ -82,7 +91,7 @@ class WarmRanks:
                 )
             except OSError:
                 self._end_server()
-        return (self._instead or start_python)(command, environment, stderr)
+        return self._start_new(command, environment, stderr)
 
     def close(self) -> None:
         """End the warm process. The ranks are not its children, so they run on."""
@@ -107,7 +116,7 @@ class WarmRanks:
         self._variables = variables
         self._statements = statements
         try:
-            self._server = self._spawn() if statements else None
+            self._server = self._spawn() if statements or self.origin else None
         except OSError as error:
             say(f"ranks start without a warm process: {error}")
         if self._server is None:
@@ -124,26 +133,28 @@ class WarmRanks:
         is_plain = bool(command) and (
             (command[0] == "-m" and len(command) > 1) or not command[0].startswith("-")
         )
-        hooks = (
-            Path(path, "sitecustomize.py") for path in os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        )
+        paths = set(os.environ.get("PYTHONPATH", "").split(os.pathsep)) - {str(SITE)}
+        hooks = (Path(path, "sitecustomize.py") for path in paths)
         if "torch" not in self._libraries or not is_plain or any(hook.exists() for hook in hooks):
             return []
         importlib.invalidate_caches()
         found = LibraryImports(command, self._libraries)
         uses_torch = _uses_torch(found.statements)
-        if not uses_torch and found.obstacle not in ("", self._obstacle):
+        if not (uses_torch or self.origin) and found.obstacle not in ("", self._obstacle):
             self._obstacle = found.obstacle
             say(f"each rank imports torch itself, because {found.obstacle} changes the environment first")
         return found.statements + list(LATER if uses_torch and found.complete else ())
 
-    def _spawn(self) -> tuple[subprocess.Popen[bytes], Connection]:
+    def _spawn(self) -> tuple[Process, Connection]:
         own, other = Pipe()
         room = " " * max(0, len(os.fsencode(" ".join(self._command))) - len(START))
+        variables = {**self._variables, ROOM: "." * ROOM_BYTES}
         with other:
+            if self.origin is not None:
+                return self.origin.start(self._command, variables, other.fileno()), own
             process = subprocess.Popen(
                 bound([sys.executable, *self._flags, "-c", START + room, str(other.fileno())]),
-                env={**self._variables, ROOM: "." * ROOM_BYTES},
+                env=variables,
                 pass_fds=[other.fileno()],
                 start_new_session=True,
             )

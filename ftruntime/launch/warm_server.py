@@ -15,6 +15,8 @@ import importlib
 import os
 import sys
 import threading
+import time
+import warnings
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -23,7 +25,9 @@ from typing import Any, Final, NamedTuple
 from ftruntime.copies import refuse_copies
 
 from .forks import serve_forks
+from .hook import call_hook
 from .program import home_of, library_of, run_main
+from .warm_generators import noting_generators
 
 ROOM: Final = "FTHSDP_ROOM"  # a long variable, whose place a fork takes to show its own ones in /proc
 RANK_VARIABLES: Final = frozenset(
@@ -34,6 +38,8 @@ RANK_VARIABLES: Final = frozenset(
 )
 NVML_CHECK: Final = "PYTORCH_NVML_BASED_CUDA_CHECK"  # makes torch.cuda.is_available() leave the driver alone
 CUDA_ERROR_NOT_INITIALIZED: Final = 3
+HARMLESS_THREADS: Final = ("jemalloc_bg_thd",)  # Arrow's allocator has one, and does without it in a fork
+THREAD_EXIT_S: Final = 0.05  # for which /proc may still list a thread that has been joined
 
 
 class Imports(NamedTuple):
@@ -55,17 +61,26 @@ def main() -> None:
     connection = Connection(int(sys.argv[1]))
     client = os.getppid()
     command, statements = connection.recv()
+    home = home_of(command)
     if not sys.flags.safe_path:
-        sys.path[0] = str(home_of(command))
+        sys.path[0] = str(home)
     sys.argv[:] = command[command[0] == "-m" :]  # a library may read them when it is imported
     gc.disable()  # imports leave little garbage, and collections take a third of their time
-    if (refusal := _import(statements)) is not None:
+    with noting_generators():
+        call_hook("prepare")
+        refusal = _import(statements)
+    if refusal is not None:
         connection.send(refusal)
         os._exit(0)
     files = [file for module in list(sys.modules.values()) if (file := _file_of(module))]
     versions = _versions(files)
     connection.send(True)
-    shown, environment = serve_forks(connection, client, lambda: _versions(files) == versions)
+    # The script's path may lead through a link that is moved to a new release.
+    shown, environment = serve_forks(
+        connection, client, lambda: _versions(files) == versions and home_of(command) == home
+    )
+    if str(home) in sys.path:  # it may have moved since that check
+        sys.path[sys.path.index(str(home))] = str(home_of(command))
     gc.enable()
     atexit.register(gc.unfreeze)  # libraries expect their objects to be collected at the end
     del os.environ[ROOM]
@@ -73,6 +88,7 @@ def main() -> None:
     _show_in_proc(shown, environment)
     importlib.invalidate_caches()
     refuse_copies()
+    call_hook("enter", True)
     run_main(command)
 
 
@@ -111,9 +127,30 @@ def _obstacle(read: set[str]) -> str:
     """Return why forks of this process would differ from new processes, or "" if they would not."""
     if own := sorted(read & RANK_VARIABLES):
         return f"reads {own[0]}"
-    if threading.active_count() > 1:
+    if threading.active_count() > 1 or _has_native_threads():
         return "starts a thread"
     return "initialises the GPU driver" if _uses_gpu() else ""
+
+
+def _has_native_threads() -> bool:
+    """Return whether a library has threads that it does not stop for a fork, as OpenBLAS does. A fork would
+    wait for ever for the missing threads of OpenMP's pool."""
+    if _count_threads() > 1:
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # of this very danger
+            if (trial := os.fork()) == 0:
+                os._exit(0)
+        os.waitpid(trial, 0)
+    if _count_threads() > 1:
+        time.sleep(THREAD_EXIT_S)
+    return _count_threads() > 1
+
+
+def _count_threads() -> int:
+    count = 0
+    for name in Path("/proc/self/task").glob("*/comm"):
+        with contextlib.suppress(OSError):  # it has just ended
+            count += name.read_text().strip() not in HARMLESS_THREADS
+    return count
 
 
 def _uses_gpu() -> bool:

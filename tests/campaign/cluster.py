@@ -18,8 +18,7 @@ from typing import Any, Final
 
 from fthsdp.crashtest import services
 from fthsdp.crashtest.records import REPAIRED, probe_settings
-from fthsdp.crashtest.scheduler import SITE
-from fthsdp.crashtest.submission import run_observed, run_with_forked_ranks
+from fthsdp.crashtest.submission import run_as_shipped, run_observed, run_with_forked_ranks
 from ftruntime.launch.command import launch as launch_command
 
 from .recipe import CLUSTERS, INTERPRETED, Recipe
@@ -103,12 +102,8 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         os.environ["TRITON_INTERPRET"] = "1"
     if recipe.cluster == "none":
         return run_observed(program)
-    if (
-        recipe.cluster == "warm"
-    ):  # a launcher has no warm process while the probe's sitecustomize is on the path
-        path = os.environ["PYTHONPATH"].split(os.pathsep)
-        os.environ["PYTHONPATH"] = os.pathsep.join(entry for entry in path if entry != str(SITE))
-        return int(launch_command.main(arguments, "fthsdp launch", standalone_mode=False))
+    if recipe.cluster == "warm":
+        return run_as_shipped(arguments)
     cluster = Cluster()
     port = _free_port()
     if recipe.cluster == TORCHRUN:

@@ -21,7 +21,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import parallel
 
 import fthsdp
-from fthsdp.crashtest.probe.install import install
 from fthsdp.crashtest.records import probe_settings
 from ftruntime.checkpoints.catalogue import recorded
 from ftruntime.train.job import Job
@@ -228,7 +227,6 @@ def main(recipe: Recipe) -> None:
         os.environ["FTHSDP_SUMS"] = recipe.sums.partition("_")[0]
     if recipe.sums == "ftar_in_python":
         os.environ["FTHSDP_FTAR_LOOP"] = "python"
-    install()  # the forks of a launcher's own warm process have no probe yet
     settings = probe_settings()
     Script(recipe, settings.submission if settings else 0).train()
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from ftruntime.launch.forks import Forked
+from ftruntime.launch.hook import hook_variables
 from ftruntime.launch.program import LibraryImports
 from ftruntime.launch.warm_ranks import WarmRanks
 from ftruntime.wire import Loop
@@ -32,6 +33,11 @@ class Batch: pass
 if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(1) as pool, open(sys.argv[1], "w") as output:
         json.dump(type(pool.apply_async(Batch).get(30)).__name__, output)
+"""
+NATIVE_THREAD = """0
+import ctypes
+libc = ctypes.CDLL(None)
+libc.pthread_create(ctypes.byref(ctypes.c_void_p()), None, libc.pause, None)
 """
 LIBRARY = "import os\nPID = os.getpid()\nVALUE = {}\n"
 
@@ -104,7 +110,7 @@ class Host:
         """Run one rank to its end, and return its process and what it saw."""
         variables = {
             **os.environ,
-            "PYTHONPATH": f"{ROOT}:{self.library.parent}",
+            "PYTHONPATH": ":".join(filter(None, [os.getenv("PYTHONPATH"), f"{ROOT}:{self.library.parent}"])),
             "PYTHONDONTWRITEBYTECODE": "1",
         }
         started = []
@@ -155,6 +161,7 @@ def test_a_warm_process_that_was_killed_is_replaced(host):
     [
         ("os.environ.get('RANK')", "importing slow reads RANK"),
         ("__import__('threading').Timer(0.5, int).start()", "importing slow starts a thread"),
+        (NATIVE_THREAD, "importing slow starts a thread"),
         ("os._exit(1) if 'FTHSDP_ROOM' in os.environ else 0", "the warm process has failed"),
     ],
 )
@@ -172,3 +179,53 @@ def test_a_spawned_worker_can_return_an_object_of_the_scripts_own_class(host):
 def test_an_error_of_the_script_gives_its_traceback_and_status(host):
     host.script.write_text("import slow\nraise KeyError('label')")
     assert host.run()[1] == 1 and 'train.py", line 2' in (host.folder / "errors").read_text()
+
+
+def test_forks_share_only_those_generators_of_a_library_that_it_has_seeded(host):
+    makers = "[random.Random, numpy.random.default_rng, numpy.random.RandomState]"
+    host.library.write_text(
+        f"import numpy.random, random\nFREE = [make() for make in {makers}]\n"
+        f"SEEDED = [make(7) for make in {makers}]"
+    )
+    draws = "[[one.random() for one in some] for some in (slow.FREE, slow.SEEDED)]"
+    host.script.write_text(f"import json, sys, slow\njson.dump({draws}, open(sys.argv[1], 'w'))")
+    (process, (free, seeded)), (_, (other_free, other_seeded)) = host.run(), host.run()
+    assert isinstance(process, Forked) and seeded == other_seeded and not {*free} & {*other_free}
+
+
+def test_script_and_modules_come_from_the_release_that_a_link_names_now(host):
+    link = host.folder / "current"
+    host.command[0] = str(link / "train.py")
+    with contextlib.closing(WarmRanks(host.loop, host.command)) as host.warm:
+        for release in ("old", "new"):
+            (host.folder / release).mkdir()
+            (host.folder / release / "train.py").write_text(SCRIPT)
+            (host.folder / release / "slow.py").write_text(LIBRARY.format(repr(release)))
+            link.unlink(missing_ok=True)
+            link.symlink_to(release)
+            seen = host.run()[1]
+            assert (seen["value"], seen["path"]) == (release, str(host.folder / release))
+
+
+OWN_MODULES = """
+import json, sys, slow, torch
+sys.path.insert(0, sys.path[0] + "/source")
+import emulator, faultinject.own, conformance.checker
+ours = sys.modules["_fthsdp.conformance.checker"]
+json.dump([emulator.OWN, faultinject.own.OWN, conformance.checker is ours], open(sys.argv[1], "w"))
+"""
+
+
+@pytest.mark.parametrize("preload", ["slow", "off"])
+def test_a_hook_takes_no_name_from_the_script_and_shares_our_modules_with_it(host, monkeypatch, preload):
+    found(host.folder, emulator="OWN = 1", torch="import random as default_generator")  # quick to import
+    (host.folder / "source").mkdir()
+    found(host.folder / "source", faultinject____init__="", faultinject__own="OWN = 2")
+    host.script.write_text(OWN_MODULES)
+    monkeypatch.setenv("FTHSDP_PRELOAD", preload)
+    for name, value in hook_variables("tests.driver.printing_hook").items():
+        monkeypatch.setenv(name, value)
+    with contextlib.closing(WarmRanks(host.loop, host.command)) as host.warm:
+        assert host.run()[1] == [1, 2, True]
+    calls = (host.folder / "errors").read_text().split()
+    assert calls == (["enter", "True"] if preload == "slow" else ["prepare", "enter", "False"])

@@ -13,7 +13,9 @@ from typing import Any, Final
 from torch import Size, Tensor, nn
 
 # These packages keep no averages for a script, only snapshots and buffers that other threads change.
-SKIPPED: Final = re.compile(r"(ftruntime|emulator|fthsdp\.crashtest\.probe|torch|numpy|logging)(\.|$)")
+SKIPPED: Final = re.compile(
+    r"(_fthsdp|ftruntime|emulator|fthsdp\.crashtest\.probe|torch|numpy|logging)(\.|$)"
+)
 DEPTH: Final = 8  # a trainer's handler of callbacks has a list, whose callback has an object with a list
 OBJECTS: Final = 20_000  # that are looked at in one search
 ITEMS: Final = 2_000  # a longer container holds data

@@ -1,10 +1,11 @@
-"""Installs the probes in a process of the tested job, once torch is imported."""
+"""The hook of a crash test (``ftruntime.launch.hook``): it installs the probes in a process of the job."""
 
 from __future__ import annotations
 
 import functools
 import os
 import sys
+from typing import Any
 
 from ftruntime.after_import import when_imported
 
@@ -17,6 +18,20 @@ from .torchft import TorchftProbe
 from .training import TrainingProbe
 
 ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
+
+
+def prepare() -> None:
+    """Do nothing: a warm process has now imported the probes, and each fork installs its own."""
+
+
+def enter(is_fork: bool) -> None:
+    """Observe this process, and inject the faults that are due at its start."""
+    if is_fork:
+        sys.modules["torch"].set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
+        stdout: Any = sys.stdout
+        stdout.reconfigure(line_buffering=True)
+    if (injector := install()) and "RANK" in os.environ:  # torchrun's agent has none
+        injector.start()
 
 
 @functools.cache

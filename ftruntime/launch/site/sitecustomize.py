@@ -1,20 +1,34 @@
-"""Runs in each rank that a launcher starts as a new process. The rank's own children do not inherit it."""
+"""Runs in each rank that a launcher starts as a new process, and in every Python below a hook (``hook.py``).
 
-import importlib
+The launcher adds this folder to PYTHONPATH for the rank alone. Whoever sets a hook has added it once more.
+"""
+
 import importlib.util
 import os
 import sys
+from importlib.machinery import PathFinder
 
 _HERE = os.path.dirname(__file__)
-sys.path[:] = [entry for entry in sys.path if entry != _HERE]
-os.environ["PYTHONPATH"] = os.environ["PYTHONPATH"].removeprefix(_HERE).removeprefix(os.pathsep)
-if not os.environ["PYTHONPATH"]:
-    del os.environ["PYTHONPATH"]
-if importlib.util.find_spec("ftruntime") is not None:
-    importlib.import_module("ftruntime.copies").refuse_copies()
+_has_hook = bool(os.environ.get("FTHSDP_HOOK"))
+_paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+_others = [entry for entry in sys.path if entry != _HERE]
+sys.path[:] = [*_others, _HERE] if _has_hook else _others
+
+if _paths.count(_HERE) > _has_hook:
+    _paths.remove(_HERE)
+    os.environ["PYTHONPATH"] = os.pathsep.join(_paths)
+    if not os.environ["PYTHONPATH"]:
+        del os.environ["PYTHONPATH"]
+    if importlib.util.find_spec("ftruntime") is not None:
+        importlib.import_module("ftruntime.copies").refuse_copies()
 
 # Run the environment's own module of this name, which this file has hidden.
-_this = sys.modules.pop(__name__)
-if importlib.util.find_spec(__name__) is not None:
-    importlib.import_module(__name__)
-sys.modules.setdefault(__name__, _this)
+_spec = PathFinder.find_spec(__name__, _others)
+if _spec is not None and _spec.loader is not None:
+    sys.modules[__name__] = importlib.util.module_from_spec(_spec)
+    _spec.loader.exec_module(sys.modules[__name__])
+
+if _has_hook and "FTHSDP_ROOM" not in os.environ:  # a warm process calls the hook itself
+    # The call that is arranged last comes last.
+    importlib.import_module("_fthsdp").call_hook("prepare")
+    importlib.import_module("_fthsdp").call_hook("enter", False)

@@ -1,0 +1,113 @@
+"""Forks the launcher's warm processes from one that has imported torch, which saves seconds for each job.
+
+From there on they run as under ``fthsdp launch``: they import the script's libraries, and fork its ranks.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection, Pipe
+
+from ftruntime.launch import warm_server
+from ftruntime.launch.forks import Forked, Request, detach, request_fork, serve_forks
+from ftruntime.launch.hook import free_names
+from ftruntime.launch.processes import kill_all
+from ftruntime.launch.program import home_of
+from ftruntime.launch.warm_ranks import WarmRanks
+
+
+class ForkedOrigin:
+    """The ``Origin`` of this process's warm processes until it is closed. Make it before there are threads.
+
+    adapt:     returns the environment of a rank, given the launcher's
+    on_error:  is called in a rank with the description of an uncaught exception
+    """
+
+    def __init__(
+        self,
+        adapt: Callable[[dict[str, str]], dict[str, str]] = dict,
+        on_error: Callable[[str], object] = lambda text: None,
+    ) -> None:
+        self._adapt = adapt
+        client = os.getpid()
+        self._connection, other = Pipe()
+        sys.stdout.flush()
+        if (pid := os.fork()) == 0:
+            status = 1
+            try:
+                self._connection.close()
+                _become_warm_process(other, client)
+                status = exit_status(warm_server.main, on_error)
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                os._exit(status)  # a fork must never return into its client's code
+        other.close()
+        self._process = Forked(pid)
+        WarmRanks.origin = self
+
+    def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
+        return request_fork(self._connection, Request(command, variables), descriptor)
+
+    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
+        return self._adapt(environment)
+
+    def close(self) -> None:
+        WarmRanks.origin = None
+        self._connection.close()  # it ends with that, also if it has not yet got a group to be killed by
+        with contextlib.suppress(ProcessLookupError):
+            kill_all([self._process])
+
+
+def _become_warm_process(connection: Connection, client: int) -> None:
+    """Serve ``client``. Each fork returns, in the state that ``warm_server.main`` expects."""
+    detach(client)
+    WarmRanks.origin = None
+    free_names()
+    stderr = os.dup(2)
+    command, variables = serve_forks(connection, client)
+    # The descriptor of a request arrives as standard error. Here it is the connection to the launcher.
+    sys.argv[1:] = [str(os.dup(2))]
+    os.dup2(stderr, 2)
+    os.close(stderr)
+    os.environ.clear()
+    os.environ.update(variables)
+    sys.path.insert(0, str(home_of(command)))
+
+
+def exit_status(main: Callable[[], object], on_error: Callable[[str], object] = lambda text: None) -> int:
+    """Call ``main`` in a fork, perform the interpreter's usual clean-up, and return the exit status.
+
+    ``on_error`` receives a description of an uncaught exception.
+    """
+    status = 0
+    earlier_main = sys.modules["__main__"]
+    try:
+        main()
+    except SystemExit as request:
+        if request.code is not None and not isinstance(request.code, int):
+            print(request.code, file=sys.stderr)
+        status = request.code if isinstance(request.code, int) else int(request.code is not None)
+    except BaseException as error:
+        on_error(f"{type(error).__name__}: {error}")
+        status = 1
+        try:
+            sys.excepthook(type(error), error, error.__traceback__)
+        except SystemExit as request:  # the Trainer's hook chooses the status of a refusal
+            status = request.code if isinstance(request.code, int) else 1
+    if status == 0:
+        threading._shutdown()  # type: ignore[attr-defined]
+    atexit.unregister(gc.unfreeze)  # collecting the libraries too would copy all their pages
+    atexit._run_exitfuncs()
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = earlier_main
+    gc.collect()  # closes the files that the program has left open
+    sys.stdout.flush()
+    sys.stderr.flush()
+    return status

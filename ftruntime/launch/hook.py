@@ -1,0 +1,46 @@
+"""The one hook through which rehearsals and crash tests get into the processes of a job.
+
+``FTHSDP_HOOK`` names one of our modules, whose two functions are called once torch has been imported:
+
+    prepare()       once in a warm process, before it forks, and in each Python that is started anew
+    enter(is_fork)  after that, in each fork and in each such Python
+
+The module is loaded under a private name (``site/_fthsdp.py``), so that it takes no name from the script.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+HOOK: Final = "FTHSDP_HOOK"
+SITE: Final = Path(__file__).with_name("site")
+
+
+def hook_variables(module: str) -> dict[str, str]:
+    """Return the variables that make ``module`` the hook of all processes that inherit them."""
+    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path != str(SITE)]
+    return {HOOK: module, "PYTHONPATH": os.pathsep.join([str(SITE), *filter(None, others)])}
+
+
+def private_names() -> Any:
+    """Return the module ``site/_fthsdp.py``."""
+    if str(SITE) not in sys.path:
+        sys.path.append(str(SITE))
+    return import_module("_fthsdp")
+
+
+def call_hook(function: str, *arguments: object) -> None:
+    """Call a function of the hook, if there is one."""
+    if os.environ.get(HOOK):
+        private_names().call_hook(function, *arguments)
+
+
+def free_names() -> None:
+    """Forget the public names of the packages that a script may have too, in a fork that will run one."""
+    for name in list(sys.modules):
+        if name.partition(".")[0] in private_names().FREED:
+            del sys.modules[name]

@@ -1,0 +1,96 @@
+"""A package of private names for fthsdp's own packages, and the call of the hook (``hook.py``) through them.
+
+In a script's process, ``emulator``, ``faultinject`` and ``conformance`` are the script's to use. So ours are
+loaded there as ``_fthsdp.emulator`` and so on, and their import statements are redirected. A script that has
+no such module and imports ours gets the same objects. This file needs only the standard library, because the
+interpreter may be one without fthsdp.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib.util
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+HOOK: Final = "FTHSDP_HOOK"
+FREED: Final = ("emulator", "faultinject", "conformance")
+ROOT: Final = Path(__file__).parents[3]
+PREFIX: Final = f"{__name__}."
+__path__ = [str(ROOT)]
+
+# The runtime is shared with the script. Only an interpreter that lacks it gets a private one.
+_REDIRECTED: Final = FREED if importlib.util.find_spec("ftruntime") else (*FREED, "ftruntime")
+
+
+def _import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
+    """Carry out an import statement of a private module."""
+    top = name.partition(".")[0]
+    if level or top not in _REDIRECTED:
+        return builtins.__import__(name, globals, locals, fromlist, level)
+    module = builtins.__import__(PREFIX + name, globals, locals, fromlist)
+    return module if fromlist else sys.modules[PREFIX + top]
+
+
+class _PrivateLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import}
+        super().exec_module(module)
+
+
+class _PrivateFinder:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name.startswith(PREFIX) else None
+        if spec is not None and spec.origin:
+            spec.loader = _PrivateLoader(name, spec.origin)
+        return spec
+
+
+class _Aliases:
+    """Gives a script the private module where Python would have found ours under its public name."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        top = name.partition(".")[0]
+        if top not in FREED or (name != top and sys.modules[top].__name__ == top):
+            return None
+        found = (finder.find_spec(name, path) for finder in sys.meta_path if finder is not self)
+        spec = next(filter(None, found), None)
+        if spec is None or not Path(spec.origin or "").resolve().is_relative_to((ROOT / top).resolve()):
+            return spec
+        return ModuleSpec(name, self)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = load(module.__name__)
+
+
+_ALIASES: Final = _Aliases()
+sys.meta_path.insert(0, _PrivateFinder())
+
+
+def load(name: str) -> ModuleType:
+    """Import one of our modules under its private name."""
+    return importlib.import_module(PREFIX + name)
+
+
+def call_hook(function: str, *arguments: object) -> None:
+    """Call a function of the module that the hook names, now or as soon as torch has been imported."""
+    name = os.environ[HOOK]
+
+    def call() -> None:
+        if _ALIASES not in sys.meta_path:
+            sys.meta_path.insert(0, _ALIASES)
+        try:
+            module = load(name)
+        except ModuleNotFoundError as error:
+            raise ImportError(f"{sys.executable} has no {error.name}: install fthsdp there") from error
+        getattr(module, function)(*arguments)
+
+    _import("ftruntime.after_import", fromlist=["when_imported"]).when_imported("torch", call)
