@@ -19,6 +19,7 @@ VARIABLE: Final = "FTHSDP_FAILURE_FILE"
 FORMAT: Final = 1
 MESSAGE_CHARACTERS: Final = 1000
 HANG: Final = "hang"
+COMPUTES_DIFFERENTLY: Final = "ComputesDifferently"  # the replica gets other bits than the job
 
 
 class FailureRecord(msgspec.Struct, frozen=True):

@@ -68,7 +68,9 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
     return status or (WRONG if problems else OK)
 
 
-def _node_rehearsal(gpus: str, launcher: str, job: str, interface: str, command: tuple[str, ...]) -> int:
+def _node_rehearsal(
+    gpus: str, launcher: str, job: str, interface: str, command: tuple[str, ...], **site: str
+) -> int:
     from emulator.gpu.models import parse_gpus
     from emulator.rehearsal.hosts import check_memory
     from ftruntime.launch.local_ranks import check_script
@@ -79,7 +81,7 @@ def _node_rehearsal(gpus: str, launcher: str, job: str, interface: str, command:
     from emulator.rehearsal.mock_node import mock_ranks  # imports torch
 
     with mock_ranks(gpus, command):
-        return real.run_node(at, token, job, interface, command)
+        return real.run_node(at, token, job, interface, command, **site)
 
 
 launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN)

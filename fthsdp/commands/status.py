@@ -110,7 +110,7 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
     states = [replica["state"] for replica in found["replicas"]]
     if found["status"] == "stalled":  # the plan still names its contributors, but they do not train
         states = ["waiting" if state == "up" else state for state in states]
-    tables = (text.failure_table(found), text.replica_rows(found))
+    tables = (text.failure_table(found), text.replica_rows(found), text.host_table(found))
     return {
         "states": states,
         "title": "; ".join([f"job {found['job']}: {found['status']}", *text.remarks(found)]),
@@ -142,7 +142,8 @@ def _tried(run: RunStatus) -> dict[str, Any]:
 def shown(found: dict[str, Any]) -> Group:
     """Render a job's status for the terminal."""
     alerts = [Text(plain(line), style="bold red") for line in text.alerts(found)]
-    tables = [_table(rows) for rows in (text.replica_rows(found), text.failure_table(found)) if rows.rows]
+    parts = (text.replica_rows(found), text.host_table(found), text.failure_table(found))
+    tables = [_table(rows) for rows in parts if rows.rows]
     headline, *lines = _cells(*_summary(found))
     return Group(headline, *alerts, *lines, *tables)
 

@@ -103,8 +103,11 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
 @click.argument("launcher", metavar="HOST:PORT")
 @job_option
 @click.option("--interface", default="", help="Where ranks listen; else on the route to the launcher.")
+@click.option("--host", default="", help="Name of this machine, if the host name is a container's.")
+@click.option("--place", default="", help="As building-1.rack-7; else from Slurm's topology and NVLink.")
+@click.option("--check", default="", help="A shell command that fails if this host is not to be used.")
 @click.argument("command", nargs=-1, required=True, metavar="-- SCRIPT [ARGUMENTS]")
-def node(launcher: str, job: str, interface: str, command: tuple[str, ...]) -> int:
+def node(launcher: str, job: str, interface: str, command: tuple[str, ...], **site: str) -> int:
     """Offer this host to the launcher at HOST:PORT. It runs ranks, or waits as a spare.
 
     FTHSDP_TOKEN must be the launcher's. SIGTERM moves the replica away from this host between two steps.
@@ -114,8 +117,9 @@ def node(launcher: str, job: str, interface: str, command: tuple[str, ...]) -> i
     \b
     Examples:
       fthsdp node head:29650 -- examples/train_lm.py --steps 200
+      fthsdp node head:29650 --place east.rack-7 --check 'dcgmi diag -r 1' -- train.py
     """
-    return run_node(*launcher_and_token(launcher), job, interface, command)
+    return run_node(*launcher_and_token(launcher), job, interface, command, **site)
 
 
 def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:

@@ -255,7 +255,6 @@ class Job:
                 self._spec,
                 self._store_port,
                 self._adopt if resumes else None,
-                lambda replica: self._launcher.growing(replica),
                 lambda replica: self._launcher.failed_at(replica),
             )
         except OSError as error:

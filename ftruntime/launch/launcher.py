@@ -31,6 +31,7 @@ from ftruntime.protocol.steering import proceed
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
+from .blame import Charge, RankEnd, charge
 from .gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .join_deadline import JoinDeadlines
 from .leader_requests import tell_leader
@@ -58,6 +59,8 @@ class _Replica:
         self.status = supervisor[number]
         self.processes: dict[Position, Process] = {}
         self.running: set[Position] = set()
+        self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
+        self.records: dict[Position, FailureRecord | None] = {}  # each can be taken only once
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
         self.failed_at = 0.0  # Unix time of the newest failure
@@ -313,6 +316,7 @@ class Launcher:
         """Act on the exit statuses. A rank that ended well waits for the others."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
+            replica.failed = failed
             self._fail(replica, self._diagnose(replica, failed))
         if all(process.poll() is not None for process in replica.processes.values()):
             self._leave(replica)
@@ -330,7 +334,7 @@ class Launcher:
         reason = f"rank {position} {_cause(status)}" + (f": {error}" if error else "")
         if replica.status.growing and not lost and AGAIN in failed.values():
             reason = GROWS
-        record = self._failure(number, position)
+        record = replica.records[position] = self._failure(number, position)
         by_script = status > 0 and status not in (AGAIN, FOR_GOOD)
         if record is None and by_script and self.head is not None and (incarnation or self.head.finished):
             record = FailureRecord(self.head.end.step, f"exit status {status}", reason)
@@ -391,6 +395,8 @@ class Launcher:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
         verdict = self._supervisor.gone(number)
+        if verdict.state is not ProcessState.DONE and replica.processes:
+            verdict = self._charge(replica, verdict)
         restarts = verdict.state is ProcessState.RESTING
         self._deadlines.ended(number)
         self._hosts.sweep(number, lambda: None)
@@ -402,12 +408,34 @@ class Launcher:
         self._note_failure(replica, verdict)
         replica.processes.clear()
         replica.running.clear()
+        replica.failed = {}
+        replica.records.clear()
         replica.warn_at = 0.0
         if restarts:
             replica.life += 1
             rest_s = self._supervisor.next_rest_s(number, self._loop.now())
             self._loop.after(rest_s, lambda: self._start(replica))
         self._state_changed(replica)
+
+    def _charge(self, replica: _Replica, verdict: Verdict) -> Verdict:
+        """Charge a failed life to a host, and return ``verdict`` with the best reason that is known now."""
+        number = replica.number
+        ends = {
+            position: RankEnd(
+                self._error(number, position),
+                replica.records.get(position) or self._failure(number, position),
+            )
+            for position in replica.processes
+        }
+        found = charge(ends, replica.failed)
+        if found.cause == "hardware" and self._gpu_loss is not None:  # the host's other GPUs stay in use
+            found = found._replace(cause="crash")
+        elif found == Charge() and not replica.failed and len(self._hosts.nodes_of(number)) == 1:
+            found = Charge(tuple(ends), "hang")  # the launcher has ended it, and it has no other host
+        if not self.noticed:
+            self._hosts.charge(number, found, found.reason or verdict.reason)
+        is_restarted = verdict.state is ProcessState.RESTING
+        return verdict._replace(reason=found.reason) if found.reason and is_restarted else verdict
 
     def _note_failure(self, replica: _Replica, verdict: Verdict) -> None:
         if verdict.state is not ProcessState.DONE:
@@ -546,8 +574,8 @@ class Launcher:
 
 
 def _spares_report(idle: list[str], excluded: dict[str, str]) -> Report:
-    unused = [f"node {name} is not used: {short(reason)}" for name, reason in excluded.items()]
-    more = [f"{len(unused) - FAILURES} more nodes are not used"] if len(unused) > FAILURES else []
+    unused = [f"host {name} is not used: {short(reason)}" for name, reason in excluded.items()]
+    more = [f"{len(unused) - FAILURES} more hosts are not used"] if len(unused) > FAILURES else []
     waiting = "\n".join(unused[:FAILURES] + more)
     return Report(
         "spares", -1, 0, time.time(), "", waiting=waiting, hosts=tuple(idle[:HOSTS]), host_count=len(idle)

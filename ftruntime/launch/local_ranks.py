@@ -23,6 +23,7 @@ from ftruntime.wire.nccl_settings import nccl_settings
 
 from .error_output import ErrorOutput
 from .gpu_loss import LAYOUTS
+from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
 
@@ -111,6 +112,7 @@ class LocalRanks:
         self._variables = functools.cache(lambda job: job_variables(job, token, address))
         self._errors = errors
         self._start_rank = start_rank
+        self._cores = gpu_cores()
         self._failure_files: dict[tuple[Replica, Position], Path] = {}
 
     def start(
@@ -134,6 +136,7 @@ class LocalRanks:
             earlier.unlink(missing_ok=True)
         self._failure_files[replica, position] = failure_file
         ranks_here = min(job.local_ranks, job.ranks)  # of this replica
+        local_rank = (replica * job.ranks + position) % job.local_ranks
         environment = {
             **self._variables(job),
             "FTHSDP_REPLICA": str(replica),
@@ -142,7 +145,7 @@ class LocalRanks:
             "FTHSDP_FAILED_AT": f"{failed_at:.3f}" if failed_at else "",
             "FTHSDP_MISSING": ",".join(map(str, missing)),
             "RANK": str(position - sum(other < position for other in missing)),
-            "LOCAL_RANK": str((replica * job.ranks + position) % job.local_ranks),
+            "LOCAL_RANK": str(local_rank),
             "LOCAL_WORLD_SIZE": str(
                 ranks_here - sum(p // ranks_here == position // ranks_here for p in missing)
             ),
@@ -152,7 +155,10 @@ class LocalRanks:
             "MASTER_PORT": str(meeting.port),
         }
         with self._errors.file(rank_name(replica, position), life) as stderr:
-            return self._start_rank(self._command, environment, stderr)
+            process = self._start_rank(self._command, environment, stderr)
+        if len(self._cores) == job.local_ranks:  # otherwise the script may give a rank any GPU, or several
+            bind(process.pid, self._cores[local_rank])
+        return process
 
     def last_error(self, replica: Replica, position: Position) -> str:
         return self._errors.last(rank_name(replica, position))

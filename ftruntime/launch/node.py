@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import secrets
 import socket
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.driver.process import AGAIN
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -26,8 +28,10 @@ from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
 from .error_output import ErrorOutput
+from .host_check import HostCheck
 from .join_deadline import LOOKS
 from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from .locality import gpu_cores, own_place
 from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process, ThisMachine, kill_all, raise_file_limit
@@ -35,6 +39,7 @@ from .warm_ranks import WarmRanks
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
+CHECK_S: Final = 30.0  # interval between the checks of an idle host
 _decode = decoder(NodeOrder, JobOver)
 
 
@@ -46,6 +51,7 @@ class Node:
 
     interface:  the network interface on which ranks listen; "" means the one that reaches the launcher
     start_rank: starts the process of a rank; by default it is forked from a warm process
+    host, place, check:  the options of ``fthsdp node``
     """
 
     def __init__(
@@ -57,8 +63,15 @@ class Node:
         command: Sequence[str],
         interface: str = "",
         start_rank: StartRank | None = None,
+        host: str = "",
+        place: str = "",
+        check: str = "",
     ) -> None:
         check_script(command)
+        if host and not re.fullmatch(r"[\w.-]{1,200}", host, re.ASCII):
+            raise ConfigError(f"--host {host!r} is no name of a host: use letters, digits, dots and dashes")
+        self._place = own_place(place)
+        gpu_cores()  # asks nvidia-smi now, which takes too long for the loop
         raise_file_limit()  # a meeting point takes three descriptors for each client
         self._key = checked_token(token)
         self._loop = loop
@@ -70,7 +83,7 @@ class Node:
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
-        self.name = f"{socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
+        self.name = f"{host or socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
         self._contact_at = self._warn_at = self._reported_at = loop.now()
@@ -87,7 +100,10 @@ class Node:
         self._computes = True
         if self._hang_s < math.inf:
             self._look_for_work()
-        self._dial()
+        self._check = HostCheck(loop, check, min(self._hang_s, 1e6))
+        self._checked: Assignment | None = None  # the newest one before which the check has run
+        self._check.run(self._dial)
+        loop.after(CHECK_S, self._check_if_idle)
         self._heartbeat()
 
     def give_notice(self, insists: bool = False) -> None:
@@ -107,6 +123,7 @@ class Node:
         """Kill the ranks that are left."""
         kill_all(self._alive.values())
         self._machine.families.close()
+        self._check.close()
         for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
             if opened is not None:
                 opened.close()
@@ -153,14 +170,27 @@ class Node:
         self._computes = work is not None and self._machine.computes(work.replica)
         self._loop.after(self._hang_s / LOOKS, self._look_for_work)
 
+    def _check_if_idle(self) -> None:
+        self._loop.after(CHECK_S, self._check_if_idle)
+        if not (self._alive or self._check.is_running):
+            self._check.run(self._report)
+
     def _report(self) -> None:
         if self._connection is None:
             return
         self._next_meeting = self._next_meeting or MeetingPoint(self._loop, self._address, self._key)
         pids = {position: process.pid for position, process in self._alive.items()}
-        meeting = self._next_meeting.endpoint
-        exits = tuple(self._exits)
-        report = NodeReport(self.name, meeting, self._assignment, pids, exits, self._leaving, self._computes)
+        report = NodeReport(
+            self.name,
+            self._next_meeting.endpoint,
+            self._assignment,
+            pids,
+            tuple(self._exits),
+            self._leaving,
+            computes=self._computes or self._check.is_running,
+            place=self._place,
+            unfit=self._check.problem,
+        )
         self._connection.send(Frame(report))
         self._reported_at = self._loop.now()
 
@@ -188,13 +218,26 @@ class Node:
     def _take_assignment(self) -> None:
         """Follow the newest order, which may be another than the one for which the node has prepared."""
         order = self._order
-        if order is not None and order.assignment != self._assignment and not self._alive:
-            self._assignment = order.assignment
-            self._exits = []
-            if order.assignment is not None:
-                self._start(self._job_here(order), order.assignment)
-            self._report()
-            self._signal(order)
+        if order is None or order.assignment == self._assignment or self._alive:
+            return
+        work = order.assignment
+        if work is not None and order.action == "run" and work != self._checked:
+            self._check.run(partial(self._take_checked, work))
+            return
+        self._assignment = work
+        self._exits = []
+        if work is None:
+            self._check.run(self._report)  # the last life may have ended because of this host
+        elif self._check.problem or order.action != "run":
+            why = self._check.problem or "its life has ended before it was started"
+            self._exits = [RankExit(position, AGAIN, why) for position in work.positions]
+        else:
+            self._start(self._job_here(order), work)
+        self._report()
+
+    def _take_checked(self, work: Assignment) -> None:
+        self._checked = work
+        self._take_assignment()
 
     def _signal(self, order: NodeOrder) -> None:
         for process in self._alive.values():

@@ -8,6 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
 
@@ -61,6 +62,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     exits:    how the other ranks of the assignment ended, earliest first
     leaving:  whether the node has received a termination notice
     computes: whether the processes of the assignment have used the CPU lately
+    place:    where the host stands in the network
+    unfit:    why the host has failed its last check, or ""
     """
 
     name: str
@@ -70,6 +73,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     exits: tuple[RankExit, ...]
     leaving: bool
     computes: bool = False
+    place: Place = ()
+    unfit: str = ""
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):

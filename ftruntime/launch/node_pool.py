@@ -2,9 +2,9 @@
 
     event                                 reaction
     ------------------------------------  -------------------------------------------------------------
-    a rank fails first in its replica     its node goes behind all spares; the replica keeps the others
-    ... while another node of it is gone  the ranks of that node count as the first to fail
-    ranks keep failing on one node        it is excluded until it is started again (``supervisor.py``)
+    a failure is charged to a rank        its host's record notes it, and its seat goes to a spare
+    a rank fails while a node is gone     the ranks of that node count as the first to fail
+    a host is excluded                    it gets no ranks, and a replica that runs there gets a notice
     a node is given notice                all ranks of its replica get the notice
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
@@ -16,19 +16,27 @@ Giving up a rank that still lives is safe, because the next life of its replica 
 
 from __future__ import annotations
 
+import itertools
+import math
+import re
 import signal
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import FailureRecord
-from ftruntime.observe import say
+from ftruntime.observe import say, short
+from ftruntime.observe.status_text import hosts_text
+from ftruntime.placement import Host, is_scattered, place_replica
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
+from .blame import Charge
+from .host_records import RETURNS, Excluder, HostRecords
 from .local_ranks import JobSpec
 from .node_messages import HEARTBEAT_S, Action, Assignment, JobOver, NodeOrder, NodeReport, RankExit
 from .processes import Process
@@ -36,6 +44,7 @@ from .processes import Process
 # Time is counted in ticks of HEARTBEAT_S, because ticks stand still while the launcher is suspended.
 SILENT_TICKS: Final = 10  # a node that has not reported for this long counts as silent
 JOIN_TICKS: Final = 60  # a replica that lacks nodes starts shrunk if no node has joined for this long
+SETTLE_TICKS: Final = 15  # a new replica spans several domains only if no node has joined for this long
 FINISH_S: Final = 3.0  # how long nodes may take to disconnect at the end of the job
 Adopt = Callable[[Replica, int, dict[Position, Process]], bool]
 _decode = decoder(NodeReport)
@@ -43,14 +52,14 @@ _decode = decoder(NodeReport)
 
 @dataclass(eq=False)
 class _Node:
-    """The launcher's record of one connected node."""
+    """The launcher's record of one connected node, which runs on ``host``."""
 
     connection: Connection
     report: NodeReport
+    host: str
     joined_tick: int
     seen_tick: int
     home: Replica | None = None  # the replica for which it is kept
-    failed_tick: int = -1
     sent: NodeOrder | None = None
 
 
@@ -58,7 +67,9 @@ class _Node:
 class _Part:
     """The ranks of one life of a replica that run on one node.
 
-    node:  the node's name; in an adopted life it is "" until that node has reported
+    node:     the node's name; in an adopted life it is "" until that node has reported
+    seat:     that node for ``place_replica``, without its name once a failure is charged to it
+    noticed:  whether its ranks were asked to leave, after which no failure is charged
     """
 
     assignment: Assignment
@@ -66,6 +77,8 @@ class _Part:
     seen_tick: int
     action: Action = "run"
     action_tick: int = 0
+    seat: Host | None = None
+    noticed: bool = False
     ranks: dict[Position, RemoteRank] = field(default_factory=dict)
 
 
@@ -102,7 +115,6 @@ class NodePool:
 
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
     adopt:       is offered the ranks that an earlier launcher started; None if there was no earlier launcher
-    growing:     tells whether a replica was asked to restart with more ranks
     failed_at:   returns the Unix time of a replica's last failure, or 0
     """
 
@@ -114,10 +126,8 @@ class NodePool:
         job: JobSpec,
         store_port: int,
         adopt: Adopt | None,
-        growing: Callable[[Replica], bool] = lambda replica: False,
         failed_at: Callable[[Replica], float] = lambda replica: 0.0,
     ) -> None:
-        self._growing = growing
         self._failed_at = failed_at
         self._loop = loop
         self._job = job
@@ -127,10 +137,13 @@ class NodePool:
         self._busy: dict[str, _Part] = {}  # by the name of the node
         self._parts: dict[Replica, list[_Part]] = {}  # the parts of each replica's newest life
         self._failed: set[Replica] = set()  # replicas in whose newest life a rank has failed
-        self._reserved: list[_Node] = []
+        self._reserved: list[Host | None] = []
         self._missing: tuple[Position, ...] = ()  # positions that get no process on the reserved nodes
         self._tick = self._joined_tick = 0
-        self._excluded: dict[str, str] = {}  # by node: why it gets no ranks
+        self._records = HostRecords(Path(job.folder))
+        self._hosts: dict[str, str] = {}  # of all nodes that have ever joined
+        self._holders: dict[str, str] = {}  # the newest node of each host
+        self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
@@ -146,15 +159,19 @@ class NodePool:
         """
         if self._adopt is not None and self._tick < SILENT_TICKS:
             return "waits for nodes that may still be running it"
-        needed = self._job.ranks // self._job.local_ranks
-        nodes = self._choose(replica, lost)
-        settled = replica in self._parts or self._tick - self._joined_tick >= JOIN_TICKS
-        if len(nodes) < needed and not (missing and settled):
+        seats = self._choose(replica, lost)
+        found = sum(seat is not None for seat in seats)
+        quiet_ticks = math.inf if replica in self._parts else self._tick - self._joined_tick
+        if found < len(seats) and not (missing and quiet_ticks >= JOIN_TICKS):
             self.release(replica)  # two incomplete replicas may make a whole one
-            excluded = [name for name in self._excluded if name in self._nodes]
-            more = f"; excluded: {', '.join(excluded)}" if excluded else ""
-            return f"waits for nodes: {len(nodes)} of {needed} are free{more}"
-        self._reserved = nodes
+            excluded = list(self.spares()[1])
+            more = f"; excluded: {hosts_text(excluded, len(excluded))}" if excluded else ""
+            return f"waits for nodes: {found} of {len(seats)} are free{more}"
+        all_are_here = len(self._nodes) >= len(seats) * self._job.replicas
+        if is_scattered(seats) and quiet_ticks < (SETTLE_TICKS // 5 if all_are_here else SETTLE_TICKS):
+            return "waits for more nodes to join, so that it can lie in one domain"
+        self._say_if_scattered(replica, seats)
+        self._reserved = seats
         self._missing = missing
         return ""
 
@@ -163,8 +180,8 @@ class NodePool:
         return _gpu(node, position % self._job.local_ranks) if node in self._nodes else ""
 
     def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
-        gpus = [gpu for node in self._choose(replica, lost) for gpu in self._gpus(node)]
-        return gpus + [""] * (self._job.ranks - len(gpus))
+        indices = range(self._job.local_ranks)
+        return [_gpu(seat.name, i) if seat else "" for seat in self._choose(replica, lost) for i in indices]
 
     def release(self, replica: Replica) -> None:
         """Make the nodes of ``replica`` spares."""
@@ -176,7 +193,7 @@ class NodePool:
         """Start one rank on its reserved node. The launcher calls this after ``reserve``, for each position
         that gets a process, in order."""
         if self._reserved:
-            nodes = self._reserved
+            nodes = {i: self._nodes[seat.name] for i, seat in enumerate(self._reserved) if seat}
             self._reserved = []
             count = self._job.local_ranks
             meeting = nodes[position // count].report.meeting
@@ -184,8 +201,8 @@ class NodePool:
             self._parts[replica] = self._split(whole)
             self._failed.discard(replica)
             self.release(replica)
-            for part, node in zip(self._parts[replica], nodes, strict=False):
-                if part.ranks:
+            for index, node in nodes.items():
+                if (part := self._parts[replica][index]).ranks:
                     self._attach(part, node)
                     self._send(node)
         return self._part(replica, position).ranks[position]
@@ -210,17 +227,32 @@ class NodePool:
     def node_of(self, replica: Replica, position: Position) -> str:
         return self._part(replica, position).node
 
+    def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
+        """Note a failure against the hosts of ``charge``, and offer their seats to spares."""
+        parts = {self._part(replica, position): position for position in charge.positions}
+        for part, position in parts.items():
+            if not part.node or (part.noticed and charge.cause != "hardware"):
+                continue
+            host = self._hosts[part.node]
+            say(
+                f"the failure is charged to host {host}, which ran rank {replica}/{position} ({charge.cause})"
+            )
+            self._records.failed(host, part.node, reason, suspect=charge.cause in ("hang", "wrong bits"))
+            self._unseat(part)
+            if charge.cause == "hardware":
+                self._exclude(part.node, "hardware", reason)
+
     def exclude(self, node: str, reason: str) -> None:
-        """Start no more ranks on ``node``. A node that is started again has a new name, and is used."""
-        self._excluded[node] = reason
-        say(f"node {node} is excluded until `fthsdp node` is started there again: {reason}")
+        self._exclude(node, "failures", reason)
 
     def nodes_of(self, replica: Replica) -> list[str]:
         return [part.node for part in self._parts.get(replica, ()) if part.node]
 
     def spares(self) -> tuple[list[str], dict[str, str]]:
         idle = sorted(node.report.name for node in self._free() if node.home is None)
-        return idle, {name: reason for name, reason in self._excluded.items() if name in self._nodes}
+        return idle, {
+            n.host: self._records[n.host].reason for n in self._nodes.values() if self._is_excluded(n)
+        }
 
     def finish(self, status: int, done: Callable[[], object]) -> None:
         """Have all nodes exit with ``status``, then call ``done``."""
@@ -239,27 +271,46 @@ class NodePool:
     # -- assignments ---------------------------------------------------------------------------
 
     def _free(self) -> list[_Node]:
-        idle = (
-            node
-            for name, node in self._nodes.items()
-            if name not in self._busy and name not in self._excluded
-        )
-        return [node for node in idle if not (node.report.pids or node.report.leaving)]
+        idle = (node for name, node in self._nodes.items() if name not in self._busy)
+        return [
+            node for node in idle if not (node.report.pids or node.report.leaving or self._is_excluded(node))
+        ]
 
-    def _choose(self, replica: Replica, lost: frozenset[str]) -> list[_Node]:
-        """Choose the nodes for the next life of ``replica``, preferring those with the fewest lost GPUs.
+    def _choose(self, replica: Replica, lost: frozenset[str]) -> list[Host | None]:
+        """Return the node for each part of the next life of ``replica``, or None where none is left.
 
-        Among equals, the replica's own nodes come first, then spares by name, and last the nodes on which a
-        rank failed most recently.
+        Lost GPUs are the worst flaw, and the next is to be a suspect. Among equals, the hosts on which a rank
+        failed most recently come last.
         """
+        seats = [part.seat for part in self._parts.get(replica, ())]
+        seats = seats or [None] * (self._job.ranks // self._job.local_ranks)
+        seated = {seat.name for seat in seats if seat is not None}
 
-        def preference(node: _Node) -> tuple[int, bool, int, str]:
+        def offer(node: _Node) -> Host:
             broken = len(lost.intersection(self._gpus(node))) if lost else 0
-            return broken, node.home is None, node.failed_tick, node.report.name
+            suspect = self._records[node.host].suspect and node.report.name not in seated
+            return Host(node.report.name, node.report.place, 2 * broken + suspect)
 
         nodes = [*self._running(replica), *(node for node in self._free() if node.home in (None, replica))]
-        best = sorted(nodes, key=preference)[: self._job.ranks // self._job.local_ranks]
-        return sorted(best, key=lambda node: node.report.name)
+        nodes.sort(key=lambda node: (self._records[node.host].failed_at, _natural(node.report)))
+        offers = [offer(node) for node in nodes]
+        chosen = place_replica(seats, offers)
+        # A node that has lost its seat, and is needed all the same, gets that seat again.
+        needed = {host.name: host for host in chosen if host is not None}
+        again = [needed.get(part.node, part.seat) for part in self._parts.get(replica, ())]
+        return place_replica(again, [host for host in offers if host.name in needed]) if again else chosen
+
+    def _say_if_scattered(self, replica: Replica, seats: list[Host | None]) -> None:
+        places = Counter(".".join(seat.place) or "no known place" for seat in seats if seat is not None)
+        line = hosts_text([f"{place} ({count})" for place, count in places.most_common()], len(places))
+        if len(places) > 1 and line != self._spans.get(replica):
+            say(f"replica {replica} spans {line}: no single domain has {len(seats)} good hosts free")
+        self._spans[replica] = line
+
+    def _unseat(self, part: _Part) -> None:
+        part.seat = part.seat and part.seat._replace(name="")
+        if part.node in self._nodes:
+            self._nodes[part.node].home = None
 
     def _running(self, replica: Replica) -> list[_Node]:
         names = (part.node for part in self._parts.get(replica, ()) if _alive(part))
@@ -282,12 +333,14 @@ class NodePool:
 
     def _attach(self, part: _Part, node: _Node) -> None:
         part.node = node.report.name
+        part.seat = Host(part.node, node.report.place)
         node.home = part.assignment.replica
         self._busy[part.node] = part
 
     def _order(self, part: _Part, action: Action) -> None:
         if part.action not in (action, "kill"):
             part.action = action
+            part.noticed |= action == "notice"
             part.action_tick = self._tick
             if part.node in self._nodes:
                 self._send(self._nodes[part.node])
@@ -301,6 +354,54 @@ class NodePool:
             node.sent = order
             node.connection.send(Frame(order))
 
+    def _give_notice(self, part: _Part, reason: str) -> None:
+        if part.action == "run":
+            say(f"{reason}: replica {part.assignment.replica} leaves it")
+            for other in self._parts[part.assignment.replica]:
+                self._order(other, "notice")
+
+    # -- hosts ---------------------------------------------------------------------------------
+
+    def _host_of(self, node: str) -> str:
+        """Return the name of a node's host. Further nodes on one machine count as hosts NAME#2 and so on."""
+        machine = node.partition("/")[0]
+        earlier = [host for host, record in self._records.all.items() if record.node == node]
+        names = itertools.chain(
+            [self._hosts[node]] if node in self._hosts else earlier,
+            [machine],
+            (f"{machine}#{number}" for number in itertools.count(2)),
+        )
+        host = next(name for name in names if self._holders.get(name) not in self._nodes)
+        if host not in self._holders:
+            self._records.joined(host)
+        self._hosts[node] = host
+        self._holders[host] = node
+        return host
+
+    def _is_excluded(self, node: _Node) -> bool:
+        return bool(self._records[node.host].excluded_by)
+
+    def _exclude(self, node: str, by: Excluder, reason: str) -> None:
+        """Exclude a node's host. A check that fails also takes over the exclusion for a failure: it has seen
+        the fault, so it will see the repair."""
+        host = self._hosts[node]
+        before = self._records[host].excluded_by
+        if not before or (by == "check" and before in ("hardware", "failures")):
+            self._records.note(host, node=node, excluded_by=by, reason=short(reason))
+            say(f"host {host} is excluded until {RETURNS[by]}: {reason}")
+
+    def _review(self, node: _Node) -> None:
+        """Exclude or admit a node's host as its newest report demands."""
+        report = node.report
+        record = self._records[node.host]
+        if report.unfit:
+            self._exclude(report.name, "check", report.unfit)
+        elif record.excluded_by == "check" or (
+            record.excluded_by == "failures" and record.node != report.name
+        ):
+            self._records.note(node.host, excluded_by="", reason="")
+            say(f"host {node.host} is used again")
+
     # -- reports -------------------------------------------------------------------------------
 
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
@@ -313,6 +414,7 @@ class NodePool:
             node = self._joined(connection, report)
         node.report = report
         node.seen_tick = self._tick
+        self._review(node)
         if (part := self._busy.get(report.name)) is not None:
             part.seen_tick = self._tick
             if part.assignment == report.assignment:
@@ -321,8 +423,9 @@ class NodePool:
 
     def _joined(self, connection: Connection, report: NodeReport) -> _Node:
         if report.name in self._nodes:
-            self._nodes[report.name].connection.close()
-        node = self._nodes[report.name] = _Node(connection, report, self._tick, self._tick)
+            self._nodes.pop(report.name).connection.close()
+        host = self._host_of(report.name)
+        node = self._nodes[report.name] = _Node(connection, report, host, self._tick, self._tick)
         self._joined_tick = self._tick
         connection.on_lost = lambda reason: self._disconnected(node, reason)
         running = report.assignment
@@ -342,28 +445,15 @@ class NodePool:
         report = node.report
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
-        if report.leaving and part.action == "run":
-            say(f"node {report.name} was given notice: replica {part.assignment.replica} leaves it")
-            for other in self._parts[part.assignment.replica]:
-                self._order(other, "notice")
+        if report.leaving:
+            self._give_notice(part, f"node {report.name} was given notice")
         for ended in report.exits:
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
-                self._blame(part.assignment.replica, node, ended)
+                # A dead node reports no failure, and its peers fail instead.
+                for other in self._parts[part.assignment.replica]:
+                    if _alive(other) and other.node not in self._nodes:
+                        self._give_up(other)
             self._exited(part, ended)
-
-    def _blame(self, replica: Replica, node: _Node, ended: RankExit) -> None:
-        """Find the node that caused the first failure of a life, and put it behind all spares.
-
-        A dead node reports no failure, and its peers fail instead. So if a node of the replica is gone, that
-        node is blamed.
-        """
-        gone = [part for part in self._parts[replica] if _alive(part) and part.node not in self._nodes]
-        for part in gone:
-            self._give_up(part)
-        if not gone and not (ended.status == AGAIN and self._growing(replica)):
-            say(f"rank {replica}/{ended.position} failed first, on node {node.report.name}")
-            node.home = None
-            node.failed_tick = self._tick
 
     def _exited(self, part: _Part, ended: RankExit) -> None:
         rank = part.ranks[ended.position]
@@ -390,7 +480,10 @@ class NodePool:
         self._tick += 1
         self._loop.after(HEARTBEAT_S, self._check)
         long_ago = self._tick - SILENT_TICKS
-        for node in self._nodes.values():
+        self._records.refresh()
+        for name, node in list(self._nodes.items()):
+            if name in self._busy and self._records[node.host].excluded_by == "operator":
+                self._give_notice(self._busy[name], f"an operator has excluded host {node.host}")
             if node.seen_tick < long_ago:
                 node.connection.lose(f"silent for {SILENT_TICKS * HEARTBEAT_S:g} s")
         recently = self._tick - SILENT_TICKS // 3
@@ -403,10 +496,9 @@ class NodePool:
                 self._give_up(part)
 
     def _give_up(self, part: _Part) -> None:
-        if (node := self._nodes.get(part.node)) is not None:
+        if part.node in self._nodes:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
-            node.home = None
-            node.failed_tick = self._tick
+            self._unseat(part)
         error = f"node {part.node or '(unknown)'} does not answer"
         for position in part.ranks:
             self._exited(part, RankExit(position, -signal.SIGKILL, error))
@@ -415,6 +507,11 @@ class NodePool:
 def _gpu(node: str, index: int) -> str:
     """Return the name of a node's GPU. A restarted node has a new name, so its GPUs count as repaired."""
     return f"{node.replace('/', '-')}-gpu{index}"
+
+
+def _natural(report: NodeReport) -> list[str]:
+    """Return a key that orders nodes by place and name, with gpu-9 before gpu-10."""
+    return [re.sub(r"\d+", lambda digits: digits[0].zfill(12), name) for name in (*report.place, report.name)]
 
 
 def _alive(part: _Part) -> bool:

@@ -15,6 +15,7 @@ from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 
+from .blame import Charge
 from .families import KILL_S as KILL_S
 from .families import Families
 from .pidfd import pidfd
@@ -54,6 +55,9 @@ class Hosts(Protocol):
     def node_of(self, replica: Replica, position: Position) -> str:
         """Return the name of the node that runs this rank, or "" if no other node could replace it."""
 
+    def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
+        """Hold the failure of the life that has just ended against the hosts of some ranks."""
+
     def exclude(self, node: str, reason: str) -> None:
         """Start no more ranks on ``node``."""
 
@@ -61,7 +65,7 @@ class Hosts(Protocol):
         """Return the names of the nodes that run the newest life of ``replica``, if it runs on nodes."""
 
     def spares(self) -> tuple[list[str], dict[str, str]] | None:
-        """Return the idle nodes, and the reason for each excluded one. Without nodes, return None."""
+        """Return the idle nodes, and why each excluded host is. Without nodes, return None."""
 
 
 class ThisMachine:
@@ -93,6 +97,9 @@ class ThisMachine:
 
     def node_of(self, replica: Replica, position: Position) -> str:
         return ""
+
+    def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
+        """Do nothing: this machine is the only one."""
 
     def exclude(self, node: str, reason: str) -> None:
         """Do nothing: this machine is the only one."""

@@ -19,6 +19,8 @@ from ftruntime.stores.claim import is_claimed
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
 
+from .host_records import HostRecords
+
 DEAD: Final = "dead"
 SILENT_S: Final = 30.0  # a job whose leaders all report nothing for this long, plus three steps, is stalled
 
@@ -78,8 +80,11 @@ class RunStatus:
 
     @staticmethod
     def _add_from_folder(folder: Path, found: dict[str, Any]) -> None:
-        """Add the full disk, and the time of a checkpoint that no live leader has seen being recorded."""
+        """Add the full disk, the hosts' records, and the time of a checkpoint that no live leader has seen
+        being recorded."""
         found["disk"] = "" if found["status"] in ("running", "ended") else full_disk(folder)
+        records = sorted(HostRecords(folder).all.items(), key=lambda item: -item[1].failed_at)
+        found["hosts"] = [{"host": host, **msgspec.structs.asdict(record)} for host, record in records]
         saved = found.get("saved")
         if saved is not None and saved["time"] is None:
             with contextlib.suppress(OSError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import os
 import sys
 import time
@@ -14,6 +15,7 @@ import click
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Connect, Unreachable, connect
 
+from .host_records import HostRecords
 from .leader_requests import Teller
 from .operator_orders import Operator, OrderFailed
 
@@ -25,6 +27,7 @@ Examples:
   fthsdp tell run skip 1210 1260           # after a loss spike: never train these samples again ...
   fthsdp tell run go-back 1200             # ... and return to a checkpoint from before them
   fthsdp tell run leave --replica 2        # it leaves between two rounds, and is started anew
+  fthsdp tell run exclude --host gpu-17    # for maintenance; admit takes it back
   fthsdp tell run rebuild                  # the store came back empty, and a replica is gone for good
   FTHSDP_TOKEN=... fthsdp tell host:29600 leave --replica 0 --job llama
 """
@@ -43,6 +46,8 @@ WORDS: Final = {
     "rebuild": Word(options=("--replica",)),
     "grow": Word(options=("--replica",)),
     "revive": Word(options=("--replica",)),
+    "exclude": Word(options=("--host",)),
+    "admit": Word(options=("--host",)),
     "save": Word(options=("--keep", "--no-wait")),
     "stop": Word((0, 1), "[STEP]"),
     "continue": Word(),
@@ -60,6 +65,7 @@ TO_LEADERS: Final = ("leave", "rebuild", "grow")
 @click.option(
     "--replica", "replicas", type=click.IntRange(0), multiple=True, help="The order's replica. Repeatable."
 )
+@click.option("--host", "hosts", multiple=True, help="The order's host. Repeatable.")
 @click.option("--keep", is_flag=True, help="With save: make it a milestone, which is never deleted.")
 @click.option("--no-wait", is_flag=True, help="With save: return before the checkpoint is written.")
 @click.option("--no-verify", is_flag=True, help="With go-back: do not read the checkpoint first.")
@@ -69,6 +75,7 @@ def tell(
     word: str,
     steps: tuple[int, ...],
     replicas: tuple[int, ...],
+    hosts: tuple[str, ...],
     keep: bool,
     no_wait: bool,
     no_verify: bool,
@@ -84,6 +91,8 @@ def tell(
     skip FIRST [LAST]  never again train the samples of these steps
     forget STEP        never return to the checkpoint of STEP, nor wait for it
     revive             start a --replica again that the launcher has given up
+    exclude            use a --host no more; a replica there leaves it between two steps
+    admit              use a --host again, and no longer suspect it
     leave              restart a --replica between two steps, so that none is lost
     grow               restart a shrunk replica between two steps, with more GPUs
     rebuild            refill a store that lost its data, without the missing replicas
@@ -93,9 +102,18 @@ def tell(
 
     Exit status: 0 the order was taken; 1 it did not arrive, or has failed; 2 bad input.
     """
-    given = {"--replica": replicas, "--keep": keep, "--no-wait": no_wait, "--no-verify": no_verify}
+    given = {
+        "--replica": replicas,
+        "--host": hosts,
+        "--keep": keep,
+        "--no-wait": no_wait,
+        "--no-verify": no_verify,
+    }
     _check(word, steps, [option for option, value in given.items() if value])
     try:
+        if hosts:
+            _tell_hosts(Path(where), word, hosts)
+            return
         at = connect(where, job)
         if word in TO_LEADERS:
             sys.exit(_tell_leaders(at, where, word, replicas))
@@ -125,6 +143,26 @@ def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
             raise click.UsageError(f"{word} takes no {option}: leave it out")
     if word in ("leave", "revive") and "--replica" not in options:
         raise click.UsageError(f"{word} needs a replica: name one with --replica")
+    if "--host" in takes.options and not options:
+        raise click.UsageError(f"{word} needs a host: name one with --host")
+
+
+def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> None:
+    """Change the records of ``hosts``, which the launcher reads every second."""
+    records = HostRecords(folder)
+    if not (known := sorted(records.known())):
+        raise ConfigError(f"{folder} knows no host: {word} needs the folder of a run that nodes have joined")
+    for host in sorted(set(hosts) - set(known)):
+        (closest,) = difflib.get_close_matches(host, known, 1, 0)
+        raise ConfigError(f"no host {host!r} has joined this job: did you mean {closest!r}?")
+    for host in hosts:
+        if word == "exclude":
+            records.write(host, excluded_by="operator", reason="an operator has excluded it")
+            print(f"host {host} is excluded until it is admitted")
+        else:
+            unless = ", unless its check still fails" if records[host].excluded_by == "check" else ""
+            records.write(host, excluded_by="", reason="", suspect=False)
+            print(f"host {host} is admitted{unless}")
 
 
 def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:

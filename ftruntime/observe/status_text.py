@@ -118,6 +118,21 @@ def failure_table(found: Found) -> Rows:
     return Rows("Latest failures", ["when", "replica", "cause", "seen by"], rows)
 
 
+def host_table(found: Found) -> Rows:
+    """Return one row for each host that is excluded or has failed, the excluded ones first."""
+    hosts = [host for host in found.get("hosts", []) if host["failures"] or host["excluded_by"]]
+    hosts.sort(key=lambda host: not host["excluded_by"])
+    title = "Hosts" if len(hosts) <= MOST_ROWS else f"{MOST_ROWS} of {len(hosts)} hosts (--json has all)"
+    rows = []
+    for host in hosts[:MOST_ROWS]:
+        state = "last choice" if host["suspect"] else "in use"
+        if host["excluded_by"]:
+            state = f"excluded ({host['excluded_by']})"
+        last = moment(host["failed_at"]) if host["failures"] else ""
+        rows.append([host["host"], state, str(host["failures"]), last, host["reason"] or host["cause"]])
+    return Rows(title, ["host", "state", "failures", "last", "cause"], rows)
+
+
 def _replica_row(replica: Found, job_status: str) -> list[str]:
     state = "given up" if replica.get("given_up") else replica["state"]
     if state == "down" and job_status in ("ended", "stopped"):

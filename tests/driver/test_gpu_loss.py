@@ -84,11 +84,11 @@ def test_a_replica_returns_without_the_lost_gpu_and_grows_when_its_file_is_delet
 def test_spares_are_used_first_and_one_spare_lets_one_replica_grow(site):
     site.join("e")
     site.fail("a", signal.SIGKILL)
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     site.fail("b", signal.SIGKILL)
-    site.expect("aee", "ccdd")
+    site.expect("eea", "ccdd")
     site.fail("c", signal.SIGKILL)
-    site.expect("aee", "bdd")
+    site.expect("eea", "bdd")
     site.join("f")
     assert len(site.told_to_grow()) == 1
 
@@ -114,8 +114,8 @@ def test_a_restart_to_grow_is_not_held_against_a_node(site, capsys):
     assert site.told_to_grow()
     site.ranks_on("b")[0].wait = lambda timeout: AGAIN
     site.fail("b")
-    site.expect("bbee", "ccdd")
-    assert "failed first" not in capsys.readouterr().err
+    site.expect("eebb", "ccdd")
+    assert "charged to" not in capsys.readouterr().err
 
 
 def test_a_job_resumes_without_a_node_once_no_more_are_joining(site, monkeypatch, capsys):
@@ -149,7 +149,7 @@ def test_failed_shrunk_starts_are_forgotten_once_the_replica_ran_with_all_ranks(
         site.expect("bb", "ccdd")
         site.fail("b")
     site.join("e")
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     site.registers()
     site.nodes["e"].give_notice()
     site.expect("bb", "ccdd")
@@ -162,7 +162,7 @@ def test_only_the_first_failure_costs_a_node_its_place(site, monkeypatch):
         for rank in site.ranks_on(name):
             rank.terminate()
         site.wait_out_silence()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
 
 
 def test_failed_shrunk_starts_do_not_count_until_a_whole_replica_has_stored_its_layout(site):

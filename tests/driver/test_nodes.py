@@ -36,7 +36,12 @@ class Site:
     def start_launcher(self, at, adopt):
         spec = JobSpec("job", 2, 4, 2, "127.0.0.1:1", str(self.folder), "", False)
         self.pool = pool = node_pool.NodePool(
-            self.loop, at, TOKEN.encode(), spec, 0, adopt, lambda replica: self.launcher.growing(replica)
+            self.loop,
+            at,
+            TOKEN.encode(),
+            spec,
+            0,
+            adopt,
         )
         self.launcher = Launcher(
             self.loop, [0, 1], 4, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
@@ -47,14 +52,16 @@ class Site:
     def gpu_loss(self):
         return None
 
-    def join(self, names, token=TOKEN):
+    def join(self, names, token=TOKEN, **site):
         for name in names:
 
             def start(command, environment, stderr, name=name):
                 self.started.append((name, environment, subprocess.Popen(["sleep", "600"])))
                 return self.started[-1][2]
 
-            self.nodes[name] = node.Node(self.loop, self.pool.endpoint, token, "job", ["-"], "", start)
+            self.nodes[name] = node.Node(
+                self.loop, self.pool.endpoint, token, "job", ["-"], "", start, **site
+            )
             self.nodes[name].name = name
             turn_until(self.loop, lambda name=name: name in self.pool._nodes)
 
@@ -111,9 +118,9 @@ def site(tmp_path, monkeypatch):
 
 def test_the_node_of_a_failed_rank_is_swapped_with_a_spare_in_any_replica(site):
     site.ranks_on("a")[1].kill()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     site.ranks_on("d")[0].kill()
-    site.expect("bbee", "aacc")
+    site.expect("eebb", "ccaa")
     last = [environment for _, environment, _ in site.started[-4:]]
     assert sorted(env["RANK"] + env["LOCAL_RANK"] for env in last) == ["00", "11", "20", "31"]
     assert len({(env["FTHSDP_LIFE"], env["MASTER_PORT"]) for env in last}) == 1
@@ -121,7 +128,7 @@ def test_the_node_of_a_failed_rank_is_swapped_with_a_spare_in_any_replica(site):
 
 def test_nodes_that_were_given_notice_are_not_used_again_and_a_replica_says_what_it_waits_for(site, capsys):
     site.nodes["a"].give_notice()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     site.nodes["b"].give_notice()
     site.wait_out_silence()
     site.expect("", "ccdd")
@@ -137,13 +144,13 @@ def test_a_node_reports_between_the_starts_of_ranks_that_are_slow_to_start(site,
     monkeypatch.setattr(spare._warm, "start", lambda *given: time.sleep(node.HEARTBEAT_S) or start(*given))
     monkeypatch.setattr(spare, "_report", lambda: seen.append(len(spare._alive)) or report())
     site.ranks_on("a")[1].kill()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     assert 1 in seen
 
 
 def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site):
     site.mute("c")
-    site.expect("aabb", "ddee")
+    site.expect("aabb", "eedd")
     assert site.ranks_on("c")
     site.unmute("c")
     turn_until(site.loop, lambda: not site.ranks_on("c"))
@@ -155,9 +162,9 @@ def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatc
     site.nodes["a"]._connection.lose("it has died")
     turn_until(site.loop, lambda: "a" not in site.pool._nodes, 30)
     site.ranks_on("b")[0].terminate()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
     assert "node a does not answer" in site.launcher.reason(0) + site.launcher.reason(1)
-    assert "failed first" not in capsys.readouterr().err
+    assert "charged to host b" not in capsys.readouterr().err
 
 
 def test_a_node_whose_rank_cannot_be_killed_is_replaced_in_its_replica(site):
@@ -183,7 +190,7 @@ def test_a_restarted_launcher_adopts_the_ranks_and_sees_them_fail(site):
     site.wait_out_silence()
     assert [process.poll() for _, _, process in site.started] == [None] * 8
     site.ranks_on("a")[0].kill()
-    site.expect("bbee", "ccdd")
+    site.expect("eebb", "ccdd")
 
 
 def test_a_replica_without_a_lease_is_killed_unless_no_other_has_one(site, monkeypatch):

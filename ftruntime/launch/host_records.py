@@ -1,0 +1,140 @@
+"""Keeps what is known against each host in the run's folder, so that it outlives nodes and launchers.
+
+    excluded by  when                                  until it is admitted, or
+    -----------  ------------------------------------  -----------------------------------------
+    hardware     a rank reports a broken GPU           its check has failed, and then passes
+    failures     a replica keeps failing only there    ``fthsdp node`` is started there again
+    check        its check command fails               that passes
+    operator     ``fthsdp tell`` says so
+
+Each host with a failure has one file. The launcher and ``fthsdp tell`` both write them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from typing import Final, Literal
+from urllib.parse import quote, unquote
+
+import msgspec
+from msgspec.structs import replace
+
+from ftruntime.checkpoints.catalogue import durable
+from ftruntime.formats import refusal_of_json
+from ftruntime.observe import say, short
+
+FORMAT: Final = 1
+FOLDER: Final = "hosts"
+JOINED: Final = "joined.txt"  # the names of all hosts that have joined, one on each line
+Excluder = Literal["", "hardware", "failures", "check", "operator"]
+RETURNS: Final = {
+    "hardware": "`fthsdp tell` admits it",
+    "failures": "`fthsdp node` is started there again",
+    "check": "its check passes",
+    "operator": "`fthsdp tell` admits it",
+}
+
+
+class HostRecord(msgspec.Struct, frozen=True):
+    """The failures that were charged to one host, and whether it is used.
+
+    node:       the node that ran there at the last change
+    failed_at:  the Unix time of the last failure, which ``cause`` describes
+    suspect:    it has hung or computed wrongly, so it is the last choice
+    reason:     why it is excluded
+    """
+
+    node: str = ""
+    failures: int = 0
+    failed_at: float = 0.0
+    cause: str = ""
+    suspect: bool = False
+    excluded_by: Excluder = ""
+    reason: str = ""
+    format: int = FORMAT
+
+
+CLEAN: Final = HostRecord()
+
+
+class HostRecords:
+    """The records of the run in ``folder``, as they were at the last ``refresh``."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder / FOLDER
+        self.all: dict[str, HostRecord] = {}
+        self._versions: dict[str, tuple[int, int]] = {}
+        self.refresh()
+
+    def __getitem__(self, host: str) -> HostRecord:
+        return self.all.get(host, CLEAN)
+
+    def refresh(self) -> None:
+        """Read the files that have changed. What cannot be read now stays as it was."""
+        with contextlib.suppress(OSError):
+            for name in os.listdir(self._folder):
+                if name.endswith(".json"):
+                    self._read(unquote(name.removesuffix(".json")))
+
+    def write(self, host: str, **changes: object) -> None:
+        """Change the record of ``host``. Raises OSError, and then the change holds only in this process."""
+        self._read(host)
+        self.all[host] = replace(self[host], **changes)
+        durable(self._path(host), msgspec.json.encode(self.all[host]))
+
+    def note(self, host: str, **changes: object) -> None:
+        """Do as ``write``, for a launcher, which must go on when the disk is full."""
+        try:
+            self.write(host, **changes)
+        except OSError as error:
+            say(f"the record of host {host} will end with this launcher: {error}")
+
+    def failed(self, host: str, node: str, cause: str, suspect: bool) -> None:
+        self._read(host)
+        before = self[host]
+        self.note(
+            host,
+            node=node,
+            failures=before.failures + 1,
+            failed_at=time.time(),
+            cause=short(cause),
+            suspect=suspect or before.suspect,
+        )
+
+    def joined(self, host: str) -> None:
+        """Remember the name, by which ``fthsdp tell`` can notice a misspelt one."""
+        with contextlib.suppress(OSError):
+            self._folder.mkdir(exist_ok=True)
+            with (self._folder / JOINED).open("a") as file:
+                file.write(f"{host}\n")
+
+    def known(self) -> set[str]:
+        """Return the hosts that have joined or have a record."""
+        with contextlib.suppress(OSError):
+            return {*self.all, *(self._folder / JOINED).read_text().splitlines()}
+        return set(self.all)
+
+    def _path(self, host: str) -> Path:
+        return self._folder / f"{quote(host, safe='#')}.json"
+
+    def _read(self, host: str) -> None:
+        path = self._path(host)
+        with contextlib.suppress(OSError):
+            found = path.stat()
+            if self._versions.get(host) != (version := (found.st_ino, found.st_mtime_ns)):
+                self.all[host] = _decoded(path, path.read_bytes())
+                self._versions[host] = version
+
+
+def _decoded(path: Path, content: bytes) -> HostRecord:
+    """A record that cannot be understood may have excluded its host, so it does."""
+    try:
+        problem = refusal_of_json(content, FORMAT)
+        if not problem:
+            return msgspec.json.decode(content, type=HostRecord)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        problem = str(error)
+    return HostRecord(excluded_by="operator", reason=short(f"{path.name} cannot be read: {problem}"))

@@ -1,0 +1,89 @@
+"""Chooses the hosts of a replica from the network's topology (docs/hosts.md). It does no I/O.
+
+A *place* is a path of ever smaller domains, such as ``("building-1", "rack-7")``. A host without a label has
+the empty place, so such hosts form no domain of their own. The rules, the strongest first:
+
+1. Hosts with a ``flaw`` are used only if the others are too few.
+2. The replica lies in the smallest domain that can hold it.
+3. A host keeps its seat, and a spare comes from as near to the empty seat as possible.
+4. A new replica goes where most hosts are free, which leaves spares in every domain.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+Place = tuple[str, ...]
+
+
+class Host(NamedTuple):
+    """A host that a replica can have. The higher its ``flaw``, the later it is used."""
+
+    name: str
+    place: Place = ()
+    flaw: int = 0
+
+
+def place_replica(seats: Sequence[Host | None], free: Sequence[Host]) -> list[Host | None]:
+    """Return the host for each seat of a replica's next life, or None where no host is left.
+
+    seats:  the hosts of its last life in the order of their ranks; one that is not in ``free`` has left
+    free:   all hosts that it can have, also its own. Among equals the earlier one is taken
+    """
+    seated = {host.name for host in seats if host is not None}
+    usable = _least_flawed(free, len(seats), seated)
+    chosen = {host.name: host for host in _smallest_domain(usable, len(seats), seated)}
+    spares = _by_domain(host for host in chosen.values() if host.name not in seated)
+    taken: set[str] = set()
+    result: list[Host | None] = []
+    near: Place = ()
+    for earlier in seats:
+        host = chosen.get(earlier.name) if earlier else None
+        host = host or _take_nearest(spares, earlier.place if earlier else near, taken)
+        near = host.place if host else near
+        result.append(host)
+    return result
+
+
+def is_scattered(hosts: Iterable[Host | None]) -> bool:
+    """Return whether the hosts stand in different places."""
+    return len({host.place for host in hosts if host is not None}) > 1
+
+
+def _least_flawed(free: Sequence[Host], count: int, seated: set[str]) -> list[Host]:
+    """Return all hosts without a flaw, and as many others as it takes to have ``count``."""
+    ranked = sorted(free, key=lambda host: (host.flaw, host.flaw > 0 and host.name not in seated))
+    return ranked[: max(count, sum(not host.flaw for host in free))]
+
+
+def _by_domain(hosts: Iterable[Host]) -> dict[Place, deque[Host]]:
+    domains = defaultdict[Place, deque[Host]](deque)
+    for host in hosts:
+        for depth in range(len(host.place) + 1):
+            domains[host.place[:depth]].append(host)
+    return domains
+
+
+def _smallest_domain(hosts: list[Host], count: int, seated: set[str]) -> Sequence[Host]:
+    """Return the hosts of the deepest domain that has ``count``, or all if there are too few."""
+    domains = _by_domain(hosts)
+
+    def merit(place: Place) -> tuple[int, int, int]:
+        members = domains[place]
+        return len(place), sum(host.name in seated for host in members), len(members)
+
+    large_enough = [place for place, members in domains.items() if len(members) >= count]
+    return domains[max(large_enough, key=merit)] if large_enough else hosts
+
+
+def _take_nearest(spares: dict[Place, deque[Host]], place: Place, taken: set[str]) -> Host | None:
+    for depth in reversed(range(len(place) + 1)):
+        waiting = spares.get(place[:depth], deque())
+        while waiting:
+            host = waiting.popleft()
+            if host.name not in taken:  # each host waits in all domains that contain it
+                taken.add(host.name)
+                return host
+    return None

@@ -1,0 +1,223 @@
+"""Hosts have records and places: who is charged, who is excluded and returns, and where a replica lies."""
+
+import os
+import random
+import stat
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from fthsdp.cli import main
+from ftruntime.driver.process import AGAIN
+from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
+from ftruntime.launch import locality, node, node_pool
+from ftruntime.launch.blame import RankEnd, charge
+from ftruntime.launch.host_records import HostRecords
+from ftruntime.launch.run_status import RunStatus
+from ftruntime.observe.status_text import host_table
+from ftruntime.placement import Host, is_scattered, place_replica
+from ftruntime.protocol.errors import ConfigError
+from tests.wire.pair import turn_until
+
+from .test_nodes import Site, running
+
+pytestmark = pytest.mark.real_time
+DEAD_GPU = FailureRecord(3, "RuntimeError", "CUDA error: GPU has fallen off the bus")
+
+
+@pytest.mark.parametrize(
+    ("ends", "failed", "expected"),
+    [
+        ({2: RankEnd("uncorrectable ECC error")}, {0: 1}, ((2,), "hardware")),
+        ({0: RankEnd("unspecified launch failure")}, {0: 1}, ((0,), "crash")),
+        ({1: RankEnd("", FailureRecord(3, HANG, "", culprits=(2,)))}, {0: 1}, ((2,), "hang")),
+        ({0: RankEnd("", FailureRecord(3, HANG, ""))}, {0: AGAIN, 1: 1}, ((), "hang")),
+        ({0: RankEnd("", FailureRecord(0, COMPUTES_DIFFERENTLY, ""))}, {0: AGAIN}, ((0, 1, 2), "wrong bits")),
+        ({}, {0: AGAIN, 1: 1, 2: -9}, ((2,), "crash")),
+        ({}, {0: AGAIN}, ((), "crash")),
+    ],
+)
+def test_a_failure_is_charged_by_its_strongest_evidence(ends, failed, expected):
+    assert charge(dict.fromkeys(range(3), RankEnd()) | ends, failed)[:2] == expected
+
+
+class HostSite(Site):
+    def fail(self, name, record=None):
+        """Kill a rank on a node, which leaves ``record``, and wait until its life is over."""
+        lives = self.launcher.life(0) + self.launcher.life(1)
+        _, environment, process = [one for one in self.started if one[0] == name][-1]
+        if record is not None:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setenv("FTHSDP_FAILURE_FILE", environment["FTHSDP_FAILURE_FILE"])
+                write_failure(record)
+        process.kill()
+        turn_until(self.loop, lambda: self.launcher.life(0) + self.launcher.life(1) > lives, 30)
+
+    def quit(self, name):
+        self.nodes[name]._dial = lambda: None
+        self.nodes[name]._connection.lose("it has ended")
+        turn_until(self.loop, lambda: name not in self.pool._nodes, 30)
+
+    def tell(self, *words):
+        return CliRunner().invoke(main, ["tell", str(self.folder), *words])
+
+    def excluded(self):
+        return {host: r.excluded_by for host, r in HostRecords(self.folder).all.items() if r.excluded_by}
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(node, "CHECK_S", 0.05)
+    with running(HostSite, tmp_path, monkeypatch, "abcd") as made:
+        yield made
+
+
+def test_a_broken_gpu_excludes_its_host_at_once_and_for_new_nodes_until_it_is_admitted(site):
+    site.join("e")
+    site.fail("b", DEAD_GPU)
+    site.expect("aaee", "ccdd")
+    site.quit("b")
+    site.join(["b/2"])
+    site.fail("a")
+    site.expect("aaee", "ccdd")
+    found = {"status": "running"}
+    RunStatus._add_from_folder(site.folder, found)
+    assert [row[:3] for row in host_table(found).rows] == [
+        ["b", "excluded (hardware)", "1"],
+        ["a", "in use", "1"],
+    ]
+    assert site.tell("admit", "--host", "b").exit_code == 0
+    turn_until(site.loop, lambda: site.pool.spares() == (["b/2"], {}), 30)
+
+
+def test_the_host_that_hung_is_the_last_choice_and_the_one_that_waited_keeps_its_seat(site):
+    site.join("e")
+    site.fail("a", FailureRecord(3, HANG, "rank 3 hangs in load", culprits=(3,)))
+    site.expect("aaee", "ccdd")
+    assert "rank 3 hangs in load" in (site.launcher.reason(0), site.launcher.reason(1))
+    site.fail("e")
+    site.expect("aaee", "ccdd")
+    site.quit("e")
+    site.fail("a")
+    site.expect("aabb", "ccdd")
+
+
+def test_a_check_runs_before_each_life_and_on_spares_and_a_host_returns_when_it_passes(site, tmp_path):
+    broken = tmp_path / "broken"
+    broken.touch()
+    site.join("e", check=f"echo no link; test ! -e {broken}")
+    assert site.pool.spares() == ([], {"e": "its check exited with 1: no link"})
+    broken.unlink()
+    turn_until(site.loop, lambda: not site.excluded(), 30)
+    site.fail("a")
+    site.expect("eebb", "ccdd")
+    broken.touch()
+    site.fail("b")
+    turn_until(site.loop, lambda: site.ranks_on("a") and site.ranks_on("b") and site.excluded(), 30)
+    assert site.excluded() == {"e": "check"} and [on for on, _, _ in site.started].count("e") == 2
+
+
+def test_a_check_that_cannot_be_run_is_a_mistake_and_excludes_nobody(site):
+    with pytest.raises(ConfigError, match="--check 'no-such-check' cannot be run"):
+        site.join("e", check="no-such-check")
+
+
+def test_an_operator_moves_a_replica_off_a_host_without_a_failure(site):
+    site.join("e")
+    assert "did you mean 'a'" in site.tell("exclude", "--host", "aa").stderr
+    assert site.tell("exclude", "--host", "a").exit_code == 0
+    site.expect("eebb", "ccdd")
+    assert site.excluded() == {"a": "operator"}
+    assert not any(record.failures for record in HostRecords(site.folder).all.values())
+
+
+def test_nodes_of_one_machine_are_hosts_of_their_own(site):
+    site.join(["e/1", "e/2"])
+    assert HostRecords(site.folder).known() == {*"abcde", "e#2"}
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff", b'{"format": 2}', b'{"failures": "many"}'])
+def test_a_record_that_cannot_be_read_excludes_its_host(tmp_path, content):
+    (tmp_path / "hosts").mkdir()
+    (tmp_path / "hosts/a.json").write_bytes(content)
+    assert HostRecords(tmp_path)["a"].reason.startswith("a.json cannot be read: ")
+
+
+def test_replicas_wait_to_lie_in_one_domain_and_say_when_they_cannot(tmp_path, monkeypatch, capsys):
+    class Buildings(HostSite):
+        def join(self, names):
+            for name in names:
+                super().join(name, place="east" if name in "abf" else "west")
+
+    monkeypatch.setattr(node_pool, "SETTLE_TICKS", 10**6)
+    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    with running(Buildings, tmp_path, monkeypatch, "acbdef") as site:
+        site.fail("a", DEAD_GPU)
+        site.expect("ffbb", "ccdd")
+        assert "spans" not in capsys.readouterr().err
+        site.fail("b", DEAD_GPU)
+        site.expect("ffee", "ccdd")
+        assert "spans east (1), west (1)" in capsys.readouterr().err
+
+
+def test_placement_keeps_seats_and_uses_one_domain_whenever_one_is_large_enough():
+    chance = random.Random(0)
+    places = [(), *((building, rack) for building in "ab" for rack in "123")]
+    for _ in range(2000):
+        hosts = [
+            Host(str(n), chance.choice(places), chance.random() < 0.2) for n in range(chance.randint(1, 20))
+        ]
+        count = chance.randint(1, 5)
+        first = place_replica([None] * count, hosts)
+        free = [host for host in hosts if host != first[0]]
+        second = place_replica(first, free)
+        used = [host for host in second if host is not None]
+        assert len(set(used)) == len(used) == min(count, len(free)) and set(used) <= set(free)
+        assert all(first.index(host) == second.index(host) for host in used if host in first)
+        good = [host for host in free if not host.flaw]
+        assert sum(host.flaw for host in used) == max(0, len(used) - len(good))
+        if any(sum(host.place == place for host in good) >= count for place in places[1:]):
+            assert not is_scattered(used) and used[0].place
+
+
+SMI = """#!/bin/sh
+if [ "$1" = -q ]; then printf '  Fabric\\n    CliqueId    : 7\\n    ClusterUUID  : %s\\n' "$CLUSTER"
+else printf '0, GPU-aa, 00000000:1B:00.0\\n1, GPU-bb, 00000000:9A:00.0\\n'; fi
+"""
+
+
+@pytest.fixture
+def smi(tmp_path, monkeypatch):
+    (tmp_path / "nvidia-smi").write_text(SMI)
+    (tmp_path / "nvidia-smi").chmod(stat.S_IRWXU)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    locality._smi.cache_clear()
+    yield
+    locality._smi.cache_clear()
+
+
+@pytest.mark.parametrize(("digit", "last"), [("0", "leaf"), ("a", f"nvlink-{'a' * 36}-7")])
+def test_a_place_comes_from_the_option_or_from_slurm_and_nvlink(smi, monkeypatch, digit, last):
+    monkeypatch.setenv("CLUSTER", digit * 36)
+    slurm = {"SLURM_TOPOLOGY_ADDR": "spine.leaf.gpu-1"}
+    assert (locality.own_place("east.7", slurm), locality.own_place("", slurm)) == (
+        ("east", "7"),
+        ("spine", last),
+    )
+
+
+def test_a_rank_is_bound_to_the_cores_of_its_visible_gpu(smi, tmp_path, monkeypatch):
+    first, *_, last = sorted(os.sched_getaffinity(0)) * 2
+    for bus, listed in (("0000:1b:00.0", f"{first},5000-5003"), ("0000:9a:00.0", f"{last}-{last}")):
+        (tmp_path / bus).mkdir()
+        (tmp_path / bus / "local_cpulist").write_text(listed + "\n")
+    monkeypatch.setattr(locality, "PCI_DEVICES", Path(tmp_path))
+    assert locality.gpu_cores({}) == [{first}, {last}]
+    assert (
+        locality.gpu_cores({"FTHSDP_BIND": "off"}) == locality.gpu_cores({"CUDA_VISIBLE_DEVICES": ""}) == []
+    )
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-b,0")
+    with running(Site, tmp_path, monkeypatch, "abcd") as site:
+        assert [os.sched_getaffinity(rank.pid) for rank in site.ranks_on("a")] == [{last}, {first}]
