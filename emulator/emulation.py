@@ -47,7 +47,6 @@ from .shortcuts.lockstep import LockStep
 from .shortcuts.upcoming_faults import DrawnFaults
 
 if TYPE_CHECKING:
-    from .devices.tensor_pool import Pool
     from .faults.fault_points import Points
 
 Faults = Schedule | Iterator[tuple[AnyFault, ...]]
@@ -135,8 +134,6 @@ class Emulation:
         self._compute = _compute(settings)
         self.reduce_s = 1.0 / self._compute.reduce_bps
         self._shared = _shared(settings, self._compute)
-        self.pooled = True  # tensor fidelity: a replica's ranks compute together; False in tests
-        self._pool: Pool | None = None
 
     # -- progress ----------------------------------------------------------------------------------
 
@@ -385,24 +382,13 @@ class Emulation:
     def make_device(self, replica: Replica, position: Position) -> FingerprintDevice:
         """A fresh device for a fresh process."""
         if self.settings.fidelity == "tensor":
-            device = self._tensor_device(replica, position)
+            from .devices.tensor import TensorDevice  # imports torch, which takes seconds
+
+            device: FingerprintDevice = TensorDevice(replica, position, self._shared, self._root)
         else:
             device = FingerprintDevice(replica, position, self._shared, self._root)
         device.step = self.config.origin.step
         return device
-
-    def _tensor_device(self, replica: Replica, position: Position) -> FingerprintDevice:
-        """Imports torch on demand. Relies on the devices of a life being created in order of position."""
-        from .devices.tensor import TensorDevice
-        from .devices.tensor_pool import Pool
-        from .devices.tensor_pooled import PooledDevice
-
-        if not self.pooled:
-            return TensorDevice(replica, position, self._shared, self._root)
-        if self._pool is None:
-            self._pool = Pool(self._shared, self.config.ranks_per_replica)
-        team = self._pool.team(replica, fresh=position == self.positions[0])
-        return PooledDevice(team, replica, position, self._shared, self._root)
 
     def running_replicas(self) -> list[Replica]:
         """Replicas that have processes."""

@@ -28,7 +28,7 @@ _PROTOCOL = (
 )
 _EMULATOR = (
     "cluster.network devices.compute_time devices.fingerprint devices.fingerprint_ring devices.memory "
-    "devices.tensor devices.tensor_pooled engine.hashing engine.kernel faults.fault_points "
+    "devices.tensor engine.hashing engine.kernel faults.fault_points "
     "job.fault_state job.hosts job.hub job.process job.process_faults job.process_state job.ring_buffers "
     "shortcuts.lockstep"
 )

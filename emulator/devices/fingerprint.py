@@ -5,8 +5,8 @@ frozen and staged states, with memory limits, stream order and faults. It does n
 requests. A wrong one is executed, and the checker, which recomputes the arithmetic, detects it.
 
 Operations that take time change the content at once and return their completion time, for the driver to
-schedule. Hangs are modelled by the driver. ``tensor`` fidelity (``tensor.py``, and ``tensor_pooled.py`` for
-all ranks of a replica at once) overrides the methods of the section "content".
+schedule. Hangs are modelled by the driver. ``tensor`` fidelity (``tensor.py``) overrides the methods of
+the section "content".
 """
 
 from __future__ import annotations

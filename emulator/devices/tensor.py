@@ -4,10 +4,6 @@ What is trained is small but real: each bucket of a rank fits the frequencies of
 shifted by position and bucket, by least squares. Sums in ring order have the same bits at every
 member, since every chunk is reduced in one place; digests are of the tensors' bytes.
 
-Each rank computes by itself here, with an optimizer of ``torch.optim``. Runs use ``PooledDevice``
-(tensor_pooled.py), which does the same for all ranks of a replica in one call; this is the reference
-that tests compare it with, bit by bit.
-
 States and chunks are never changed in place: a frozen copy, a chunk in flight and the state that
 trains on may share memory without seeing each other.
 """
@@ -29,7 +25,6 @@ from ftruntime.seams import Corpus
 from ..engine.hashing import GOLDEN, mix
 from .fingerprint import FingerprintDevice, Shared, State
 from .hardware import TensorConfig
-from .tensor_optimizer import mean
 from .tensor_ring import TensorExchange, TensorHeld
 
 
@@ -136,6 +131,14 @@ class TensorDevice(FingerprintDevice):
 
     def reduced_for_log(self, round: Round) -> Any:
         return self.buffer(round).reduced().view(-1, self.shared.tensor.elements).tolist()
+
+
+def mean(config: TensorConfig, sums: Tensor, divisor: int, scalars: Sequence[float]) -> Tensor:
+    """The mean gradient from the sums of a round, clipped to ``max_norm``; ``scalars``: square norms."""
+    grads = sums / divisor
+    if config.max_norm > 0.0 and scalars:
+        grads *= min(1.0, config.max_norm * divisor / max(math.sqrt(scalars[0]), 1e-300))
+    return grads
 
 
 def _optimize(config: TensorConfig, lr_factor: float, params: Tensor, state: dict[str, Tensor]) -> None:

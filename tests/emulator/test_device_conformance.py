@@ -28,19 +28,3 @@ class TestTensor(Emulated):
         from emulator.devices.tensor import TensorDevice
 
         return EmulatedBench(TensorDevice)
-
-
-class TestPooled(Emulated):
-    """Each rank with a team of its own: those of a replica that stand alike compute together."""
-
-    @pytest.fixture
-    def bench(self):
-        pytest.importorskip("torch")
-        from emulator.devices.tensor_pool import Pool
-        from emulator.devices.tensor_pooled import PooledDevice
-
-        def made(replica, position, sizes, lineage):
-            team = Pool(sizes, position + 1).team(replica, fresh=True)
-            return PooledDevice(team, replica, position, sizes, lineage)
-
-        return EmulatedBench(made)

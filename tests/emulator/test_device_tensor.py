@@ -11,8 +11,6 @@ torch = pytest.importorskip("torch")
 from conformance.devices.ring import run_ring, run_tap  # noqa: E402
 from emulator.devices.fingerprint import TensorConfig  # noqa: E402
 from emulator.devices.tensor import TensorDevice  # noqa: E402
-from emulator.devices.tensor_pool import Pool  # noqa: E402
-from emulator.devices.tensor_pooled import PooledDevice  # noqa: E402
 from ftruntime.protocol.geometry import geometry  # noqa: E402
 
 from .devices import BUCKETS, RANGES, corpus, shared  # noqa: E402
@@ -21,23 +19,16 @@ ROOT = "0" * 32
 CONFIGS = [TensorConfig(dtype=d, optimizer=o) for d in ("float64", "float32") for o in ("adamw", "sgd")]
 
 
-@pytest.fixture(params=["alone", "pooled"])
-def make(request):
-    """Makes a device; in a pool it is position 3 of a life's four."""
-
+@pytest.fixture
+def make():
     def device(replica=0, config=None, seed=7):
-        parts = shared(tensor=config or TensorConfig(), seed=seed)
-        if request.param == "alone":
-            return TensorDevice(replica, 3, parts, ROOT)
-        team = Pool(parts, 4).team(replica, fresh=True)
-        return [PooledDevice(team, replica, position, parts, ROOT) for position in range(4)][3]
+        return TensorDevice(replica, 3, shared(tensor=config or TensorConfig(), seed=seed), ROOT)
 
     return device
 
 
 def _params(device):
-    state = device.snapshot()
-    return getattr(state, "tensor", state)[1:].chunk(3)[0].clone()
+    return device.snapshot()[1:].chunk(3)[0].clone()
 
 
 def _step(devices, round=1, learner=None, tokens=None):
