@@ -18,7 +18,8 @@ from .toy import Toy
 
 pytestmark = pytest.mark.real_time
 
-torch = pytest.importorskip("torch")
+import torch
+
 STEPS = 4
 
 

@@ -112,7 +112,8 @@ def test_a_partition_is_summed_in_the_order_of_the_ring():
 
 
 def test_bfloat16_is_summed_in_float32_and_rounded():
-    torch = pytest.importorskip("torch")
+    import torch
+
     tensors = [torch.randn(64).to(torch.bfloat16) for _ in range(2)]
     grads = [[t.view(torch.uint8).numpy()] for t in tensors]
     ends = reduce_all(grads, geometry((128,), 2, 32, 4), dtype="bfloat16")

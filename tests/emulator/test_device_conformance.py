@@ -24,7 +24,6 @@ class TestFingerprint(Emulated):
 class TestTensor(Emulated):
     @pytest.fixture
     def bench(self):
-        pytest.importorskip("torch")
         from emulator.devices.tensor import TensorDevice
 
         return EmulatedBench(TensorDevice)

@@ -5,15 +5,14 @@ from __future__ import annotations
 import math
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
+from conformance.devices.ring import run_ring, run_tap
+from emulator.devices.fingerprint import TensorConfig
+from emulator.devices.tensor import TensorDevice
+from ftruntime.protocol.geometry import geometry
 
-from conformance.devices.ring import run_ring, run_tap  # noqa: E402
-from emulator.devices.fingerprint import TensorConfig  # noqa: E402
-from emulator.devices.tensor import TensorDevice  # noqa: E402
-from ftruntime.protocol.geometry import geometry  # noqa: E402
-
-from .devices import BUCKETS, RANGES, corpus, shared  # noqa: E402
+from .devices import BUCKETS, RANGES, corpus, shared
 
 ROOT = "0" * 32
 CONFIGS = [TensorConfig(dtype=d, optimizer=o) for d in ("float64", "float32") for o in ("adamw", "sgd")]

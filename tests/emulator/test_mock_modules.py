@@ -8,13 +8,11 @@ import sys
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
-torch = pytest.importorskip("torch")
-
-from torch import nn  # noqa: E402
-
-from emulator import mock_modules  # noqa: E402
-from emulator.modules import footprint  # noqa: E402
+from emulator import mock_modules
+from emulator.modules import footprint
 
 pytestmark = pytest.mark.real_time
 

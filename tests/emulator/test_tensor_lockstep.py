@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
+from conformance.devices.ring import run_ring
+from emulator.devices.tensor import TensorDevice
+from emulator.emulation import Emulation
+from faultinject import Phase, Schedule
+from faultinject import vocabulary as v
+from ftruntime.log.eventlog import EventLog
+from ftruntime.protocol.geometry import geometry
 
-from conformance.devices.ring import run_ring  # noqa: E402
-from emulator.devices.tensor import TensorDevice  # noqa: E402
-from emulator.emulation import Emulation  # noqa: E402
-from faultinject import Phase, Schedule  # noqa: E402
-from faultinject import vocabulary as v  # noqa: E402
-from ftruntime.log.eventlog import EventLog  # noqa: E402
-from ftruntime.protocol.geometry import geometry  # noqa: E402
-
-from .devices import BUCKETS, shared  # noqa: E402
-from .whole_job import settings_of  # noqa: E402
+from .devices import BUCKETS, shared
+from .whole_job import settings_of
 
 ROOT = "0" * 32
 

@@ -9,20 +9,18 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import torch
 
+from ftruntime.driver.compute_memory import OnHost
 from ftruntime.ftar.device import cuda_driver
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import Trainer, local_device
+from ftruntime.train.membership.environment import environment
+from ftruntime.train.model import accelerator
 
-torch = pytest.importorskip("torch")
-
-from ftruntime.driver.compute_memory import OnHost  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import Trainer, local_device  # noqa: E402
-from ftruntime.train.membership.environment import environment  # noqa: E402
-from ftruntime.train.model import accelerator  # noqa: E402
-
-from . import far  # noqa: E402
-from .test_trainee import ENVIRONMENT, make  # noqa: E402
-from .test_warm_up import Samples  # noqa: E402
+from . import far
+from .test_trainee import ENVIRONMENT, make
+from .test_warm_up import Samples
 
 GPU = pytest.mark.skipif(not torch.accelerator.is_available(), reason="needs a GPU")
 

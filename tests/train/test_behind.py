@@ -7,18 +7,16 @@ import threading
 
 import numpy as np
 import pytest
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
-torch = pytest.importorskip("torch")
+from ftruntime.driver.compute_memory import OnHost
+from ftruntime.driver.device.state_copy import StateCopy
+from ftruntime.memory import Pool
+from ftruntime.train.model import bucket_groups as groups_file
+from ftruntime.train.state.optimizers import by_parameter
 
-from torch.optim.optimizer import register_optimizer_step_post_hook  # noqa: E402
-
-from ftruntime.driver.compute_memory import OnHost  # noqa: E402
-from ftruntime.driver.device.state_copy import StateCopy  # noqa: E402
-from ftruntime.memory import Pool  # noqa: E402
-from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
-from ftruntime.train.state.optimizers import by_parameter  # noqa: E402
-
-from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
+from .test_trainee import make, norm_of, plan, state_of, sums_of
 
 
 @pytest.fixture(autouse=True)

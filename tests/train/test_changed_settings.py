@@ -5,18 +5,17 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-
-from ftruntime.checkpoints import BadCheckpoint, Manifest, newest  # noqa: E402
-from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable  # noqa: E402
-from ftruntime.checkpoints.runs import Run, era, last_saved, origin_of, read_run, write_run  # noqa: E402
-from ftruntime.protocol.config import JobConfig, Origin, Timeouts  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.checkpoints.changes import Kind, config_changes, listed, script_changes  # noqa: E402
-from ftruntime.train.checkpoints.restore import copy_of  # noqa: E402
-from ftruntime.train.checkpoints.script_settings import ScriptSettings  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
+from ftruntime.checkpoints import BadCheckpoint, Manifest, newest
+from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable
+from ftruntime.checkpoints.runs import Run, era, last_saved, origin_of, read_run, write_run
+from ftruntime.protocol.config import JobConfig, Origin, Timeouts
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.checkpoints.changes import Kind, config_changes, listed, script_changes
+from ftruntime.train.checkpoints.restore import copy_of
+from ftruntime.train.checkpoints.script_settings import ScriptSettings
+from ftruntime.train.state.trainee import TorchTrainee
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
 schedulers = torch.optim.lr_scheduler

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 

@@ -13,8 +13,6 @@ import msgspec
 import psutil
 import pytest
 
-pytest.importorskip("torch")
-
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 

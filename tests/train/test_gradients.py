@@ -5,21 +5,19 @@ from __future__ import annotations
 import copy
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.multiprocessing.reductions import StorageWeakRef
 
-torch = pytest.importorskip("torch")
-
-import torch.distributed as dist  # noqa: E402
-from torch import nn  # noqa: E402
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
-from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
-
-from ftruntime.driver import Work  # noqa: E402
-from ftruntime.driver.compute_memory import OnHost  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import replica_mesh  # noqa: E402
-from ftruntime.train.loop.gradients import Gradients  # noqa: E402
-from ftruntime.train.model.bucket_groups import groups_of, local  # noqa: E402
-from ftruntime.train.model.layout import ReplicaLayout  # noqa: E402
+from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import OnHost
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import replica_mesh
+from ftruntime.train.loop.gradients import Gradients
+from ftruntime.train.model.bucket_groups import groups_of, local
+from ftruntime.train.model.layout import ReplicaLayout
 
 X = torch.arange(8.0).view(2, 4) / 8
 EITHER = pytest.mark.parametrize("sharded", [False, True])

@@ -6,21 +6,19 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
 
-torch = pytest.importorskip("torch")
+from fthsdp import Trainer
+from ftruntime.protocol.errors import ConfigError
 
-import torch.distributed as dist  # noqa: E402
-from torch import nn  # noqa: E402
-from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
-from torch.nn.parallel import DistributedDataParallel  # noqa: E402
-from torch.optim.swa_utils import AveragedModel  # noqa: E402
-
-from fthsdp import Trainer  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-
-from .scripts import Centred, loader, loss_of, network, train, two_optimizers  # noqa: E402
-from .test_warm_up import Samples  # noqa: E402
+from .scripts import Centred, loader, loss_of, network, train, two_optimizers
+from .test_warm_up import Samples
 
 
 @pytest.fixture(scope="module")

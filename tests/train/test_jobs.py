@@ -10,16 +10,14 @@ import subprocess
 import sys
 
 import pytest
+import torch
 from click.testing import CliRunner
+from torch.testing import assert_close
 
 from fthsdp.cli import main
 
-torch = pytest.importorskip("torch")
-
-from torch.testing import assert_close  # noqa: E402
-
-from .running import ROOT, end_equal  # noqa: E402
-from .scripts import loss_of, two_optimizers  # noqa: E402
+from .running import ROOT, end_equal
+from .scripts import loss_of, two_optimizers
 
 pytestmark = pytest.mark.real_time
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import pytest
+import torch
 from click.testing import CliRunner
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-torch = pytest.importorskip("torch")
-
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save  # noqa: E402
-
-from benchmarks.scale import rank_costs  # noqa: E402
-from fthsdp.commands.checkpoints import checkpoints  # noqa: E402
-from ftruntime.checkpoints import newest  # noqa: E402
-from ftruntime.checkpoints.catalogue import damage  # noqa: E402
-from ftruntime.train.checkpoints.restore import copy_of, load_state  # noqa: E402
-from ftruntime.train.feeds.feed import FeedState  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
+from benchmarks.scale import rank_costs
+from fthsdp.commands.checkpoints import checkpoints
+from ftruntime.checkpoints import newest
+from ftruntime.checkpoints.catalogue import damage
+from ftruntime.train.checkpoints.restore import copy_of, load_state
+from ftruntime.train.feeds.feed import FeedState
+from ftruntime.train.state.trainee import TorchTrainee
 
 pytestmark = pytest.mark.slow
 FEW, MORE = 2, 4

@@ -5,30 +5,28 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_module
+from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
-torch = pytest.importorskip("torch")
+from benchmarks.training.layout_model import Model, parallelize
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import replica_mesh
+from ftruntime.train.model import replica_collectives
+from ftruntime.train.model.bucket_groups import groups_of, one_module
+from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.layout_checks import check_model, check_schedules
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.update import UpdateHooks
 
-import torch.distributed as dist  # noqa: E402
-from torch import nn  # noqa: E402
-from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
-from torch.distributed.pipelining import PipelineStage, ScheduleGPipe  # noqa: E402
-from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_module  # noqa: E402
-from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # noqa: E402
-from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module  # noqa: E402
-from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
-
-from benchmarks.training.layout_model import Model, parallelize  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import replica_mesh  # noqa: E402
-from ftruntime.train.model import replica_collectives  # noqa: E402
-from ftruntime.train.model.bucket_groups import groups_of, one_module  # noqa: E402
-from ftruntime.train.model.layout import ReplicaLayout  # noqa: E402
-from ftruntime.train.model.layout_checks import check_model, check_schedules  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
-from ftruntime.train.update import UpdateHooks  # noqa: E402
-
-from .test_trainee import norm_of, plan, sums_of  # noqa: E402
+from .test_trainee import norm_of, plan, sums_of
 
 
 @pytest.fixture

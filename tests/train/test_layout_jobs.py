@@ -8,8 +8,6 @@ from importlib.util import find_spec
 
 import pytest
 
-pytest.importorskip("torch")
-
 from .running import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.real_time]

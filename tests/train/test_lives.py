@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
-pytest.importorskip("torch")
-
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
+import pytest
 
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig

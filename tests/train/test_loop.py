@@ -8,20 +8,18 @@ import random
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.testing import assert_close
 
-torch = pytest.importorskip("torch")
+from fthsdp import Trainer
+from ftruntime.checkpoints import newest
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.planner import Members
+from ftruntime.protocol.shrink import ShrunkLayout
 
-from torch import nn  # noqa: E402
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
-from torch.testing import assert_close  # noqa: E402
-
-from fthsdp import Trainer  # noqa: E402
-from ftruntime.checkpoints import newest  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.protocol.planner import Members  # noqa: E402
-from ftruntime.protocol.shrink import ShrunkLayout  # noqa: E402
-
-from .scripts import Both, Centred, loader, loss_of, network, train, two_optimizers  # noqa: E402
+from .scripts import Both, Centred, loader, loss_of, network, train, two_optimizers
 
 
 def rates(step):

@@ -6,16 +6,15 @@ from __future__ import annotations
 import types
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
+from ftruntime.train.model import bucket_groups as groups_file
+from ftruntime.train.model import copy_lanes as lanes
+from ftruntime.train.state import trainee as trainee_file
+from ftruntime.train.state.offload import Offload
 
-from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
-from ftruntime.train.model import copy_lanes as lanes  # noqa: E402
-from ftruntime.train.state import trainee as trainee_file  # noqa: E402
-from ftruntime.train.state.offload import Offload  # noqa: E402
-
-from .streams import Stream, Streams  # noqa: E402
-from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
+from .streams import Stream, Streams
+from .test_trainee import make, norm_of, plan, state_of, sums_of
 
 
 @pytest.fixture(autouse=True)

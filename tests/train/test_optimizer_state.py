@@ -10,19 +10,17 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
+from torch.testing import assert_close
+from torch.testing._internal.two_tensor import TwoTensor
 
-torch = pytest.importorskip("torch")
+from fthsdp import ConfigError, Trainer
+from ftruntime.checkpoints import newest
+from ftruntime.train.state.trainee import TorchTrainee
 
-from torch import nn  # noqa: E402
-from torch.testing import assert_close  # noqa: E402
-from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
-
-from fthsdp import ConfigError, Trainer  # noqa: E402
-from ftruntime.checkpoints import newest  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
-
-from .scripts import loader, loss_of, network, train  # noqa: E402
-from .test_trainee import norm_of, plan, state_of, sums_of  # noqa: E402
+from .scripts import loader, loss_of, network, train
+from .test_trainee import norm_of, plan, state_of, sums_of
 
 
 class Custom(torch.optim.Optimizer):

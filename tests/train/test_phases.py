@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import pytest
+import torch
 from msgspec.structs import replace
 
-torch = pytest.importorskip("torch")
+from ftruntime.checkpoints import folder_of
+from ftruntime.checkpoints.phase_ends import PhaseEnd, own_end, write_earlier_ends, write_end
+from ftruntime.driver.process import AGAIN
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Steering
+from ftruntime.protocol.registry import identity, take_over
+from ftruntime.train.checkpoints.phases import Phase
+from ftruntime.train.membership.environment import environment
+from tests.protocol.builders import head_at, job, stored
 
-from ftruntime.checkpoints import folder_of  # noqa: E402
-from ftruntime.checkpoints.phase_ends import PhaseEnd, own_end, write_earlier_ends, write_end  # noqa: E402
-from ftruntime.driver.process import AGAIN  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.protocol.head import Steering  # noqa: E402
-from ftruntime.protocol.registry import identity, take_over  # noqa: E402
-from ftruntime.train.checkpoints.phases import Phase  # noqa: E402
-from ftruntime.train.membership.environment import environment  # noqa: E402
-from tests.protocol.builders import head_at, job, stored  # noqa: E402
-
-from . import two_phases  # noqa: E402
-from .scripts import network, train, two_optimizers  # noqa: E402
-from .test_jobs import not_exercised, run  # noqa: E402
-from .test_trainee import ENVIRONMENT  # noqa: E402
+from . import two_phases
+from .scripts import network, train, two_optimizers
+from .test_jobs import not_exercised, run
+from .test_trainee import ENVIRONMENT
 
 ENDED = head_at(job(), 4, until=4, checkpoints=(stored(job(), 4),))
 FIRST = PhaseEnd("first", "step-4", 4, 1, 0)

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, TensorDataset
 
-torch = pytest.importorskip("torch")
-
-import torch.distributed as dist  # noqa: E402
-from torch.distributed.pipelining import PipelineStage, ScheduleGPipe  # noqa: E402
-from torch.nn.functional import cross_entropy  # noqa: E402
-from torch.utils.checkpoint import checkpoint  # noqa: E402
-from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
-
-from fthsdp import Trainer  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.loop.pipeline_loss import Losses  # noqa: E402
+from fthsdp import Trainer
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.loop.pipeline_loss import Losses
 
 LABELS = torch.tensor([0, 1, 2, 1])
 

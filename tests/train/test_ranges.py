@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
+from ftruntime.driver.device.staged_state import check_ranges
+from ftruntime.protocol.config import CatchUp
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import configure
 
-from ftruntime.driver.device.staged_state import check_ranges  # noqa: E402
-from ftruntime.protocol.config import CatchUp  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import configure  # noqa: E402
-
-from .test_warm_up import joining  # noqa: E402
+from .test_warm_up import joining
 
 
 @pytest.mark.parametrize("given", [8, 100])

@@ -9,18 +9,16 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 from click.testing import CliRunner
 
-torch = pytest.importorskip("torch")
-
-import torch.distributed.checkpoint as dcp  # noqa: E402
-
-from benchmarks.scale.reshard_costs import Mesh, Rank, changes, opened_in, restore, whole, worst, write  # noqa: E402
-from fthsdp.commands.checkpoints import checkpoints  # noqa: E402
-from ftruntime.checkpoints import BadCheckpoint, catalogue  # noqa: E402
-from ftruntime.train.checkpoints import restore as restoring  # noqa: E402
-from ftruntime.train.checkpoints import state_dicts  # noqa: E402
-from ftruntime.train.model.boxes import Box  # noqa: E402
+from benchmarks.scale.reshard_costs import Mesh, Rank, changes, opened_in, restore, whole, worst, write
+from fthsdp.commands.checkpoints import checkpoints
+from ftruntime.checkpoints import BadCheckpoint, catalogue
+from ftruntime.train.checkpoints import restore as restoring
+from ftruntime.train.checkpoints import state_dicts
+from ftruntime.train.model.boxes import Box
 
 SMALL = Mesh(1, 4, 2)
 

@@ -11,8 +11,6 @@ import sys
 
 import pytest
 
-pytest.importorskip("torch")
-
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 

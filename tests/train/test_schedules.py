@@ -9,16 +9,14 @@ import math
 from collections import Counter, OrderedDict
 
 import pytest
+import torch
+from torch.optim import lr_scheduler as schedules
 
-torch = pytest.importorskip("torch")
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.state.optimizers import options
+from ftruntime.train.state.plain_values import pack, unpack
 
-from torch.optim import lr_scheduler as schedules  # noqa: E402
-
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.state.optimizers import options  # noqa: E402
-from ftruntime.train.state.plain_values import pack, unpack  # noqa: E402
-
-from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
+from .test_trainee import make, norm_of, plan, state_of, sums_of
 
 
 class Halving:

@@ -7,22 +7,19 @@ import random
 import threading
 
 import pytest
+import torch
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict
+from torch.distributed.fsdp import fully_shard
+from torch.testing import assert_close
+from torch.utils.data import DataLoader
 
-torch = pytest.importorskip("torch")
+from fthsdp import ConfigError, JobSize, RandomBatches, Repeated, Sharded, Trainer, job_size
+from ftruntime.train.feeds.ramp import Ramp
 
-from torch import nn  # noqa: E402
-from torch.distributed.checkpoint.state_dict import get_state_dict  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
-from torch.testing import assert_close  # noqa: E402
-from torch.utils.data import DataLoader  # noqa: E402
-
-from fthsdp import ConfigError, JobSize, RandomBatches, Repeated, Sharded, Trainer, job_size  # noqa: E402
-from ftruntime.train.feeds.ramp import Ramp  # noqa: E402
-
-from .scripts import loader, loss_of, network, train, two_optimizers  # noqa: E402
-from .test_gradient_scale import whole  # noqa: E402
-from .test_guards import mesh  # noqa: E402, F401
-from .test_trainee import ENVIRONMENT, state_of  # noqa: E402
+from .scripts import loader, loss_of, network, train, two_optimizers
+from .test_gradient_scale import whole
+from .test_trainee import ENVIRONMENT, state_of
 
 
 def parameters(model):
@@ -41,7 +38,7 @@ def with_pause(model, inside):
 
 
 @pytest.mark.parametrize("sharded", [False, True])
-def test_weights_that_are_swapped_in_a_pause_reach_no_reader_and_no_step(mesh, sharded):  # noqa: F811
+def test_weights_that_are_swapped_in_a_pause_reach_no_reader_and_no_step(mesh, sharded):
     def made():
         model = network(nn.BatchNorm1d(8))
         return fully_shard(model, mesh=mesh) if sharded else model
@@ -143,7 +140,7 @@ def test_a_break_is_noticed_although_a_progress_bar_holds_the_steps():
         lambda param: param.grad.data.mul_(0.1),
     ],
 )
-def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, name, change):  # noqa: F811
+def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, name, change):
     model = network() if name else fully_shard(network(), mesh=mesh)
     job = Trainer(model, two_optimizers(model), loader(), losses=name and {name: model})
     with pytest.raises(ConfigError, match=r"gradient of 2\.weight was changed"):
@@ -178,7 +175,7 @@ class Branches(nn.Module):
 
 
 @pytest.mark.parametrize("how", ["plain", "sharded", "named"])
-def test_the_optimizer_leaves_a_parameter_alone_in_steps_that_do_not_use_it(mesh, how):  # noqa: F811
+def test_the_optimizer_leaves_a_parameter_alone_in_steps_that_do_not_use_it(mesh, how):
     plain = Branches()
     optimizer = torch.optim.AdamW(plain.parameters(), 0.1, weight_decay=0.1)
     for number, (x, _) in zip(range(5), loader(batch=8), strict=False):
@@ -212,7 +209,7 @@ def gan_loss(model, name, x):
 
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize("schedule", [[("critic", "generator")] * 3, [("critic",), ("generator",)] * 2])
-def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule):  # noqa: F811
+def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule):
     model = gan()
     for part in model.values() if sharded else ():
         fully_shard(part, mesh=mesh)

@@ -8,20 +8,18 @@ import shutil
 
 import numpy as np
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-torch = pytest.importorskip("torch")
+from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest
+from ftruntime.protocol.head import Checkpoint
+from ftruntime.train.checkpoints import dcp_storage as shelf_file
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.train.model.replica_collectives import Held
+from ftruntime.train.state.trainee import TorchTrainee
 
-import torch.distributed.checkpoint as dcp  # noqa: E402
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict  # noqa: E402
-
-from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest  # noqa: E402
-from ftruntime.protocol.head import Checkpoint  # noqa: E402
-from ftruntime.train.checkpoints import dcp_storage as shelf_file  # noqa: E402
-from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
-from ftruntime.train.model.replica_collectives import Held  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
-
-from .test_trainee import make, norm_of, plan, state_of, sums_of  # noqa: E402
+from .test_trainee import make, norm_of, plan, state_of, sums_of
 
 
 def trained(steps=3, **options):

@@ -20,7 +20,6 @@ class TestPlainShelf(SnapshotStoreConformance):
 class TestTorchShelf(SnapshotStoreConformance):
     @pytest.fixture
     def kept(self, tmp_path):
-        pytest.importorskip("torch")
         from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 
         from .test_shelf import flat, trained

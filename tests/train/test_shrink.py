@@ -8,30 +8,28 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import torch
+import torch.distributed as dist
+from torch.testing._internal.distributed.fake_pg import FakeStore
+from torch.utils.data import DataLoader
 
-torch = pytest.importorskip("torch")
+from examples.shrink import distributed, mesh_of, sequences, transformer
+from ftruntime.driver import Work
+from ftruntime.driver.joint_worker import JointWorker
+from ftruntime.driver.worker import Order
+from ftruntime.formats import header
+from ftruntime.protocol.config import JobConfig, Timeouts
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ledger import SampleRange
+from ftruntime.train import Sharded, Trainer
+from ftruntime.train.feeds import Share, feed_of
+from ftruntime.train.membership.environment import environment
+from ftruntime.train.model.boxes import Axis, Sharding, Split, shardings_of
+from ftruntime.train.shrink import reshard, rules, whole_layout
+from ftruntime.train.shrink.equivalence import check_gradients, named_parameters, typical_sizes
+from ftruntime.train.shrink.hooks import watched
 
-import torch.distributed as dist  # noqa: E402
-from torch.testing._internal.distributed.fake_pg import FakeStore  # noqa: E402
-from torch.utils.data import DataLoader  # noqa: E402
-
-from examples.shrink import distributed, mesh_of, sequences, transformer  # noqa: E402
-from ftruntime.driver import Work  # noqa: E402
-from ftruntime.driver.joint_worker import JointWorker  # noqa: E402
-from ftruntime.driver.worker import Order  # noqa: E402
-from ftruntime.formats import header  # noqa: E402
-from ftruntime.protocol.config import JobConfig, Timeouts  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.protocol.ledger import SampleRange  # noqa: E402
-from ftruntime.train import Sharded, Trainer  # noqa: E402
-from ftruntime.train.feeds import Share, feed_of  # noqa: E402
-from ftruntime.train.membership.environment import environment  # noqa: E402
-from ftruntime.train.model.boxes import Axis, Sharding, Split, shardings_of  # noqa: E402
-from ftruntime.train.shrink import reshard, rules, whole_layout  # noqa: E402
-from ftruntime.train.shrink.equivalence import check_gradients, named_parameters, typical_sizes  # noqa: E402
-from ftruntime.train.shrink.hooks import watched  # noqa: E402
-
-from .test_trainee import ENVIRONMENT  # noqa: E402
+from .test_trainee import ENVIRONMENT
 
 
 def drawn_side(draw, tensors):

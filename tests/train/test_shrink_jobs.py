@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-pytest.importorskip("torch")
-
 from .running import ROOT
 
 pytestmark = pytest.mark.real_time

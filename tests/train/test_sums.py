@@ -12,8 +12,6 @@ import msgspec
 import psutil
 import pytest
 
-pytest.importorskip("torch")
-
 from conformance.checker import check
 from conformance.journals.run_log import FAULTS, whole_log
 

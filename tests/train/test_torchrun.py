@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("torch")
-
 from conformance.checker.reader import LogReader
 
 from .running import ROOT, end_equal

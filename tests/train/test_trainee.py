@@ -7,14 +7,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-
-from ftruntime.driver.checksums import range_check  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train.membership.environment import environment  # noqa: E402
-from ftruntime.train.model import bucket_groups as groups_file  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
+from ftruntime.driver.checksums import range_check
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.environment import environment
+from ftruntime.train.model import bucket_groups as groups_file
+from ftruntime.train.state.trainee import TorchTrainee
 
 ENVIRONMENT = {
     "FTHSDP_REPLICA": "1",

@@ -9,8 +9,6 @@ import sys
 
 import pytest
 
-pytest.importorskip("torch")
-
 from .running import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import Trainer
 
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.train import Trainer  # noqa: E402
-
-from .test_trainee import ENVIRONMENT, state_of  # noqa: E402
+from .test_trainee import ENVIRONMENT, state_of
 
 
 class Samples:
