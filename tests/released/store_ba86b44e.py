@@ -22,12 +22,12 @@ else:
 TRAINING = Path(__file__).resolve().with_name("training_ba86b44e.py")
 STORED_STEPS = 6
 ALL_STEPS = 12
-RANKS = {"skips": 2, "phases": 1, "shards": 2, "huggingface": 1}
+RANKS = {"skips": 2, "phases": 1, "shards": 2, "huggingface": 1, "indexes": 17}
 
 
 def launch(parent, kind, steps):
     """Start or continue the job in ``parent / kind``."""
-    options = ["--replicas", 2, "--ranks", RANKS[kind], "--folder", kind]
+    options = ["--replicas", 1 if kind == "indexes" else 2, "--ranks", RANKS[kind], "--folder", kind]
     fthsdp(parent, "launch", *options, "--", TRAINING, kind, steps, kind)
 
 

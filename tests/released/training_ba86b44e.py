@@ -1,9 +1,10 @@
 """The training script of the jobs that release ba86b44e stored: ``training_ba86b44e.py KIND STEPS FOLDER``.
 
-It uses only what the manual of that release describes, so every later release must run it. A step needs both
+It uses only what the manual of that release describes, so every later release must run it. A step needs all
 replicas, which makes the result independent of timing.
 
     skips        FSDP on two ranks, with a milestone, skipped samples and a withdrawn checkpoint
+    indexes      FSDP in one replica of 17 ranks, the fewest whose checkpoints have an index for each rank
     phases       a second Trainer with another optimizer, other data and a frozen layer
     shards       a ``Job`` on two ranks, whose script owns the gradients and the momentum
     huggingface  transformers' Trainer with evaluations
@@ -52,6 +53,12 @@ def skips(steps, folder):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     config = CONFIG | {"milestone_every": 4, "checkpoints_kept": 1}
     return train(Trainer(model, optimizer, loader(), save_every=4, audit=True, config=config), model, steps)
+
+
+def indexes(steps, folder):
+    model = fully_shard(small_model(), mesh=replica_mesh())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    return train(Trainer(model, optimizer, loader(), config={"checkpoints_kept": 1}), model, steps)
 
 
 def phases(steps, folder):
@@ -141,6 +148,9 @@ def main(kind, steps, folder):
         lists[name] = whole.flatten().tolist()
     if job.is_main:
         (folder / f"end-{job.step}.json").write_text(json.dumps(lists))
+    if dist.is_initialized():
+        dist.barrier()
+        dist.destroy_process_group()  # gloo's threads can abort an interpreter that exits under them
 
 
 if __name__ == "__main__":
