@@ -1,6 +1,6 @@
 """Compile the core: ``python -m ftruntime.build FOLDER`` (see ``compiled.py`` for its use).
 
-Needs mypy, a C compiler and the headers of this Python.
+Needs the extra ``compiled``, a C compiler and the headers of this Python.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def main() -> None:
     try:
         build(options.folder, options.opt_level)
     except ImportError as error:
-        sys.exit(f"{error}: pip install -c constraints.txt -e '.[dev]' brings it")
+        sys.exit(f"{error}: pip install -c constraints.txt -e '.[compiled]' brings it")
     print(f"{VARIABLE}={options.folder} uses it")
 
 

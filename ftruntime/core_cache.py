@@ -37,7 +37,11 @@ def cached_core() -> Iterator[None]:
     folder = core_folder()
     found, began = _activate(folder), time.monotonic()
     yield
-    if not found and time.monotonic() - began >= WORTH_A_BUILD_S and start_build(folder):
+    if found or time.monotonic() - began < WORTH_A_BUILD_S:
+        return
+    if missing := missing_tool():
+        print(f"a compiled core would make such a run faster, but {missing}", file=sys.stderr)
+    elif start_build(folder):
         where = f"({folder / LOG}; {compiled.VARIABLE}={compiled.OFF} prevents this)"
         print(f"compiling the emulator's core in the background for later runs {where}", file=sys.stderr)
 
@@ -51,7 +55,7 @@ def missing_tool() -> str:
     """What a build needs and this machine lacks; empty if nothing."""
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if importlib.util.find_spec("mypyc") is None or importlib.util.find_spec("setuptools") is None:
-        return "mypy or setuptools is not installed"
+        return "fthsdp's extra 'compiled' is not installed"
     if shutil.which(compiler) is None:
         return f"there is no C compiler {compiler}"
     if not Path(sysconfig.get_path("include"), "Python.h").is_file():

@@ -104,6 +104,17 @@ def test_only_a_long_command_starts_a_build(tmp_path, monkeypatch, variable, wor
     assert ("in the background" in done.stderr) == builds
 
 
+def test_a_long_command_says_what_the_compiled_core_lacks(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("FTHSDP_CACHE", str(tmp_path))
+    monkeypatch.delenv("FTHSDP_COMPILED")
+    monkeypatch.setattr(core_cache, "WORTH_A_BUILD_S", 0)
+    monkeypatch.setattr(core_cache.compiled, "CORE", ())  # this process has imported it
+    monkeypatch.setitem(sys.modules, "mypyc", None)
+    with core_cache.cached_core():
+        pass
+    assert "would make such a run faster, but fthsdp's extra 'compiled'" in capsys.readouterr().err
+
+
 def test_a_failed_build_is_not_repeated_at_once_and_old_cores_are_deleted(tmp_path, monkeypatch):
     monkeypatch.setattr(core_cache, "missing_tool", str)
     failed, old = tmp_path / "core-failed", tmp_path / "core-old"
