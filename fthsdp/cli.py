@@ -7,6 +7,8 @@ first.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import importlib
 import os
 import signal
@@ -33,36 +35,58 @@ class Command(NamedTuple):
     help: str
 
 
-COMMANDS: dict[str, Command] = {
-    "emulate": Command("fthsdp.commands.emulate:emulate", "Run an emulated job, check it, and report."),
-    "replay": Command(
-        "fthsdp.commands.replay:replay", "Run an earlier emulation again and compare the trace."
-    ),
-    "validate": Command(
-        "fthsdp.validate.command:validate", "Judge a job before it runs: go or no-go, and its goodput."
-    ),
-    "sweep": Command("fthsdp.validate.sweep_command:sweep", "Vary settings of a job, and find the best."),
-    "crashtest": Command(
-        "fthsdp.crashtest.command:crashtest", "Break a training job: does it still train the same?"
-    ),
-    "fuzz": Command("fthsdp.fuzz.command:fuzz", "Run random schedules of faults, and check every run."),
-    "faults": Command(
-        "fthsdp.commands.faults:faults", "Kinds of faults, fault points, and models of failures."
-    ),
-    "explore": Command("fthsdp.commands.explore:explore", "Try every order of the events of a small job."),
-    "conformance": Command(
-        "fthsdp.commands.conformance:conformance", "Compare reports of suites, and drivers."
-    ),
-    "run": Command("fthsdp.commands.run:run", "Rehearse a CUDA training program on mock GPUs."),
-    "launch": Command("fthsdp.commands.hosts:launch", "Run a training job, and restart what fails."),
-    "node": Command("fthsdp.commands.hosts:node", "Offer this host to a launcher, for ranks or as a spare."),
-    "doctor": Command("fthsdp.doctor.command:doctor", "Check the GPUs and the network of one or two hosts."),
-    "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
-    "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
-    "tell": Command("ftruntime.launch.tell:tell", "Send an operator's command to a training job."),
-    "check": Command("fthsdp.commands.check:check_run", "Check the event logs of a finished training job."),
-    "mutants": Command("fthsdp.mutants.command:hunt_all", "Take safeguards out: does a campaign notice?"),
+GROUPS: dict[str, dict[str, Command]] = {
+    "Train": {
+        "launch": Command("fthsdp.commands.hosts:launch", "Run a training job, and restart what fails."),
+        "node": Command(
+            "fthsdp.commands.hosts:node", "Offer this host to a launcher, for ranks or as a spare."
+        ),
+        "doctor": Command(
+            "fthsdp.doctor.command:doctor", "Check the GPUs and the network of one or two hosts."
+        ),
+    },
+    "Operate": {
+        "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
+        "tell": Command("ftruntime.launch.tell:tell", "Send an operator's command to a training job."),
+        "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
+        "check": Command(
+            "fthsdp.commands.check:check_run", "Check the event logs of a finished training job."
+        ),
+    },
+    "Try before a run": {
+        "run": Command(
+            "fthsdp.commands.run:run",
+            "Rehearse a CUDA program on mock GPUs: does it fit?",
+        ),
+        "crashtest": Command(
+            "fthsdp.crashtest.command:crashtest", "Break a training job: does it still train the same?"
+        ),
+        "validate": Command(
+            "fthsdp.validate.command:validate", "Judge a job before it runs: go or no-go, and its goodput."
+        ),
+        "sweep": Command("fthsdp.validate.sweep_command:sweep", "Vary settings of a job, and find the best."),
+        "emulate": Command("fthsdp.commands.emulate:emulate", "Run an emulated job, check it, and report."),
+        "replay": Command(
+            "fthsdp.commands.replay:replay", "Run an earlier emulation again and compare the trace."
+        ),
+        "faults": Command(
+            "fthsdp.commands.faults:faults", "Kinds of faults, fault points, and models of failures."
+        ),
+    },
+    "Test fthsdp itself": {
+        "fuzz": Command("fthsdp.fuzz.command:fuzz", "Run random schedules of faults, and check every run."),
+        "explore": Command(
+            "fthsdp.commands.explore:explore", "Try every order of the events of a small job."
+        ),
+        "mutants": Command(
+            "fthsdp.mutants.command:hunt_all", "Take safeguards out, and see whether a campaign notices."
+        ),
+        "conformance": Command(
+            "fthsdp.commands.conformance:conformance", "Compare reports of suites, and drivers."
+        ),
+    },
 }
+COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
 
 class UserError(click.ClickException):
@@ -112,8 +136,10 @@ class Commands(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, command.help) for name, command in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for title, group in GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), command.help) for name, command in group.items()])
 
     def main(
         self,
@@ -128,6 +154,7 @@ class Commands(click.Group):
             signal.signal(signal.SIGTERM, _as_ctrl_c)
         try:
             result = super().main(args, prog_name or "fthsdp", complete_var, standalone_mode=False, **extra)
+            sys.stdout.flush()  # at the interpreter's exit, a full disk would give a traceback
             sys.exit(result if isinstance(result, int) else OK)
         except click.exceptions.NoArgsIsHelpError as error:
             click.echo(error.format_message(), err=True)
@@ -140,9 +167,25 @@ class Commands(click.Group):
         except NoCore as error:
             click.echo(f"fthsdp: {error}", err=True)
             sys.exit(BAD_INPUT)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            _end_on_full_disk(error)
         except (KeyboardInterrupt, click.Abort):
             click.echo("interrupted", err=True)
             sys.exit(INTERRUPTED)
+
+
+def _end_on_full_disk(error: OSError) -> NoReturn:
+    """A failed write to an open file does not say which file it was."""
+    target = error.filename or "its output"
+    with contextlib.suppress(OSError):
+        click.echo(f"fthsdp: cannot write {target}: {error.strerror}; make room, and run it again", err=True)
+    try:
+        sys.stdout.flush()
+    except OSError:  # what stays in the buffer would fail again at the exit
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    sys.exit(BAD_INPUT)
 
 
 def _as_ctrl_c(number: int, frame: FrameType | None) -> None:
@@ -172,28 +215,12 @@ def _version(context: click.Context, option: click.Parameter, wanted: bool) -> N
     "--version", is_flag=True, is_eager=True, callback=_version, expose_value=False, help="Print the version."
 )
 def main() -> None:
-    """Fault-tolerant training of PyTorch models, and its emulator.
+    """Train PyTorch models while machines fail, and test that without GPUs.
 
     \b
     Examples:
-      fthsdp emulate                                  12 replicas x 64 ranks, 200 steps
-      fthsdp emulate --faults table --mtbf-minutes 5  the same, with failures
-      fthsdp replay runs/mine                         run it again: is the trace the same?
-      fthsdp validate examples/jobs/paper-98k.yaml    will this job survive, and how much does it train?
-      fthsdp sweep JOB.yaml --vary replicas=4,8,12    which number of replicas trains most?
-      fthsdp crashtest -- train.py                    kill it in many ways: does it train the same?
-      fthsdp fuzz --minutes 10 --jobs 2               random schedules: does any break the job?
-      fthsdp faults list                              where faults strike, and what was reached
-      fthsdp explore --timers 0 --rounds 0            every order of the events of a small job
-      fthsdp conformance parity examples/deaths.json  do all drivers decide the same?
-      fthsdp doctor                                   can this host's GPUs and network run a job?
-      fthsdp launch --replicas 3 -- train.py          train with real processes
-      fthsdp node head:29650 -- train.py              offer this host to a launcher
-      fthsdp status runs/mine                         the live status of a training job
-      fthsdp checkpoints runs/mine                    which steps are saved?
-      fthsdp tell runs/mine leave --replica 2         take a replica out between two steps
-      fthsdp run --mock-gpu h100:8 -- train.py        rehearse a CUDA program without a GPU
-      fthsdp check runs/mine                          did all invariants hold in it?
-      fthsdp mutants --jobs 2                         is a safeguard missed when it is taken out?
-      fthsdp COMMAND --help                           all about a command
+      fthsdp launch --replicas 3 -- train.py    train, and restart what fails
+      fthsdp run --mock-gpu h100:8 -- train.py  does it fit, and how fast is a step?
+      fthsdp crashtest -- train.py              does it resume correctly?
+      fthsdp COMMAND --help                     all about a command
     """

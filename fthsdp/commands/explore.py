@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable
 from typing import Any, get_args
 
@@ -17,6 +18,7 @@ from faultinject.explore.starts import NoWay
 from ..cli import INTERRUPTED, OK, WRONG, UserError
 
 GAVE_UP = 2
+LINE_EVERY_S = 10.0
 CHOICES = {
     "start": get_args(Start),
     "mode": ("tap", "zeros"),
@@ -106,14 +108,15 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
       fthsdp explore --replicas 3 --zombies 1 --partitions 1 --rounds 4 --walks 500
     """
     _check({**bounds, "walks": walks, "seed": seed})
-    search, on_progress = _search(Bounds(**bounds)), None if quiet else _walked if walks else _progress
+    search = _search(Bounds(**bounds))
+    on_progress = None if quiet else _ProgressLine(bool(walks))
     interrupted = False
     try:
         complete = search.walk(walks, seed, on_progress) if walks else search.run(on_progress)
     except KeyboardInterrupt:
         complete, interrupted = False, True
     report = report_of(search, complete)
-    if not quiet:
+    if not quiet and sys.stderr.isatty():
         click.echo(err=True)
     click.echo(msgspec.json.encode(report).decode() if as_json else report.text())
     if interrupted:
@@ -148,12 +151,21 @@ def _check(bounds: dict[str, Any]) -> None:
         )
 
 
-def _walked(longest: int, states: int, walks: int) -> None:
-    click.echo(f"\r{walks:,} walks: {states:,} states, at most {longest} moves", nl=False, err=True)
-    sys.stderr.flush()
+class _ProgressLine:
+    """Rewrites one line on a terminal. A file or a pipe gets a whole line now and then."""
 
+    def __init__(self, walks: bool) -> None:
+        self._walks = walks
+        self._is_terminal = sys.stderr.isatty()
+        self._due = time.monotonic() + LINE_EVERY_S
 
-def _progress(depth: int, states: int, layer: int) -> None:
-    line = f"\rdepth {depth}: {states:,} states, {layer:,} in this layer"
-    click.echo(line, nl=False, err=True)
-    sys.stderr.flush()
+    def __call__(self, moves: int, states: int, count: int) -> None:
+        if self._walks:
+            line = f"{count:,} walks: {states:,} states, at most {moves} moves"
+        else:
+            line = f"depth {moves}: {states:,} states, {count:,} in this layer"
+        if self._is_terminal:
+            click.echo(f"\r{line}", nl=False, err=True)
+        elif time.monotonic() >= self._due:
+            self._due = time.monotonic() + LINE_EVERY_S
+            click.echo(line, err=True)

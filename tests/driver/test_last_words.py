@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+import torch
 
 from ftruntime.driver import Driver, Settings
 from ftruntime.stores import Where
@@ -17,8 +18,6 @@ from .rank import train
 from .toy import Toy
 
 pytestmark = pytest.mark.real_time
-
-import torch
 
 STEPS = 4
 

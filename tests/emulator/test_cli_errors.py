@@ -91,8 +91,8 @@ def test_an_unknown_command_lists_the_existing_ones():
     result = CliRunner().invoke(main, ["emulat"])
     assert (result.exit_code, result.stderr) == (
         2,
-        "fthsdp: no command 'emulat'; there are: emulate, replay, validate, sweep, crashtest, fuzz, faults, "
-        "explore, conformance, run, launch, node, doctor, status, checkpoints, tell, check, mutants\n",
+        "fthsdp: no command 'emulat'; there are: launch, node, doctor, status, tell, checkpoints, check, "
+        "run, crashtest, validate, sweep, emulate, replay, faults, fuzz, explore, mutants, conformance\n",
     )
 
 
@@ -105,7 +105,26 @@ def test_a_line_break_in_a_value_does_not_break_the_line():
 def test_help_has_examples(command):
     result = CliRunner().invoke(main, [*command, "--help"])
     assert result.exit_code == 0 and "Examples:" in result.stdout
-    assert all(f"  fthsdp {name}" in result.stdout for name in command or COMMANDS)
+    assert all(f"  fthsdp {name}" in result.stdout for name in command)
+
+
+def test_help_lists_every_command_and_leads_with_training():
+    text = CliRunner().invoke(main, ["--help"]).stdout.partition("Train:")[2]
+    listed = [line.split()[0] for line in text.splitlines() if line.startswith("  ") and line[2] != " "]
+    assert listed == list(COMMANDS) and listed[0] == "launch"
+    assert text.index("tell ") < text.index("Test fthsdp itself:") < text.index("fuzz ")
+
+
+@pytest.mark.parametrize("command", ["--help", "faults list"])
+def test_a_full_standard_output_is_reported_in_one_line(command):
+    with open("/dev/full", "w") as full:
+        words = [sys.executable, "-m", "fthsdp", *command.split()]
+        done = subprocess.run(words, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert done.returncode == 2
+    assert (
+        done.stderr
+        == "fthsdp: cannot write its output: No space left on device; make room, and run it again\n"
+    )
 
 
 def test_the_help_of_emulate_lists_every_option_with_its_default():

@@ -282,12 +282,18 @@ def test_bad_bounds_give_a_one_line_error(arguments, told):
     assert done.exit_code == 2 and told in done.stderr and done.stderr.count("\n") == 1
 
 
+def test_progress_in_a_file_consists_of_whole_lines(monkeypatch):
+    monkeypatch.setattr("fthsdp.commands.explore.LINE_EVERY_S", 0)
+    done = CliRunner().invoke(main, ["explore", "--timers", "0", "--max-states", "50"])
+    assert done.stderr.startswith("depth ") and done.stderr.endswith("\n") and "\r" not in done.stderr
+
+
 def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
-    def stop(depth, states, layer):
+    def stop(self, depth, states, layer):
         if states > 20:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("fthsdp.commands.explore._progress", stop)
+    monkeypatch.setattr("fthsdp.commands.explore._ProgressLine.__call__", stop)
     done = _command("--timers", "0", "--json")
     assert done.exit_code == 130 and "interrupted after" in done.stderr
     report = json.loads(done.stdout)
