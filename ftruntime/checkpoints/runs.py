@@ -24,6 +24,7 @@ import msgspec
 
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import JobConfig, Origin
+from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import beginning
@@ -49,6 +50,7 @@ class Run(msgspec.Struct, frozen=True):
     feed:        the constants with which the data is dealt (``FeedState``). With these and ``model``, a
                  process can join the run without reading its initial state
     job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
+    program:     the code, data and initial weights; None for a run of a release that did not record them
     """
 
     config: JobConfig
@@ -58,6 +60,7 @@ class Run(msgspec.Struct, frozen=True):
     model: str = ""
     feed: dict[str, int] = {}
     job_id: str = ""
+    program: Program | None = None
     format: int = FORMAT
 
 

@@ -1,14 +1,14 @@
 """Carries the settings of a process in its replica's record, so that any process can learn those of the job.
 
 The head has only their digest, because every commit rewrites it. A description is a compressed JSON object.
-Its key ``config`` holds the ``JobConfig``, and its key ``script`` may hold further settings as text. The
-Trainer stores the whole of ``checkpoints.runs.Run`` there.
+Its key ``config`` holds the ``JobConfig``, its key ``script`` may hold further settings as text, and its key
+``program`` a ``Program``. The Trainer stores the whole of ``checkpoints.runs.Run`` there.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +19,67 @@ ARGUMENTS: Final = {"checkpoint_every": "save_every", "ranks_per_replica": "rank
 # These follow from the number of replicas and ranks, and from the model.
 FOLLOWING: Final = ("ftar.buckets", "ftar.chunk_bytes", "catch_up.ranges")
 SHOWN: Final = 60  # characters of a value
+LAYOUT: Final = "the layout"  # the setting that says which part of each tensor lies at which rank
+NAMED: Final = 3  # files or buffers in a message
+
+
+class Program(msgspec.Struct, frozen=True):
+    """What a script runs, and what it makes before it loads any state.
+
+    arguments:  its command line, without secrets
+    versions:   of Python and of the imported libraries, and the kind of processor
+    seed:       the seed of torch's generator, which is random unless the script has set it
+    draws:      a digest of that generator's state once the model is made
+    data:       digests of some samples, by names that mean the same samples in every process
+    files:      digests of its own source files, and of the files of settings that its arguments name
+    constants:  digests of the buffers that are in no state_dict, such as rotary frequencies
+    weights:    a digest of sampled elements of the initial parameters
+    """
+
+    arguments: str = ""
+    versions: dict[str, str] = {}
+    seed: int = 0
+    draws: str = ""
+    data: dict[str, str] = {}
+    files: dict[str, str] = {}
+    constants: dict[str, str] = {}
+    weights: str = ""
+
+    def edits(self, of_job: Program) -> list[str]:
+        """Name the differences in code and arguments."""
+        found = []
+        if files := differing(self.files, of_job.files):
+            found.append(f"{some(files)} {'has' if len(files) == 1 else 'have'} changed")
+        if self.arguments != of_job.arguments:
+            own = self.arguments.split()
+            theirs = of_job.arguments.split()
+            found.append(f"the arguments have {_unshared(own, theirs)} for {_unshared(theirs, own)}")
+        return found
+
+    def upgrades(self, of_job: Program) -> list[str]:
+        """Name the libraries that have other versions."""
+        names = differing(self.versions, of_job.versions)[:NAMED]
+        return [f"{name} is {self.versions[name]} and was {of_job.versions[name]}" for name in names]
+
+
+def differing(own: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
+    """Return the names that have different values. A name that only one has proves nothing."""
+    return [name for name, value in own.items() if theirs.get(name, value) != value]
+
+
+def some(names: list[str]) -> str:
+    """Return the first few of ``names`` as text."""
+    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
+    return ", ".join(names[:NAMED]) + more
+
+
+def _unshared(words: list[str], others: list[str]) -> str:
+    """Return ``words`` from the option before the first word that differs from ``others``."""
+    pairs = enumerate(zip(words, others, strict=False))
+    first = next((at for at, (one, other) in pairs if one != other), min(len(words), len(others)))
+    if first and words[first - 1].startswith("-"):
+        first -= 1
+    return repr(_shown(" ".join(words[first:])))
 
 
 def packed(settings: object) -> bytes:

@@ -24,6 +24,7 @@ from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig, check
+from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.going_back import describe_saved, saved_step
@@ -37,6 +38,7 @@ from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
 from .checkpoints.phases import Phase
 from .checkpoints.resumption import Resumption
+from .checkpoints.script_program import ScriptProgram, layout_of
 from .checkpoints.script_settings import ScriptSettings, update_settings
 from .configure import job_config, state_digest
 from .execution import Execution
@@ -168,15 +170,19 @@ class RankProcess:
             raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
         settings = {"samples_per_step": samples, "save_last": None if me.checkpoints is None else True}
         config = job_config(me, trainee, trainee.more_bucket_bytes, settings | script.settings)
-        more = {
+        more: dict[str, object] = {
             "max_norm": float(script.max_norm or 0),
             "epochs": script.epochs,
             "the phase": self.phase.number,
         }
         if config.batch == "constant" or config.recompute_every:
             more["the microbatch"] = self._feed.batch
+        program = None
+        if resumes:
+            more[LAYOUT] = layout_of(trainee, self._layout)
+            program = ScriptProgram(me, trainee, script.buffers, self._feed.sample(me.position))
         self._resumption = Resumption(
-            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, resumes, self.phase
+            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, program, self.phase
         )
         if self.phase.end is not None:
             return config
@@ -196,7 +202,9 @@ class RankProcess:
         trainee.samples_per_step = config.samples_per_step
         if (ramp := self._script.ramp) is not None:
             trainee.samples_at = lambda step: ramp.at(step) * ramp.microbatch
-        trainee.fixed_replicas = me.replicas * (config.divisor == "replicas" and config.batch == "elastic")
+        # With divisor="replicas", an absent replica counts as if it had sent zeros.
+        counts_absent = config.divisor == "replicas" and config.batch == "elastic"
+        trainee.fixed_replicas = me.replicas if counts_absent else 0
 
     def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
         """Add the digest of the initial state to ``config``, and return the job's checkpoint storage, if

@@ -5,7 +5,7 @@ kind     examples                                while the job runs           wh
 OWN      stragglers, served_rounds               the process keeps its value  the run continues
 SHARED   timeouts, save_every, checkpoints_kept  it takes the job's value     the run continues
 UPDATE   max_norm, the function ``lr``           it is refused                the run continues
-STATE    replicas, ranks, the optimizer's rate   it is refused                a new run begins
+STATE    replicas, layout, the optimizer's rate  it is refused                a new run begins
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from ftruntime.protocol.config import ADVISORY, JobConfig
-from ftruntime.protocol.description import ARGUMENTS, FOLLOWING
+from ftruntime.protocol.description import ARGUMENTS, FOLLOWING, LAYOUT
 
 from .script_settings import FACTOR, RATE_AT, shown
 
@@ -78,7 +78,8 @@ def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Chang
 def listed(changes: Collection[Change]) -> str:
     """Return ``changes`` as text, without those that only follow from the others."""
     rates = [change for change in changes if change.name.startswith(RATE_AT)]
-    causes = [c for c in changes if c.name not in FOLLOWING and "._" not in c.name and c not in rates[1:]]
+    follow = [*FOLLOWING, *(LAYOUT for change in changes if change.name == "ranks_per_replica")]
+    causes = [c for c in changes if c.name not in follow and "._" not in c.name and c not in rates[1:]]
     return ", ".join(map(str, causes or changes))
 
 

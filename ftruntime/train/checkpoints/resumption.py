@@ -21,7 +21,7 @@ import contextlib
 import itertools
 import time
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -46,7 +46,7 @@ from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check
-from ftruntime.protocol.description import packed, unpacked
+from ftruntime.protocol.description import LAYOUT, packed, some, unpacked
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
@@ -58,17 +58,18 @@ from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
+from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
 from .phases import Phase
 from .restore import load_state, refuse_other_model
+from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram
 from .script_settings import ScriptSettings
 
 POLL_S: Final = 1.0
 QUIET_S: Final = 5.0  # a launcher starts its store together with the ranks
-NEW_JOB: Final = "to begin another job, give another folder and store"
 
 
 class Found(NamedTuple):
@@ -77,12 +78,14 @@ class Found(NamedTuple):
     run:      the description of the head's run, if this host can read one
     running:  whether another replica has a lease
     stored:   whether the run has a state in its storage, to which it could go back
+    agreed:   whether the replicas of a stopped run all made the same initial weights; None if it had only one
     """
 
     head: Head | None = None
     run: Run | None = None
     running: bool = False
     stored: bool = False
+    agreed: bool | None = None
 
 
 class Resumption:
@@ -90,7 +93,7 @@ class Resumption:
 
     ``config`` is the ``requested`` configuration with what the job decides. ``joins`` says whether the
     process joins an existing run, and ``stateless`` whether it does so without that run's initial state.
-    With ``looks`` false it begins the job without looking for one. Every method raises ConfigError.
+    Without a ``program`` it begins the job without looking for one. Every method raises ConfigError.
     """
 
     def __init__(
@@ -99,12 +102,13 @@ class Resumption:
         trainee: TorchTrainee,
         script: ScriptSettings,
         requested: JobConfig,
-        looks: bool,
+        program: ScriptProgram | None,
         phase: Phase,
     ) -> None:
         self._me = me
         self._phase = phase
-        self._looks = looks
+        self._looks = looks = program is not None
+        self._program = program
         self._trainee = trainee
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
@@ -120,7 +124,7 @@ class Resumption:
         self._model = _model_digest(trainee) if looks else ""
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
-            head, run, running, _ = self._found
+            head, run, running, *_ = self._found
             self.job_id = me.job_id or (run and run.job_id) or new_job_id(me, requested.job)
             self._locate_phase()
             keeps = head is None or head.checkpoints or head.steering.skips
@@ -163,7 +167,8 @@ class Resumption:
         told = False
         while True:
             found = self._look()
-            disputed = found.running and found.run is not None and self._changes(found.run, Kind.SHARED)
+            run = found.run
+            disputed = found.running and run and (self._changes(run, Kind.SHARED) or self._constants(run))
             if not disputed or leaders_answer(me.store, checked_token(me.token), self.config.job):
                 return found
             if not told:
@@ -187,7 +192,8 @@ class Resumption:
             run = _published(head, live) or self._described(head, noted, view.records)
             if not running and (run is None or run.config.on_unreadable == "wait"):
                 self._refuse_older_store(head)
-            return Found(head, run, running, running and self._has_stored_state(head))
+            agreed = None if running else _weights_agree(head, view.records)
+            return Found(head, run, running, running and self._has_stored_state(head), agreed)
         if noted is None or not me.life:
             return Found()
         # Either the store has lost the head and others may be about to rebuild it, or the job never began.
@@ -263,6 +269,15 @@ class Resumption:
         )
         return [change for change in found if change.kind >= least]
 
+    def _constants(self, run: Run | None) -> list[str]:
+        """Return the buffers that the script now computes otherwise. Shards of two layouts prove nothing."""
+        if self._program is None or run is None or not self._has_layout_of(run):
+            return []
+        return self._program.edited_constants(run.program)
+
+    def _has_layout_of(self, run: Run) -> bool:
+        return (run.script or {}).get(LAYOUT) == self._script.values.get(LAYOUT)
+
     # -- the three ways to start -------------------------------------------------------------------
 
     def _begin(self) -> None:
@@ -286,15 +301,17 @@ class Resumption:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
     def _resume(self, run: Run) -> None:
-        head, _, running, stored = self._found
+        head, _, running, stored, _ = self._found
         self._refuse_other_beginning(run)
+        if not running:
+            self._refuse_other_job(run)
         # If an earlier release has recorded no settings of the script, the initial state shows them.
         loaded = run.script is None and self._load_initial_state(run, needed=False)
         if loaded:
             run = replace(run, script=self._script.before_edit(trained=run.config.origin.step > 0))
         if running or head is None:
             self._follow(run)
-        elif self._changes(run, Kind.STATE):
+        elif self._changes(run, Kind.STATE) or self._constants(run):
             last = head.checkpoints[-1] if head.checkpoints else None
             start = last or beginning(run.config)
             path = self._folder(run.config) / (INITIAL if last is None else last.name)
@@ -337,16 +354,30 @@ class Resumption:
         own = self._is_own(path)
         if own and (run is None or run.model != self._model):
             refuse_other_model(self._trainee, path, NEW_JOB)
+        recorded_layout = None if run is None else (run.script or {}).get(LAYOUT)
+        if (
+            self._looks
+            and isinstance(self._trainee.model, Shards)
+            and recorded_layout not in (None, script.values[LAYOUT])
+        ):
+            raise ConfigError(
+                f"the layout was {recorded_layout} and is {script.values[LAYOUT]}, and a Job's shards cannot "
+                "be cut anew: go on with the same ranks and layout"
+            )
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
         all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
         before = None if run is None else run.script
-        with script.loading(before or {}):
+        constants = self._constants(run)
+        kept = self._program.keeping(constants) if self._program and constants else contextlib.nullcontext()
+        with script.loading(before or {}), kept:
             load_state(self._trainee, path, me.position, me.ranks, all_buffers)
         edits = script_changes(before or script.before_edit(trained=True), script.values)
         script.impose({change.name for change in edits}, origin.step)
         if me.position == 0 and own:
             say(f"replica {me.replica}: the job continues at step {origin.step}, from {path}")
         self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
+        if constants and me.position == 0:
+            say(f"replica {me.replica}: the job takes the script's new values of buffer {some(constants)}")
         if origin.skips and me.position == 0:
             count = sample_count(origin.skips)
             fate = "stay skipped" if own else "that the other job skips are trained in this one"
@@ -368,6 +399,13 @@ class Resumption:
         if given is not None and run.script is not None and given.name != run.began_with:
             if not self._is_own(given):
                 raise ConfigError(f"the job has begun already, and not with {given}: {NEW_JOB}")
+
+    def _refuse_other_job(self, run: Run) -> None:
+        """Refuse a script that is meant to begin with other weights than the stopped ``run`` did."""
+        inherits = run.began_with or self._phase.earlier or self._me.begin_with
+        if inherits or self._program is None or run.program is None or not self._has_layout_of(run):
+            return
+        self._program.refuse_other_job(run.program, self._found.agreed)
 
     def _set_origin(self, origin: Origin) -> None:
         if origin != Origin():
@@ -405,12 +443,17 @@ class Resumption:
 
     def check_data(self, data_digest: str) -> None:
         """Refuse data on which the job in this folder was not trained."""
-        if self._previous is not None and not self._previous.config.initial_digest.endswith(data_digest):
+        run = self._previous
+        if run is None or self._program is None:
+            return
+        if not run.config.initial_digest.endswith(data_digest):
             raise ConfigError(
                 "the data (its size, content, order or seed) is not the job's, and cannot change; with a "
-                "ramp or Repeated, the order also depends on their settings, the replicas and the batch. To "
-                "train on other data, begin a job in another folder with a checkpoint of this (--begin-with)"
+                "ramp or Repeated, the order also depends on their settings, the replicas and the batch. "
+                + OTHER_DATA
             )
+        if run.program is not None:
+            self._program.refuse_other_data(run.program, self._found.running)
 
     @property
     def branched_at(self) -> int:
@@ -474,7 +517,8 @@ class Resumption:
             )
         own = replace(config, replaces="")
         described = Run(own, self._script.values, self._number, self._began_with, self._model, feed)
-        described = replace(described, job_id=self.job_id)
+        program = self._program.announced(run.program if run else None, self.joins) if self._program else None
+        described = replace(described, job_id=self.job_id, program=program)
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None or keeps:
@@ -497,12 +541,21 @@ def _has_runs(checkpoints: Path) -> bool:
 
 def _published(head: Head, records: Iterable[Record]) -> Run | None:
     """Return the description of the run of ``head`` that a Trainer has put into one of ``records``."""
+    return next(_all_published(head, records), None)
+
+
+def _all_published(head: Head, records: Iterable[Record]) -> Iterator[Run]:
     for record in records:
         with contextlib.suppress(zlib.error, msgspec.MsgspecError):
             run = msgspec.json.decode(unpacked(record.description), type=Run)
             if run.script is not None and head.job in run.config.digests():
-                return run
-    return None
+                yield run
+
+
+def _weights_agree(head: Head, records: Iterable[Record]) -> bool | None:
+    """Return whether the scripts of all ``records`` made the same weights, or None if there are not two."""
+    weights = [run.program.weights for run in _all_published(head, records) if run.program is not None]
+    return len(set(weights)) == 1 if len(weights) > 1 else None
 
 
 def _model_digest(trainee: TorchTrainee) -> str:

@@ -57,14 +57,14 @@ class ScriptSettings:
         # The steps of the checkpoint's schedulers, if others replace them.
         self._reached: list[int | None] = []
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
-        self.values = _of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
+        self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
         """Guess the ``values`` of a run that recorded none, from its state, which was just loaded.
 
         If that state is ``trained``, only the options that no schedule moves are taken from it.
         """
-        loaded = _of_replica(_in_state(self._trainee))
+        loaded = of_replica(_in_state(self._trainee))
         if trained:
             fixed = ["initial_lr", "weight_decay", "eps", *(() if self._sets_rate else ("lr", *SCHEDULED))]
             loaded = {name: text for name, text in loaded.items() if name.removeprefix(OPTIMIZER) in fixed}
@@ -255,7 +255,7 @@ def _rates(rates: Any) -> str:
     return _joined(map(repr, plain if isinstance(plain, list) else [plain]))
 
 
-def _of_replica(own: dict[str, str]) -> dict[str, str]:
+def of_replica(own: dict[str, str]) -> dict[str, str]:
     """Merge the settings of all ranks, which differ between pipeline stages."""
     every = [held.value for held in distinct(own)]
     names = dict.fromkeys(name for one in every for name in one)

@@ -5,14 +5,18 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import random
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final, TypeVar
 
 import numpy as np
 import torch
 
 from ftruntime.data.order import random_bits
+
+Key = TypeVar("Key")
+SAMPLING_S: Final = 0.5  # every start samples the data, so slow storage is asked for fewer samples
 
 
 @contextmanager
@@ -47,10 +51,46 @@ def fingerprint(content: Any) -> str:
     return digest.hexdigest()
 
 
+def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
+    """Return a hash of what ``read`` gives for each of ``keys``, as far as time allows.
+
+    A sample that cannot be read is left out. If one reads differently the second time, for example because a
+    generator of its own augments it, the others may have agreed by chance, and nothing is returned.
+    """
+
+    def digest(key: Key) -> str:
+        with seeded():
+            return fingerprint(list(map(_comparable, _leaves(read(key)))))[:6]
+
+    found: dict[Key, str] = {}
+    deadline_s = time.monotonic() + SAMPLING_S
+    for count, key in enumerate(keys):
+        if count > 2 and time.monotonic() > deadline_s:
+            break
+        with suppress(Exception):  # the step that trains it reports it
+            first = digest(key)
+            if first != digest(key):
+                return {}
+            found[key] = first
+    return found
+
+
+def _comparable(leaf: Any) -> Any:
+    """Return the pixels of an image, and of a path only the file's name, since data may be moved."""
+    if isinstance(leaf, str) and leaf.startswith("/") and " " not in leaf:
+        return leaf.rpartition("/")[2]
+    is_image = hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray | np.generic)
+    return leaf.tobytes() if is_image else leaf
+
+
 def rows(content: Any) -> int | None:
     """Return the length of the first array in ``content``, or None if it contains no array."""
-    arrays = (leaf for leaf in _leaves(content) if isinstance(leaf, torch.Tensor | np.ndarray))
-    return next((len(array) for array in arrays if array.ndim), None)
+    return next((shape[0] for shape in shapes(content) if shape), None)
+
+
+def shapes(content: Any) -> list[list[int]]:
+    """Return the shapes of the arrays in ``content``."""
+    return [list(leaf.shape) for leaf in _leaves(content) if isinstance(leaf, torch.Tensor | np.ndarray)]
 
 
 def _leaves(content: Any) -> Iterator[Any]:

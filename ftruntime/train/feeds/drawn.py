@@ -12,7 +12,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
 
-from .content import fingerprint, seeded
+from .content import fingerprint, seeded, shapes
 from .feed import Batch, Feed, Share
 
 
@@ -39,6 +39,11 @@ class RandomBatches(Feed):
                 "the function of RandomBatches gave two different batches for one seed: draw with the global "
                 "CPU generator of torch, NumPy or Python, or use Sharded for data that keeps a position"
             )
+
+    def sample(self, position: int) -> dict[str, str]:
+        """Hash the first batch. One of another shape says nothing about the data, and has another name."""
+        first = self._drawn(0, 0)
+        return {f"the first batch of shape {shapes(first)}": fingerprint(first)}
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         return [Batch(self._drawn(*first), self.batch) for first in self._microbatches(ranges)]

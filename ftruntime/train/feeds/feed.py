@@ -122,6 +122,15 @@ class Feed(ABC):
         samples."""
         return 0
 
+    def sample(self, position: int) -> dict[str, str]:
+        """Return hashes of a few samples that identify the data, as ``probe`` does. All ranks call it before
+        ``configure``, and only the result at ``position`` 0 counts."""
+        return {}
+
+    def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
+        """Return this rank's batches for samples that another replica trains."""
+        return self.batches(ranges, None)
+
     def probe(self) -> dict[str, str]:
         """Return hashes of some samples for audits, by names that mean the same samples in every process.
         Samples that cannot be read are left out."""

@@ -3,6 +3,7 @@ data streams."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, groupby
@@ -20,7 +21,7 @@ from ftruntime.protocol.ledger import SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 
 from .agreement import Agreement
-from .content import fingerprint, seeded
+from .content import fingerprint, sampled, seeded
 from .custom_sampler import ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import Batch, Feed, FeedState, Share, with_identity
@@ -34,6 +35,8 @@ Numbers = tuple[int, ...]  # the samples of one batch, by their places in the jo
 _PROBES = 8
 _AUDITED = 1024  # items of a dataset that an audit reads
 _BATCH_ATTEMPTS = 4
+_SAMPLED = 64  # items of a dataset that identify it
+_GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few are taken
 
 
 class IndexedFeed(Feed):
@@ -152,6 +155,20 @@ class IndexedFeed(Feed):
             self._agreement.check(batches)
         return batches
 
+    def sample(self, position: int) -> dict[str, str]:
+        """Hash samples from all over the first epoch. A loader with workers does that in one, because a
+        dataset may open files at its first read, which later workers must not inherit."""
+        if position:
+            return {}
+        loader = copy.copy(self._loader)
+        loader.num_workers = min(loader.num_workers, 1)
+        reader = Prefetcher(_Sampler(loader.dataset, self._order), loader, 1)
+        try:
+            found: dict[str, str] = reader.get([()], iter(()))[0]
+        finally:
+            reader.close()
+        return found
+
     def probe(self) -> dict[str, str]:
         """Hash samples at even distances in the first epoch, or all samples of a small dataset."""
         found = {}
@@ -174,6 +191,24 @@ class IndexedFeed(Feed):
             if self.is_trained(stream, start):
                 filled = numbers if self._ramp is None else map(self._ramp.samples_before, numbers)
                 yield tuple(number for number in filled if not self._total or number < self._total)
+
+
+class _Sampler(Dataset[Any]):
+    """Its only item has the hashes for ``IndexedFeed.sample``."""
+
+    def __init__(self, dataset: Any, order: Order | ReplayedOrder) -> None:
+        self._dataset = dataset
+        self._order = order
+
+    def __getitem__(self, unused: object) -> dict[str, str]:
+        size = self._order.size
+        numbers = dict.fromkeys([size - 1, *(int(at * _GOLDEN % 1 * size) for at in range(_SAMPLED - 1))])
+        return {f"sample {n} of the first epoch": found for n, found in sampled(self._read, numbers).items()}
+
+    def _read(self, number: int) -> Any:
+        located: Any = self._order.locate(number)[1]
+        index = located[0] if self._order.of_batches else located
+        return None if index is None else self._dataset[index]
 
 
 class _Reader(Dataset[Any]):

@@ -14,6 +14,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
 
+from .content import sampled
 from .damage import Damage, DamageLimit, read_or_damage
 from .feed import Batch, Feed, Share
 
@@ -54,6 +55,12 @@ class SourceFeed(Feed):
             return corpus_digest(self._source, ranges)
         except Exception:  # a damaged sample: the rank that trains it reports it
             return 0
+
+    def sample(self, position: int) -> dict[str, str]:
+        """Hash samples at growing distances in the first stream, which every job has."""
+        indices = [] if position else [2**power - 1 for power in range(_AUDITED)]
+        found = sampled(partial(self._source.tokens, 0), indices)
+        return {f"sample {index} of stream 0": digest for index, digest in found.items()}
 
     def probe(self) -> dict[str, str]:
         """Hash the first samples of the first streams."""

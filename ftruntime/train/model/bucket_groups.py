@@ -24,6 +24,7 @@ from .tensor_memory import is_dense
 from .tensor_memory import local as local
 
 PLAIN_BYTES = 25 << 20
+SAMPLED = 64  # elements that stand for a tensor
 TYPES = (torch.float32, torch.bfloat16)
 WRAPPERS = re.compile(
     r"_orig_mod\.|_checkpoint_wrapped_module\.|^_model_part_\d+\."
@@ -151,3 +152,12 @@ def _check(model: nn.Module) -> None:
             )
         if not is_dense(shard):
             raise ConfigError(f"parameter {name} is a view with gaps in memory: call .contiguous() on it")
+
+
+def sampled_elements(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of up to ``SAMPLED`` elements of this rank's shard, at even distances."""
+    shard = local(tensor).detach()
+    while shard.ndim > 1 and not shard.is_contiguous() and shard.numel():  # flattening would copy it all
+        shard = shard[-1]
+    stride = (shard.numel() // SAMPLED + 1) | 1  # an odd one does not stay in one column
+    return shard.reshape(-1)[::stride].clone(memory_format=torch.contiguous_format)

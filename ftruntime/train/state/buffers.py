@@ -162,6 +162,14 @@ class Buffers:
     def parts(self) -> list[Part]:
         return [buffer.part() for buffer in self._stored]
 
+    def computed(self) -> dict[str, Tensor]:
+        """Return this rank's shards of the buffers that are in no state_dict, by name."""
+        return {buffer.name: buffer.shard() for buffer in self._all if not buffer.persistent}
+
+    def digests(self) -> dict[str, str]:
+        """Return a digest of each of the ``computed`` buffers."""
+        return {name: f"{_checksum(shard):08x}" for name, shard in self.computed().items()}
+
     def check(self) -> None:
         """Raise ConfigError if a step's body has changed a buffer in a way that replicas cannot share."""
         if new := {name for name, *_ in self._find()} - {buffer.name for buffer in self._all}:
@@ -232,7 +240,7 @@ class Buffers:
 
 
 def _checksum(tensor: Tensor) -> int:
-    return zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data)
+    return zlib.crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
 
 
 def _not_fixed(name: str) -> ConfigError:

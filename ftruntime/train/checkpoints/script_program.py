@@ -1,0 +1,231 @@
+"""Finds out what a script runs and what it has made, and compares that with a job (docs/resume.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import platform
+import re
+import shlex
+import sys
+import sysconfig
+import zlib
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from ftruntime.observe import say
+from ftruntime.protocol.description import Program, differing, some
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.model.bucket_groups import local, sampled_elements
+from ftruntime.train.model.layout import ReplicaLayout, dims_of
+from ftruntime.train.model.replica_collectives import of_first_rank, replica_digest
+from ftruntime.train.model.shards import ShardLayout
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.objects import same
+from ftruntime.train.state.trainee import TorchTrainee
+
+from .script_settings import of_replica
+
+NEW_JOB: Final = "to begin another job, give another folder and store"
+OTHER_DATA: Final = (
+    "To train on other data, begin a job in another folder, perhaps with a checkpoint of this (--begin-with)"
+)
+OWN_PACKAGES: Final = ("fthsdp", "ftruntime")
+SETTINGS_FILES: Final = (
+    ".yaml",
+    ".yml",
+    ".toml",
+    ".json",
+    ".gin",
+)  # count as source if an argument names one
+MOST_FILE_BYTES: Final = 1 << 20
+CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
+# A description is stored, so it must not hold the value of an option such as --hf-token.
+SECRET: Final = re.compile(r"((?:^|[-_. ])(?:token|key|secret|password)[= ])\S+", re.IGNORECASE)
+
+
+class ScriptProgram:
+    """Describes the script that has made ``trainee`` in ``own``, before any state is loaded.
+
+    All ranks of the replica must construct it together. ``data`` is what ``Feed.sample`` has returned.
+    """
+
+    def __init__(
+        self, me: Environment, trainee: TorchTrainee, buffers: Buffers, data: dict[str, str]
+    ) -> None:
+        self._me = me
+        self._buffers = buffers
+        files, versions = _modules()
+        versions["the processor"] = _processor(trainee.device)
+        arguments = SECRET.sub(r"\1*", shlex.join(sys.argv[1:]))
+        draws = f"{zlib.crc32(_bytes(torch.get_rng_state())):08x}"
+        params = [
+            param for param in trainee.content.param_names if type(local(param)) is Tensor
+        ]  # not quantised
+        self.own = Program(
+            *of_first_rank((arguments, versions, torch.initial_seed(), draws, data)),
+            files=of_replica(files | _settings_files()),
+            constants=of_replica(buffers.digests()),
+            weights=replica_digest(b"".join(_bytes(sampled_elements(param)) for param in params)),
+        )
+
+    def edited_constants(self, of_job: Program | None) -> list[str]:
+        """Return the buffers for which the script computes other values than the job's script did.
+
+        An unchanged script without a seed may have drawn them at random, and then the job keeps its own.
+        """
+        if of_job is None or not (self.own.edits(of_job) or self.own.seed == of_job.seed):
+            return []
+        return differing(self.own.constants, of_job.constants)
+
+    @contextlib.contextmanager
+    def keeping(self, constants: Collection[str]) -> Iterator[None]:
+        """Let the buffers ``constants`` keep their values while the block loads a state."""
+        kept = {name: shard.clone() for name, shard in self._buffers.computed().items() if name in constants}
+        yield
+        loaded = self._buffers.computed()
+        for name, shard in kept.items():
+            if not same(shard, loaded[name]):
+                loaded[name].copy_(shard)
+
+    def announced(self, of_job: Program | None, joins: bool) -> Program:
+        """Say how the script differs from the job's, and return the program for the run's description. A
+        process that ``joins`` a run gets the run's constants with its state."""
+        own = self.own
+        if of_job is None:
+            return own
+        tell = say if self._me.position == 0 else lambda line: None
+        who = f"replica {self._me.replica}"
+        if news := own.edits(of_job) + own.upgrades(of_job):
+            unused = "; the weights that it makes are not used" if own.weights != of_job.weights else ""
+            tell(f"{who} differs from the job's last start: {'; '.join(news)}{unused}")
+        if not joins:
+            return own
+        if constants := differing(own.constants, of_job.constants):
+            tell(f"{who} computes other values for buffer {some(constants)}, and gets the job's")
+        return replace(own, constants=of_job.constants)
+
+    def refuse_other_data(self, of_job: Program, is_running: bool) -> None:
+        """Raise ConfigError if a sample differs. While the job runs, this host alone may have another copy
+        of the data, so that another life is worth trying."""
+        if other := differing(self.own.data, of_job.data):
+            reason = (
+                f"the data is not the job's, and cannot change: {other[0]} has other content. {OTHER_DATA}"
+            )
+            raise ConfigError(reason) if is_running else MisfitError(reason)
+
+    def refuse_other_job(self, of_job: Program, replicas_agreed: bool | None) -> None:
+        """Raise MisfitError if the script is meant to begin with other weights than the job did."""
+        if self._is_other_job(of_job, replicas_agreed):
+            edits = "".join(f", and {edit}" for edit in self.own.edits(of_job))
+            raise MisfitError(
+                f"the script begins with other weights than the job in this folder{edits}: {NEW_JOB}; to "
+                "continue this one there, add --begin-with and a checkpoint of it"
+            )
+
+    def _is_other_job(self, of_job: Program, replicas_agreed: bool | None) -> bool:
+        """Return whether the script starts from other weights on purpose, as with another base model.
+
+        A script without a seed makes other weights in every process. It has one if the job's replicas all
+        made the same (``replicas_agreed``, or None if that is unknown), or if the seed looks chosen.
+        """
+        own = self.own
+        if own.weights == of_job.weights or own.upgrades(of_job):
+            return False
+        if own.seed == of_job.seed and own.draws != of_job.draws:
+            return False  # new code draws random numbers before the model is made
+        if replicas_agreed is not None:
+            return replicas_agreed
+        is_seeded = own.seed == of_job.seed or max(own.seed, of_job.seed) < CHOSEN_SEED
+        return is_seeded and bool(own.edits(of_job))
+
+
+def layout_of(trainee: TorchTrainee, layout: ReplicaLayout) -> str:
+    """Return the replica's mesh, with a digest of which part of each tensor lies where in each rank's state
+    and buckets. All ranks of the replica must call it."""
+    names = trainee.content.param_names
+    shards = [(name, _place_of(param)) for param, name in names.items()]
+    buckets = [[names.get(piece.param) for piece in group.pieces] for group in trainee.groups]
+    digest = replica_digest(repr((shards, buckets, layout.batch_index)).encode())
+    mesh = " x ".join(f"{dim.name}={len(dim.ranks)}" for dim in layout.dims)
+    if isinstance(layout, ShardLayout):
+        mesh = f"shards of {layout.batch_ranks} data ranks"
+    return f"{mesh or 'one rank'} (placements {digest[:8]})"
+
+
+def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
+    """Return how each dimension of its mesh cuts ``tensor``, into how many shards, and this rank's one."""
+    if not isinstance(tensor, DTensor):
+        return []
+    return [
+        (
+            f"{getattr(placement, 'dim', '')}/{getattr(placement, 'split_factor', 1)}",
+            len(dim.ranks),
+            dim.coordinate,
+        )
+        for placement, dim in zip(tensor.placements, dims_of(tensor.device_mesh), strict=True)
+        if len(dim.ranks) > 1 and not placement.is_replicate()
+    ]
+
+
+def _bytes(tensor: Tensor) -> bytes:
+    return tensor.cpu().view(torch.uint8).numpy().tobytes()
+
+
+def _processor(device: torch.device) -> str:
+    """Name what the kernels are chosen for. Another one rounds, and may draw random numbers, otherwise."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device)
+    return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
+
+
+def _modules() -> tuple[dict[str, str], dict[str, str]]:
+    """Return digests of the imported files that are not installed, and the versions of the libraries."""
+    standard = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
+    files = {}
+    versions = {"Python": platform.python_version()}
+    for name, attributes in _imported():
+        file = attributes.get("__file__")
+        version = attributes.get("__version__")
+        if not isinstance(file, str):
+            continue
+        is_library = "-packages/" in file or name.partition(".")[0] in OWN_PACKAGES
+        if is_library and "." not in name and isinstance(version, str):
+            versions[name] = str(version)
+        elif not (is_library or file.startswith(standard)) and file.endswith(".py"):
+            # The path from the package's root is the same on every host, and in every release.
+            depth = 1 + name.count(".") + file.endswith("__init__.py")
+            files |= _digest("/".join(Path(file).parts[-depth:]), Path(file))
+    return files, versions
+
+
+def _imported() -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield each module's own dictionary, because a lazy module imports whatever it is asked for."""
+    for name, module in list(sys.modules.items()):
+        with contextlib.suppress(AttributeError):
+            yield name, object.__getattribute__(module, "__dict__")
+
+
+def _settings_files() -> dict[str, str]:
+    found: dict[str, str] = {}
+    for word in sys.argv[1:]:
+        path = Path(word.rpartition("=")[2])
+        if path.suffix in SETTINGS_FILES:
+            found |= _digest(path.name, path)
+    return found
+
+
+def _digest(name: str, path: Path) -> dict[str, str]:
+    """Return the digest of a file under ``name``, or nothing if it cannot be read."""
+    with contextlib.suppress(OSError, ValueError):
+        if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
+            return {name: hashlib.blake2b(path.read_bytes(), digest_size=4).hexdigest()}
+    return {}
