@@ -14,10 +14,11 @@ The rank that exits first has often only waited for another, so the order of exi
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
-from ftruntime.driver.process import AGAIN
+from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord
 from ftruntime.protocol.ids import Position
 
@@ -64,3 +65,10 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
     crashed = sorted((p for p, status in failed.items() if status != AGAIN), key=lambda p: failed[p] > 0)
     erred = [position for position in failed if ends[position].record is not None]
     return Charge(tuple((crashed or erred)[:1]))
+
+
+def describe_exit(status: int) -> str:
+    """Describe the exit status of a process in words."""
+    if status < 0:
+        return f"was ended by {signal.Signals(-status).name}"
+    return {AGAIN: "left to be started anew", FOR_GOOD: "left for good"}.get(status, f"exited with {status}")

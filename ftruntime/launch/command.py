@@ -15,7 +15,6 @@ from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
 from .job import Job, Options
-from .local_ranks import StartRank
 from .node import Node
 from .signals import on_notice
 
@@ -24,8 +23,23 @@ STEPS_LOST = 3  # exit status
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
+def _replica_range(context: click.Context, option: click.Parameter, given: str) -> int:
+    """Return the N of ``--replicas N`` or the MAX of MIN:MAX, and make MIN the option ``min_replicas``."""
+    numbers = [int(click.IntRange(1)(part, option, context) or 0) for part in given.split(":", 1)]
+    if numbers[0] > numbers[-1]:
+        raise click.BadParameter(f"{given} begins with the larger number: write MIN:MAX")
+    context.params["min_replicas"] = numbers[0] if len(numbers) > 1 else 0
+    return numbers[-1]
+
+
 @click.command(context_settings=SETTINGS)
-@click.option("--replicas", type=click.IntRange(1), default=Options.replicas, help="Replicas of the job.")
+@click.option(
+    "--replicas",
+    default=str(Options.replicas),
+    callback=_replica_range,
+    metavar="N|MIN:MAX",
+    help="Replicas of the job. With MIN:MAX, as many as there are hosts for, with the batch of MAX.",
+)
 @click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks of each replica.")
 @click.option(
     "--folder",
@@ -89,10 +103,10 @@ def launch(**options: Any) -> int:
     return run_job(Options(**options))
 
 
-def run_job(options: Options, start_rank: StartRank | None = None) -> int:
+def run_job(options: Options) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
     try:
-        job = Job(options, start_rank)
+        job = Job(options)
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         say(f"the job does not start: {error}")

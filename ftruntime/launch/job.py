@@ -37,7 +37,7 @@ from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .gpu_loss import GpuLoss, LocalGpus
 from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
-from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from .local_ranks import JobSpec, LocalRanks, check_script, job_variables
 from .meeting import MeetingPoint
 from .node_pool import NodePool
 from .parent_death import bound
@@ -70,16 +70,16 @@ class Options:
     port: int = 29650
     on_gpu_loss: str = "restart"
     checkpoints: str = ""
+    min_replicas: int = 0  # the MIN of --replicas MIN:MAX
 
 
 class Job:
-    """A job that this process launches and supervises. ``start_rank`` starts the process of a rank on this
-    machine; by default it is forked from a warm process.
+    """A job that this process launches and supervises.
 
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
     """
 
-    def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
+    def __init__(self, options: Options) -> None:
         external = where(options.store) if options.store else None
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
@@ -104,14 +104,15 @@ class Job:
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
-        self._warm = WarmRanks(self._loop, options.command, start_rank)
+        self._warm = WarmRanks(self._loop, options.command)
         self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, self._warm.start)
         self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)
         self._launcher.on_first_join = self._say_min_replicas
+        self._launcher.min_replicas = options.min_replicas or options.replicas
         self._adopts = resumes
         founds = not (external or resumes) and loses_nothing(folder, self._checkpoints, begin_with)
-        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._given_up, founds)
+        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._absent, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
         self.loses_steps = False
@@ -294,6 +295,11 @@ class Job:
         replicas = range(self._options.replicas)
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
 
+    def _absent(self) -> list[Replica]:
+        """Return the replicas for which the others must not wait at the job's start, rollback or end."""
+        pool = self._pool if self._options.min_replicas else None
+        return self._given_up() + ([] if pool is None else sorted(pool.without_hosts))
+
     def _changed(self, replica: Replica) -> None:
         launcher = self._launcher
         state = self._launcher.state(replica)
@@ -384,6 +390,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         checkpoints=str(checkpoints),
         job_id=job_id_of(options.folder),
         history=options.history,
+        min_replicas=options.min_replicas,
         shrinks=options.on_gpu_loss == "shrink",
     )
 

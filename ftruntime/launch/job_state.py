@@ -25,12 +25,12 @@ WRITE: Final = 2
 class Absences:
     """Spares the replicas of a job the wait for processes that no longer exist.
 
-    It ends the leases that processes of an earlier launch have left behind, and records each replica that has
-    been given up as ``gone``. It compares the store with ``is_over`` and ``given_up`` once a tick while there
+    It ends the leases that processes of an earlier launch have left behind, and records each absent replica
+    as ``gone``. It compares the store with ``is_over`` and ``absent`` once a tick while there
     may be something to do, so a request that is lost is repeated.
 
     is_over:   returns whether the life with this number, of this replica, has certainly ended
-    given_up:  returns the replicas that have no process and will not be restarted
+    absent:    returns the replicas that have no process and are not to be waited for
     founds:    whether a store that has had no head since this launch is certainly that of a new job. Only a
                first life creates a job unasked, and all first lives may have failed before they joined, so
                later ones are then told to create it
@@ -43,12 +43,12 @@ class Absences:
         token: bytes,
         job: str,
         is_over: Callable[[Replica, int], bool],
-        given_up: Callable[[], list[Replica]],
+        absent: Callable[[], list[Replica]],
         founds: bool,
     ) -> None:
         self._loop = loop
         self._is_over = is_over
-        self._given_up = given_up
+        self._absent = absent
         self._leases_are_clean = False
         self._founds = founds
         self._leaders: dict[Replica, RankEndpoint] = {}
@@ -59,7 +59,7 @@ class Absences:
 
     def _tick(self) -> None:
         self._loop.after(TICK_S, self._tick)
-        if self._founds or not self._leases_are_clean or self._given_up():
+        if self._founds or not self._leases_are_clean or self._absent():
             self._client.ask(READ, s.Read(linearizable=True))
 
     def _listed(self, ranks: tuple[RankEndpoint, ...]) -> None:
@@ -82,10 +82,10 @@ class Absences:
         self._leases_are_clean = not stale
         for member in stale:
             self._client.ask(WRITE, s.Expire(member))
-        for replica in self._given_up():
+        for replica in self._absent():
             if head is not None and head.latest(replica) >= 0:
                 record = gone(MemberId(replica, head.latest(replica)))
-                if record not in view.records:
+                if record not in view.records and record.member not in view.leased:
                     self._client.ask(WRITE, s.Put(record))
 
     def _has_ended(self, head: Head, member: MemberId) -> bool:

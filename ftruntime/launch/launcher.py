@@ -9,7 +9,6 @@ Nothing here waits for a process, so one that hangs in the kernel delays only it
 from __future__ import annotations
 
 import math
-import signal
 import time
 from collections import deque
 from collections.abc import Callable
@@ -21,8 +20,8 @@ from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.limits import hang_seconds
-from ftruntime.observe import Failure, Report, say, short
-from ftruntime.observe.report import FAILURES, HOSTS
+from ftruntime.observe import Failure, Report, say
+from ftruntime.observe.report import HOSTS, LEFT, spares_report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Position, Replica
@@ -31,7 +30,7 @@ from ftruntime.protocol.steering import proceed
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
-from .blame import Charge, RankEnd, charge
+from .blame import Charge, RankEnd, charge, describe_exit
 from .gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .join_deadline import JoinDeadlines
 from .leader_requests import tell_leader
@@ -63,6 +62,8 @@ class _Replica:
         self.records: dict[Position, FailureRecord | None] = {}  # each can be taken only once
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
+        self.is_optional = False  # it waits for hosts that the job can do without
+        self.leaves = False  # the present life has announced that it will leave
         self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
         self.hang_timer: Timer | None = None  # runs while it has no lease
@@ -133,6 +134,7 @@ class Launcher:
         self.head: Head | None = None
         self.repeated = self._supervisor.repeated
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
+        self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
         self.noticed = False  # once set, no replica is started any more
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
@@ -201,6 +203,9 @@ class Launcher:
         if replica.state is not ProcessState.RESTING or self.noticed:
             return
         number = replica.number
+        if replica.is_optional and any(other.state is ProcessState.DONE for other in self._replicas.values()):
+            self._wait_for_hosts(replica)  # it must not run the script again on the hosts of a finished one
+            return
         loss = self._gpu_loss
         first = replica.status.started_s is None
         missing = loss.missing(number, first, self._supervisor.shrink_refusal(number)) if loss else ()
@@ -210,6 +215,7 @@ class Launcher:
             return
         self._supervisor.started(number, self._loop.now(), missing)
         self._deadlines.started(number)
+        replica.is_optional = False
         try:
             self._count(replica)
             for position in sorted(set(range(self._ranks)) - set(missing)):
@@ -227,7 +233,9 @@ class Launcher:
             self._note_failure(replica, verdict)
             self._state_changed(replica)
             return
-        if self._loop.now() >= replica.warn_at:
+        is_optional = sum(not other.waiting for other in self._replicas.values()) >= self.min_replicas
+        if replica.is_optional != is_optional or (not is_optional and self._loop.now() >= replica.warn_at):
+            replica.is_optional = is_optional
             replica.warn_at = self._loop.now() + REPEAT_S
             say(f"replica {replica.number} {replica.waiting}")
             self._publish(replica)
@@ -327,11 +335,11 @@ class Launcher:
         incarnation = self.incarnation(number)
         for position, status in failed.items():
             if status not in (AGAIN, FOR_GOOD):
-                self._log("crash", number, incarnation, position, _cause(status))
+                self._log("crash", number, incarnation, position, describe_exit(status))
         lost = self._record_lost_gpus(replica, failed)
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)  # a crash first
         error = self._error(number, position)
-        reason = f"rank {position} {_cause(status)}" + (f": {error}" if error else "")
+        reason = f"rank {position} {describe_exit(status)}" + (f": {error}" if error else "")
         if replica.status.growing and not lost and AGAIN in failed.values():
             reason = GROWS
         record = replica.records[position] = self._failure(number, position)
@@ -359,7 +367,7 @@ class Launcher:
         lost = {position: status for position, status in failed.items() if self._lost_gpu(replica, position)}
         for position, status in lost.items():
             self._gpu_loss.lose(
-                replica.number, position, self._error(replica.number, position) or _cause(status)
+                replica.number, position, self._error(replica.number, position) or describe_exit(status)
             )
         return lost
 
@@ -395,7 +403,8 @@ class Launcher:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
         verdict = self._supervisor.gone(number)
-        if verdict.state is not ProcessState.DONE and replica.processes:
+        has_left = replica.leaves and set(replica.failed.values()) == {AGAIN}
+        if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict = self._charge(replica, verdict)
         restarts = verdict.state is ProcessState.RESTING
         self._deadlines.ended(number)
@@ -405,7 +414,8 @@ class Launcher:
             self._calls += 1
             self._client.ask(self._calls, s.Expire(MemberId(number, incarnation)))
         self._log("exit", number, incarnation, verdict.reason, restarts)
-        self._note_failure(replica, verdict)
+        self._note_failure(replica, verdict, LEFT if has_left else "")
+        replica.leaves = False
         replica.processes.clear()
         replica.running.clear()
         replica.failed = {}
@@ -434,12 +444,14 @@ class Launcher:
             found = Charge(tuple(ends), "hang")  # the launcher has ended it, and it has no other host
         if not self.noticed:
             self._hosts.charge(number, found, found.reason or verdict.reason)
+        if found.cause == "hang" or not (replica.failed or self.noticed):
+            self._log("hangs", number, self.incarnation(number), min(found.positions, default=0))
         is_restarted = verdict.state is ProcessState.RESTING
         return verdict._replace(reason=found.reason) if found.reason and is_restarted else verdict
 
-    def _note_failure(self, replica: _Replica, verdict: Verdict) -> None:
+    def _note_failure(self, replica: _Replica, verdict: Verdict, kind: str = "") -> None:
         if verdict.state is not ProcessState.DONE:
-            replica.failures.append(Failure(time.time(), 0, replica.number, verdict.reason))
+            replica.failures.append(Failure(time.time(), 0, replica.number, verdict.reason, kind))
 
     def _state_changed(self, replica: _Replica) -> None:
         self._publish(replica)
@@ -456,7 +468,7 @@ class Launcher:
                 time.time(),
                 replica.state.value,
                 failures=tuple(replica.failures),
-                waiting=replica.waiting,
+                waiting="" if replica.is_optional else replica.waiting,
                 hosts=tuple(nodes[:HOSTS]),
                 host_count=len(nodes),
             )
@@ -472,7 +484,7 @@ class Launcher:
         spares = self._hosts.spares()
         if spares is not None and (fresh or spares != self._spares):
             self._spares = spares
-            self._client.publish(_spares_report(*spares))
+            self._client.publish(spares_report(*spares))
 
     def give_notice(self) -> None:
         """Ask every replica to save its state if no other has it, and to exit. ``close`` kills the rest."""
@@ -505,6 +517,10 @@ class Launcher:
             self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
+        elif isinstance(change, s.RecordChanged) and (change.record.leaving or change.record.growing):
+            number, incarnation = change.record.member.replica, change.record.member.incarnation
+            if number in self._replicas and 0 < incarnation == self.incarnation(number):
+                self._replicas[number].leaves = True
 
     def _follow_orders(self, before: Head | None, head: Head) -> None:
         """Act on an operator's orders in the head. A new launch continues a job that was stopped."""
@@ -571,19 +587,3 @@ class Launcher:
                 self._journal([kind, self._journal.now(), replica, incarnation, *fields])
             except OSError as error:  # the job is worth more than its log
                 say(f"the launcher's journal lacks the {kind} of replica {replica}: {error}")
-
-
-def _spares_report(idle: list[str], excluded: dict[str, str]) -> Report:
-    unused = [f"host {name} is not used: {short(reason)}" for name, reason in excluded.items()]
-    more = [f"{len(unused) - FAILURES} more hosts are not used"] if len(unused) > FAILURES else []
-    waiting = "\n".join(unused[:FAILURES] + more)
-    return Report(
-        "spares", -1, 0, time.time(), "", waiting=waiting, hosts=tuple(idle[:HOSTS]), host_count=len(idle)
-    )
-
-
-def _cause(status: int) -> str:
-    """Describe the exit status of a process in words."""
-    if status < 0:
-        return f"was ended by {signal.Signals(-status).name}"
-    return {AGAIN: "left to be started anew", FOR_GOOD: "left for good"}.get(status, f"exited with {status}")

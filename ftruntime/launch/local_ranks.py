@@ -46,6 +46,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     begin_with: str
     history: bool
     shrinks: bool = False
+    min_replicas: int = 0  # of a job whose replicas come and go with its hosts
     checkpoints: str = ""  # a folder or a URL; by default they are in ``folder``
     job_id: str = ""
 
@@ -85,6 +86,7 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
         "FTHSDP_JOB": job.name,
         "FTHSDP_JOB_ID": job.job_id,
         "FTHSDP_REPLICAS": str(job.replicas),
+        **({"FTHSDP_MIN_REPLICAS": str(job.min_replicas)} if job.min_replicas else {}),
         "FTHSDP_STORE": job.store,
         "FTHSDP_TOKEN": token,
         "FTHSDP_INTERFACE": address,

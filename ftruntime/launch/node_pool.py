@@ -144,6 +144,7 @@ class NodePool:
         self._hosts: dict[str, str] = {}  # of all nodes that have ever joined
         self._holders: dict[str, str] = {}  # the newest node of each host
         self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
+        self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
@@ -164,9 +165,11 @@ class NodePool:
         quiet_ticks = math.inf if replica in self._parts else self._tick - self._joined_tick
         if found < len(seats) and not (missing and quiet_ticks >= JOIN_TICKS):
             self.release(replica)  # two incomplete replicas may make a whole one
+            self.without_hosts.add(replica)
             excluded = list(self.spares()[1])
             more = f"; excluded: {hosts_text(excluded, len(excluded))}" if excluded else ""
             return f"waits for nodes: {found} of {len(seats)} are free{more}"
+        self.without_hosts.discard(replica)
         all_are_here = len(self._nodes) >= len(seats) * self._job.replicas
         if is_scattered(seats) and quiet_ticks < (SETTLE_TICKS // 5 if all_are_here else SETTLE_TICKS):
             return "waits for more nodes to join, so that it can lie in one domain"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from ftruntime.checkpoints.catalogue import RECORDED
+from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
@@ -76,7 +78,7 @@ class RunStatus:
         if is_claimed(self._folder):  # by the launcher, which starts the store again
             return found | status(view, reports) | {"status": "stalled"}
         found |= status(msgspec.structs.replace(view, leased=()), reports)
-        return found | {"status": _how_it_ended(view), "waits": [], "spares": None}
+        return found | {"status": _how_it_ended(view, reports), "waits": [], "spares": None}
 
     @staticmethod
     def _add_from_folder(folder: Path, found: dict[str, Any]) -> None:
@@ -95,17 +97,21 @@ class RunStatus:
 
 def _notice_silence(found: dict[str, Any]) -> None:
     """Call a job stalled whose processes are all frozen or cut off, so that none can report a wait."""
-    if found["status"] == "running" and found["reported"] is not None and not found["paused"]:
-        silent_s = time.time() - found["reported"]
+    if found["status"] == "running" and not found["paused"]:
+        silent_s = found["silent_seconds"]
         if silent_s > SILENT_S + 3 * found["step_seconds"]:
             found["status"] = "stalled"
             found["waits"].append(f"no replica has reported for {silent_s:.0f} s")
 
 
-def _how_it_ended(view: View) -> str:
-    """Return "stopped" for a job that has saved its state on a notice, and otherwise "dead"."""
+def _how_it_ended(view: View, reports: Iterable[Report]) -> str:
+    """Return "stopped" for a job that has saved its state on a notice, "ended" for one whose script has left
+    its loop and exited well, and otherwise "dead"."""
     head = view.head
     if head is None:
         return DEAD
     left = any(record.leaving and head.current(record.member) for record in view.records)
-    return "stopped" if left and head.stored(head.end.lineage) else DEAD
+    if left and head.stored(head.end.lineage):
+        return "stopped"
+    lives = {report.phase for report in reports if report.source == "launcher"}
+    return "ended" if lives == {"done"} else DEAD

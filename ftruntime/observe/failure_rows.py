@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from .observer import NOTICES
-from .report import Failure, Report
+from .report import LEFT, Failure, Report
 
 SAME_S: Final = 10.0  # the reports of one failure come within this time of each other
 LEASE_S: Final = 120.0  # except for the end of the lease, which may come this much later
@@ -31,6 +31,7 @@ def failure_rows(reports: Iterable[Report]) -> list[dict[str, Any]]:
         Sighting(failure, f"replica {report.replica}" if report.source == "leader" else "launcher")
         for report in reports
         for failure in report.failures
+        if failure.kind != LEFT
     ]
     groups: list[list[Sighting]] = []
     latest: dict[object, list[Sighting]] = {}

@@ -23,7 +23,7 @@ from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record, Stance
 
 from .observed_event import ObservedEvent, Sink
-from .report import FAILURES, Failure, Report, short
+from .report import FAILURES, LEFT, Failure, Report, short
 from .stalls import StallClock
 from .start_phases import StartPhases, describe_return
 from .stderr import say
@@ -92,6 +92,8 @@ class Observer:
         self._given_up = ""  # why the last round was given up
         self._slow = ""  # what makes this replica a straggler
         self._waiting = ""
+        self._leaving: dict[Replica, MemberId] = {}  # the last one of each replica that said it would leave
+        self._follows = False  # another rank of this replica has ended, and it is not known here why
         self._fetch: Lineage = ""
         self._staged: set[int] = set()
         self._failures: deque[Failure] = deque(maxlen=FAILURES)
@@ -173,6 +175,17 @@ class Observer:
         self.stalls.fault(self._now())
         self._remember(event, culprit, short(cause), round)
 
+    def _gone(self, event: str, member: MemberId, cause: str) -> None:
+        """Record the end of ``member``, which is a failure unless it has announced it. Only a leader hears
+        that; other ranks see that their plan does without it."""
+        training, catching_up = self._logged_plan
+        is_spared = self._position > 0 and training and str(member) not in (*training, *catching_up)
+        is_over = self._head is not None and self._head.finished and event != "exit"
+        if self._leaving.get(member.replica) == member or is_spared or is_over:
+            self._emit(LEFT, member=str(member), cause=short(cause))
+        else:
+            self._failed(event, member.replica, cause)
+
     def _remember(self, event: str, culprit: Replica, cause: str, round: Round) -> None:
         if round < 0:
             round = self._round
@@ -184,7 +197,12 @@ class Observer:
     # -- events --------------------------------------------------------------------------------
 
     def _peer_lost(self, event: e.PeerLost) -> None:
-        self._failed("peer-lost", event.peer, f"replica {event.peer}.{event.incarnation}: {event.reason}")
+        cause = f"replica {event.peer}.{event.incarnation}: {event.reason}"
+        if self._position > 0 and event.peer == self._replica:
+            self._follows = True
+            self._emit("replica-ends", cause=short(cause))
+        else:
+            self._gone("peer-lost", MemberId(event.peer, event.incarnation), cause)
 
     def _local_error(self, event: e.LocalError) -> None:
         self._failed("own-fault", self._replica, event.report.reason)
@@ -224,6 +242,8 @@ class Observer:
 
     def _recorded(self, record: Record) -> None:
         """Handle a record that blames others for a failed round. The cause comes from the "sealing" Note."""
+        if (record.leaving or record.growing) and record.stance is not Stance.GONE:
+            self._leaving[record.member.replica] = record.member
         if record.stance is not Stance.NO or not record.accuses:
             return
         if record.member.replica == self._replica:
@@ -235,7 +255,7 @@ class Observer:
         if live or self._head is None or not self._head.current(member):
             self._emit("lease", member=str(member), live=live)
             return
-        self._failed("lease-ended", member.replica, f"replica {member}: its lease ended, its process is gone")
+        self._gone("lease-ended", member, f"replica {member}: its lease ended, its process is gone")
 
     def _seen(self, head: Head) -> None:
         """Emit the outcome of the previous round, if ``head`` is newer than the last one seen."""
@@ -321,7 +341,10 @@ class Observer:
         self._emit("phase", phase=effect.what, detail=effect.detail)
 
     def _exit(self, effect: f.Exit) -> None:
-        self._failed("exit", self._replica, effect.reason)
+        if self._position == 0 and effect.restart and not effect.overdue:
+            self._gone("exit", self._me(), effect.reason)
+        elif not self._follows:
+            self._failed("exit", self._replica, effect.reason)
 
     def _stage(self, effect: f.Stage) -> None:
         if effect.lineage != self._fetch:

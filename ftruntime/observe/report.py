@@ -6,6 +6,7 @@ memory only (``Board``), with at most ``MOST_BYTES`` for each and ``MOST_SOURCES
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ MOST_BYTES: Final = 8 << 10
 MOST_SOURCES: Final = 16_384
 FAILURES: Final = 8  # kept for each source
 HOSTS: Final = 32  # named in a report
+LEFT: Final = "left"  # the kind of an end that was asked for, and so is no failure
 WORDS: Final = 240  # characters of a cause
 
 
@@ -26,7 +28,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
     time:     Unix seconds
     culprit:  the replica held responsible, -1 if there is none
-    kind:     the name of the event in the log, such as "peer-lost"; a launcher gives none
+    kind:     the name of the event in the log, such as "peer-lost"; a launcher gives none or ``LEFT``
     """
 
     time: float
@@ -52,6 +54,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     update:   the step, the loss and the gradient norm of the latest update, if the trainee reports them
     saved:    the name of the newest checkpoint, and the Unix time at which the leader saw it being recorded
     start:    the seconds of each phase of the leader's start that is over (``start_phases.py``)
+    age_s:    for how long the store has had it, if the store tells. Unlike ``time`` it needs no common clock
     """
 
     source: str
@@ -74,6 +77,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     update: tuple[Step, float, float] | None = None
     saved: tuple[str, float] | None = None
     start: dict[str, float] = {}
+    age_s: float | None = None
 
     @property
     def key(self) -> tuple[str, Replica]:
@@ -86,19 +90,31 @@ def short(cause: str) -> str:
     return line if len(line) <= WORDS else line[: WORDS - 1] + "…"
 
 
+def spares_report(idle: list[str], excluded: dict[str, str]) -> Report:
+    """Return a launcher's report of its ``idle`` nodes, and of why hosts are ``excluded``."""
+    unused = [f"host {name} is not used: {short(reason)}" for name, reason in excluded.items()]
+    more = [f"{len(unused) - FAILURES} more hosts are not used"] if len(unused) > FAILURES else []
+    waiting = "\n".join(unused[:FAILURES] + more)
+    return Report(
+        "spares", -1, 0, time.time(), "", waiting=waiting, hosts=tuple(idle[:HOSTS]), host_count=len(idle)
+    )
+
+
 class Board:
     """The newest report of each source, within ``MOST_BYTES`` and ``MOST_SOURCES``."""
 
     def __init__(self) -> None:
-        self._reports: dict[tuple[str, Replica], Report] = {}
+        self._reports: dict[tuple[str, Replica], tuple[Report, float]] = {}  # with its time of arrival
 
     def put(self, report: Report) -> bool:
         """Store ``report``; returns whether it was accepted."""
         known = report.key in self._reports or len(self._reports) < MOST_SOURCES
         small = len(msgspec.msgpack.encode(report)) <= MOST_BYTES
         if known and small:
-            self._reports[report.key] = report
+            self._reports[report.key] = report, time.monotonic()
         return known and small
 
     def all(self) -> tuple[Report, ...]:
-        return tuple(self._reports[key] for key in sorted(self._reports))
+        now = time.monotonic()
+        kept = (self._reports[key] for key in sorted(self._reports))
+        return tuple(msgspec.structs.replace(report, age_s=now - arrived) for report, arrived in kept)

@@ -39,6 +39,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
         "update": _update(leaders),
         "spares": None if spares is None else {"hosts": list(spares.hosts), "count": spares.host_count},
         "reported": max((report.time for report in leaders), default=None),
+        "silent_seconds": min((r.age_s for r in leaders if r.age_s is not None), default=0.0),
     }
     if head is None:
         empty = {"step": 0, "lineage": "", "round": 0, "status": "empty", "reason": "", "replicas": []}
@@ -129,7 +130,8 @@ def _current(view: View, report: Report) -> bool:
         return True
     if report.incarnation:
         return MemberId(report.replica, report.incarnation) in view.leased
-    return time.time() - report.time < FRESH_S
+    age_s = time.time() - report.time if report.age_s is None else report.age_s
+    return age_s < FRESH_S
 
 
 def _wait(report: Report) -> str:

@@ -73,10 +73,11 @@ def _said_yes(member: MemberId, head: Head, members: Members) -> bool:
 
 
 def _all_ready(config: JobConfig, head: Head, members: Members) -> bool:
-    """Whether all replicas are ready. Every leader calls this on every change during startup, so the cheap
-    count comes first."""
+    """Whether all replicas that are not gone are ready. Every leader calls this on every change during
+    startup, so the cheap count comes first."""
+    expected = config.replicas - members.gone(head)
     ready = [record.member for record in members.records if record.ready]
-    return len(ready) >= config.replicas and sum(members.live(head, m) for m in ready) >= config.replicas
+    return len(ready) >= expected and sum(members.live(head, m) for m in ready) >= expected
 
 
 def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) -> bool:

@@ -158,7 +158,7 @@ class EmbeddedStore:
                 _broadcast(RankEndpoints((seat,)), (*self._watchers.get(None, ()), *of_it), out)
         elif isinstance(message, Publish):
             self._board.put(message.report)
-            if message.report.phase == "away":  # the launcher may end the job, and kill this process, next
+            if message.report.phase in ("away", "done"):  # the launcher may kill this process next
                 write_pulse(self._folder, self._board.all())
         elif isinstance(message, StatusRequest):
             out[guest].append(Frame(StatusReply(self._durable.register.view(), self._board.all())))

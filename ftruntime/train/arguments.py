@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from ftruntime.protocol.config import CatchUp, Ftar, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
-from .membership.environment import job_name
+from .membership.environment import fewest_replicas, job_name
 from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .update import Schedule, UpdateHook
@@ -135,7 +135,9 @@ class Arguments:
             if value is not None:
                 check_agrees(config, key, value, f"{argument}={value!r}")
         ramps = isinstance(self.accumulation, Mapping)
-        batch = config.get("batch", self.batch or ("constant" if ramps else "elastic"))
+        if fewest := fewest_replicas():  # replicas come and go, which must change neither batch nor rate
+            config = {"min_replicas": fewest, **config}
+        batch = config.get("batch", self.batch or ("constant" if ramps or fewest else "elastic"))
         if ramps and batch != "constant":
             raise ConfigError(
                 f"a batch that ramps up needs batch='constant', not {batch!r}: leave batch= out"

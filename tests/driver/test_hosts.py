@@ -1,8 +1,14 @@
 """Hosts have records and places: who is charged, who is excluded and returns, and where a replica lies."""
 
+import contextlib
 import os
 import random
+import signal
+import socket
 import stat
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -14,10 +20,13 @@ from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord, 
 from ftruntime.launch import locality, node, node_pool
 from ftruntime.launch.blame import RankEnd, charge
 from ftruntime.launch.host_records import HostRecords
+from ftruntime.launch.processes import kill_all
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.status_text import host_table
 from ftruntime.placement import Host, is_scattered, place_replica
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.stores.query import Unreachable
+from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
 from .test_nodes import Site, running
@@ -221,3 +230,72 @@ def test_a_rank_is_bound_to_the_cores_of_its_visible_gpu(smi, tmp_path, monkeypa
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-b,0")
     with running(Site, tmp_path, monkeypatch, "abcd") as site:
         assert [os.sched_getaffinity(rank.pid) for rank in site.ranks_on("a")] == [{last}, {first}]
+
+
+ELASTIC = """
+import os, time, torch, fthsdp
+from torch.distributed.fsdp import fully_shard
+torch.manual_seed(0)
+model = fully_shard(torch.nn.Linear(2, 1), mesh=fthsdp.replica_mesh())
+data = torch.utils.data.DataLoader(torch.randn(64, 2), batch_size=1)
+long = {"timeouts": dict.fromkeys(["start_grace", "linger", "rollback_grace"], 3600)}
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+job = fthsdp.Trainer(model, optimizer, data=data, config=long)
+for step in job.steps(10**6):
+    for x in step:
+        time.sleep(0.02)
+        step.backward(model(x).square().mean())
+    if job.last_update is not None:
+        print(job.last_update.samples, optimizer.param_groups[0]["lr"], file=open("updates", "a"))
+"""
+
+
+@pytest.mark.slow
+def test_an_elastic_job_takes_and_returns_hosts_without_a_wait_a_failure_or_another_batch(tmp_path):
+    (tmp_path / "train.py").write_text(ELASTIC)
+    variables = {**os.environ, "FTHSDP_TOKEN": TOKEN, "FTHSDP_LOG": str(tmp_path / "log")}
+    port, store_port = free_ports(2)
+    started = []
+
+    def start(*words):
+        started.append(
+            subprocess.Popen([sys.executable, "-m", "fthsdp", *words], cwd=tmp_path, env=variables)
+        )
+        return started[-1]
+
+    def status():
+        with contextlib.suppress(ConfigError, Unreachable):
+            return RunStatus(str(tmp_path / "run"), "job").read()
+        return {"replicas": []}
+
+    def await_replicas(count):
+        deadline = time.monotonic() + 200
+        while sum(row["state"] == "up" for row in status()["replicas"]) != count:
+            assert time.monotonic() < deadline, status()
+            time.sleep(0.3)
+
+    try:
+        options = f"--replicas=1:3 --ranks=2 --ranks-per-node=2 --interface=lo --port={port}".split()
+        job = start("launch", *options, f"--store-port={store_port}")
+        for count, host in enumerate("ab", 1):
+            start("node", f"127.0.0.1:{port}", "--host", host, "--", "train.py")
+            await_replicas(count)
+        started[1].send_signal(signal.SIGUSR1)
+        started[1].wait(100)
+        await_replicas(1)
+        found = status()
+        assert (found["failures"], found["waits"], found["hosts"]) == ([], [], [])
+        assert CliRunner().invoke(main, ["tell", str(tmp_path / "run"), "stop"]).exit_code == 0
+        assert job.wait(100) == 0
+    finally:
+        kill_all(started)
+    assert not (tmp_path / "run/lives/replica-2.lives").exists()
+    assert set((tmp_path / "updates").read_text().splitlines()) == {"6 0.01"}
+    assert [line for line in (tmp_path / "log").read_text().splitlines() if '"culprit"' in line] == []
+
+
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)
+        ]

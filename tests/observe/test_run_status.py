@@ -30,7 +30,7 @@ from tests.stores.disk import fill, small_disk
 MEMBER = MemberId(0, 1)
 
 
-def leave_behind(folder, head=None, reported=None):
+def leave_behind(folder, head=None, age_s=0.0, clock_error_s=0.0, lives=()):
     """Write the files of a job that has trained 35 steps and saved 30, and whose processes are gone."""
     head = head or training()
     plan = msgspec.structs.replace(head.plan, contributors=(MEMBER,))
@@ -40,10 +40,12 @@ def leave_behind(folder, head=None, reported=None):
         store.execute(s.Renew(MEMBER, 90.0), 0.0)
         store.commit()
     now = time.time()
-    leader = Report("leader", 0, 1, reported or now, "compute", hosts=("gpu7",), host_count=1)
+    leader = Report(
+        "leader", 0, 1, now + clock_error_s, "compute", age_s=age_s, hosts=("gpu7",), host_count=1
+    )
     leader = msgspec.structs.replace(leader, update=(35, 2.5, 0.5), saved=("step-30-l", now - 600))
     spares = Report("spares", -1, 0, now, "", hosts=("gpu9",), host_count=1)
-    write_pulse(folder / "store", [leader, spares])
+    write_pulse(folder / "store", [leader, spares, *(Report("launcher", r, 1, now, s) for r, s in lives)])
 
 
 def test_a_dead_job_shows_what_it_has_left(tmp_path):
@@ -74,15 +76,21 @@ def test_a_job_that_has_ended_well_is_no_error(tmp_path, head, word):
     assert (answer.exit_code, json.loads(answer.output)["status"]) == (0, word)
 
 
+@pytest.mark.parametrize(("other", "word"), [("done", "ended"), ("running", "dead")])
+def test_a_job_whose_script_has_left_its_loop_is_not_dead(tmp_path, other, word):
+    leave_behind(tmp_path, lives=[(0, "done"), (1, other)])
+    assert RunStatus(str(tmp_path), "job").read()["status"] == word
+
+
 def test_a_live_store_that_cannot_be_reached_is_read_from_its_files(tmp_path):
-    leave_behind(tmp_path)
+    leave_behind(tmp_path, clock_error_s=-3600)
     with contextlib.closing(Claim(tmp_path / "store")):
         found = RunStatus(str(tmp_path), "job").read()
     assert (found["status"], found["spares"]["hosts"]) == ("running", ["gpu9"]) and found["problem"]
 
 
 def test_a_job_whose_leaders_are_all_silent_is_stalled(tmp_path):
-    leave_behind(tmp_path, reported=time.time() - 100)
+    leave_behind(tmp_path, age_s=100, clock_error_s=3600)
     with contextlib.closing(Claim(tmp_path / "store")):
         found = RunStatus(str(tmp_path), "job").read()
     assert found["status"] == "stalled" and "no replica has reported for" in found["waits"][-1]

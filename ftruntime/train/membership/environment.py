@@ -111,6 +111,11 @@ def job_name(given: str, variables: Mapping[str, str] = os.environ) -> str:
     return launched or given
 
 
+def fewest_replicas(variables: Mapping[str, str] = os.environ) -> int:
+    """Return the MIN of ``fthsdp launch --replicas MIN:MAX``, or 0 if the job has a fixed size."""
+    return _number(variables, "FTHSDP_MIN_REPLICAS") if variables.get("FTHSDP_MIN_REPLICAS") else 0
+
+
 def life_of(variables: Mapping[str, str] = os.environ) -> int:
     """Return how often this replica was started before, adding torchrun's own restarts to FTHSDP_LIFE."""
     return sum(int(variables.get(name) or 0) for name in ("FTHSDP_LIFE", "TORCHELASTIC_RESTART_COUNT"))
