@@ -151,6 +151,8 @@ def run_node(
 ) -> int:
     """Run a node of the launcher ``at``, and return the command's exit status. ``more`` goes to ``Node``."""
     loop = Loop()
+    if more.get("host"):
+        os.environ["FTHSDP_HOST"] = more["host"]  # for the reports of its ranks
     try:
         with contextlib.closing(Node(loop, at, token, job, command, interface, **more)) as this:
             on_notice(loop, this.give_notice)

@@ -5,11 +5,11 @@ Ranks end with this process. They do not end with the launcher: a restarted laun
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import re
 import secrets
-import socket
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ import msgspec
 from ftruntime.driver.process import AGAIN
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import say
+from ftruntime.observe.report import host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
@@ -83,7 +84,7 @@ class Node:
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
-        self.name = f"{host or socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
+        self.name = f"{host or host_name()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
         self._contact_at = self._warn_at = self._reported_at = loop.now()
@@ -266,6 +267,8 @@ class Node:
         self._next_meeting = None
         if work.count and not work.serves_meeting:
             self._sponsor = Sponsor(work.meeting, self._key, descendants=True, redial=True)
+            with contextlib.suppress(OSError):  # ranks that come before their sponsor are refused, and retry
+                self._sponsor.wait(HEARTBEAT_S)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
         say(f"node {self.name} runs replica {work.replica}, life {work.life}, from rank {work.first}")

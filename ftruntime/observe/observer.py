@@ -7,7 +7,6 @@ follows the rounds in the store's head, any other rank in the plans and outcomes
 
 from __future__ import annotations
 
-import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -23,7 +22,7 @@ from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record, Stance
 
 from .observed_event import ObservedEvent, Sink
-from .report import FAILURES, LEFT, Failure, Report, short
+from .report import FAILURES, LEFT, Failure, Report, host_name, short
 from .stalls import StallClock
 from .start_phases import StartPhases, describe_return
 from .stderr import say
@@ -146,7 +145,7 @@ class Observer:
             tuple(self._failures),
             slow=self._slow,
             waiting=self._waiting,
-            hosts=(socket.gethostname(),),
+            hosts=(host_name(),),
             host_count=1,
             saved=self._recorded_at,
             start=dict(self._start.seconds),

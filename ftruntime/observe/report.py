@@ -6,6 +6,8 @@ memory only (``Board``), with at most ``MOST_BYTES`` for each and ``MOST_SOURCES
 
 from __future__ import annotations
 
+import os
+import socket
 import time
 from typing import Final
 
@@ -82,6 +84,11 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     @property
     def key(self) -> tuple[str, Replica]:
         return self.source, self.replica
+
+
+def host_name() -> str:
+    """Return the name of this host in reports, which is ``fthsdp node --host`` if that was given."""
+    return os.environ.get("FTHSDP_HOST") or socket.gethostname()
 
 
 def short(cause: str) -> str:

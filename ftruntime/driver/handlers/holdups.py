@@ -8,13 +8,13 @@ the life, and must then tell the launcher.
 
 from __future__ import annotations
 
-import socket
 from typing import Final
 
 from ftruntime.driver.collectives import recorded_entries, with_collectives
 from ftruntime.driver.peers.relay import Answer, Inquiry
 from ftruntime.driver.watchdog import Watchdog
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
+from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position
 from ftruntime.protocol.tree import parent
 
@@ -37,7 +37,7 @@ class Holdups:
         self._watchdog = watchdog
         self._position = parts.settings.position
         self._config = parts.settings.config
-        self._host = socket.gethostname()
+        self._host = host_name()
         self._ticks = 0
         self._answers: dict[Position, tuple[int, Answer]] = {}  # with the tick at which each came
         self._inquiry: Inquiry | None = None
