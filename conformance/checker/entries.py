@@ -298,6 +298,18 @@ class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fi
     digests: list[int]
 
 
+class Samples(_Entry, frozen=True, array_like=True, tag="samples", forbid_unknown_fields=True):
+    """What a rank of an audited real job has read from iterable data, for the ``computed`` that follows.
+
+    batches:  for each its shard, its number there, its epoch, and a digest of each sample
+    """
+
+    replica: int
+    incarnation: int
+    position: int
+    batches: list[tuple[int, int, int, list[int]]]
+
+
 class Shard(_Entry, frozen=True, array_like=True, tag="shard", forbid_unknown_fields=True):
     """A rank writes its shard of checkpoint ``name``."""
 
@@ -379,7 +391,7 @@ class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_u
 AnyEntry = (
     Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
-    | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts
+    | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts | Samples
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

@@ -12,6 +12,7 @@ Judged by what the devices computed, not by what the ledger claims:
 - All that read one row of ranges read the same tokens, at whatever position, in whatever round.
 - In an audited real job, all processes find the same content in the samples that they probe. Otherwise one
   number names different samples, and some are trained twice and others never.
+- There, too, the shards of iterable data have no samples in common (``overlap.py``).
 - Gradients are reused only by the rank that computed them, on the same state and ranges, unchanged.
   With a constant batch it may add to them: kept and added ranges together must be the plan's.
 """
@@ -22,6 +23,7 @@ from .chain import CHAIN_WINDOW
 from .entries import Entry, same
 from .invariant import Invariant
 from .lives import Life
+from .overlap import Overlap
 from .readable import span
 from .rounds import Book
 from .world import HeadView, World
@@ -38,6 +40,7 @@ class ExactlyOnce(Invariant):
         self._root = world.config.origin_ledger or [0] * world.config.streams
         self._ledgers: dict[str, list[int]] = {}
         self._pinned: dict[str, list[int]] = {world.config.lineage_root: self._root}
+        self.overlap = Overlap()
         self._read: dict[str, int] = {}
         self._probed: dict[
             str, tuple[str, str]
@@ -58,6 +61,17 @@ class ExactlyOnce(Invariant):
                 "left out: give every process the same data in one order, such as a sorted list of files",
                 e,
                 members=((e[2], e[3]),),
+            )
+
+    def on_samples(self, e: Entry) -> None:
+        self.checked += 1
+        self.overlap.add(e)
+
+    def finish(self) -> None:
+        if self.overlap.is_proven:
+            self.fail(
+                f"{self.overlap.between} samples were trained twice in one epoch, as in "
+                f"{self.overlap.example}: let Sharded's function give each shard samples of its own"
             )
 
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:

@@ -62,6 +62,7 @@ class Result:
     failures: one line for each violated invariant, each that was expected and never checked, a log that does
               not reach its end, and a job that committed nothing
     corruptions_seen: injected silent corruptions of gradients and states that show in what devices did
+    caveats:  what was seen and could not be judged
     """
 
     invariants: dict[str, InvariantResult]
@@ -72,6 +73,7 @@ class Result:
     lost_steps: int = 0
     corruptions_seen: int = 0
     truncated: str = ""
+    caveats: list[str] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
@@ -218,6 +220,7 @@ class Checker:
         gradient = next(v for v in self.invariants if isinstance(v, Gradient))
         result.corruptions_seen = gradient.corruptions_seen + self.world.corrupt.seen
         result.truncated = truncated
+        result.caveats = next(v for v in self.invariants if isinstance(v, ExactlyOnce)).overlap.caveats()
         result.failures = self._failures(result)
         return result
 

@@ -16,8 +16,7 @@ reports such an entry wherever it lies.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
@@ -25,13 +24,14 @@ from conformance.checker import Entry
 
 from .kills import is_presumed
 from .reboots import Life
+from .scratch import Log, Scratch
 
 WITHOUT_LIFE: Final = ("fault", "heal")
 TRAINED: Final = ("computed", "reused")
 LINEAGE_FIELD: Final = {"initial": 6, "installed": 6, "applied": 14, "shard": 7}
 
 
-def life_of(journal: Sequence[Entry]) -> Life | None:
+def life_of(journal: Log) -> Life | None:
     """Return the (replica, incarnation) that wrote ``journal``, or None if the process never registered."""
     return next(((e[2], e[3]) for e in journal if e[0] not in WITHOUT_LIFE), None)
 
@@ -40,13 +40,13 @@ class Causes:
     """Indexes the store's log, and the launcher's entries that are on the store's clock, to bound the times
     of ranks' entries."""
 
-    def __init__(self, heads: Sequence[Entry], launcher: Sequence[Entry] = ()) -> None:
+    def __init__(self, scratch: Scratch, heads: Iterable[Entry], launcher: Sequence[Entry] = ()) -> None:
         self.registered: dict[Life, float] = {}
         self.succeeded: dict[Life, float] = {}
         self.last_trained: dict[Life, int] = {}  # the last committed round with this contributor
-        self._opened: dict[int, Entry] = {}
-        self._committed: dict[int, float] = {}
-        self._created: dict[str, float] = {}
+        self._opened = scratch.facts()  # by round: the time, and the contributors
+        self._committed = scratch.facts()  # times by round
+        self._created = scratch.facts()  # times by lineage
         self._final: dict[str, tuple[float, float]] = {}
         self._promised: dict[Life, list[tuple[float, str]]] = {}
         self._failed = {(e[2], e[3]): e[1] for e in reversed(launcher)}
@@ -71,68 +71,74 @@ class Causes:
         time = head[1]
         closed = head[7]
         rollback = head[9]
-        self._opened.setdefault(head[4], head)
+        self._opened.add(head[4], (time, head[8]["contributors"] if head[8] else ()))
         if closed and closed["outcome"] == "committed":
-            self._committed.setdefault(closed["round"], time)
-            self._created.setdefault(closed["lineage_after"], time)
-            opened = self._opened.get(closed["round"])
-            for replica, incarnation in opened[8]["contributors"] if opened and opened[8] else ():
+            self._committed.add(closed["round"], time)
+            self._created.add(closed["lineage_after"], time)
+            _, contributors = self._opened.get(closed["round"], (time, ()))
+            for replica, incarnation in contributors:
                 self.last_trained[replica, incarnation] = closed["round"]
         for replica, incarnation, _, lineage in rollback["live"] if rollback else ():
             life = (replica, incarnation)
             if life not in self.succeeded and self._failed.get(life, inf) > time:  # else it may be stale
                 self._promised.setdefault(life, []).append((time, lineage))
 
-    def bounds(self, life: Life, journal: Sequence[Entry]) -> tuple[list[float], list[float]]:
-        """Return the earliest and the latest possible time of each entry of one process, on the store's
-        clock."""
+    def bounds(self, life: Life, journal: Log) -> Iterator[tuple[Entry, float, float]]:
+        """Yield each entry of one process with its earliest and latest possible time on the store's clock."""
+        lowers, uppers = _bounds_by_rollbacks(self._promised.get(life, []), self._own_bounds(life, journal))
+        for i, (entry, lower, upper) in enumerate(self._own_bounds(life, journal)):
+            yield entry, max(lower, lowers.get(i, -inf)), min(upper, uppers.get(i, inf))
+
+    def _own_bounds(self, life: Life, journal: Log) -> Iterator[tuple[Entry, float, float]]:
         began = self.registered.get(life, -inf)
         ended = self._exited.get(life, inf)
-        lower = []
-        upper = []
         for entry in journal:
             after, before = self._bounds_of(entry)
-            lower.append(after if entry[0] in WITHOUT_LIFE else max(after, began))
-            upper.append(min(before, ended))
-        if life in self._promised:
-            _bound_by_rollbacks(self._promised[life], journal, lower, upper)
-        return lower, upper
+            yield entry, after if entry[0] in WITHOUT_LIFE else max(after, began), min(before, ended)
 
     def _bounds_of(self, entry: Entry) -> tuple[float, float]:
         kind = entry[0]
         if kind in LINEAGE_FIELD:
             return self._created.get(entry[LINEAGE_FIELD[kind]], -inf), inf
-        if (kind in TRAINED or kind == "dropped") and entry[5] in self._opened:
-            return self._opened[entry[5]][1], self._committed.get(entry[5], inf) if kind in TRAINED else inf
+        if (kind in TRAINED or kind == "dropped") and (opened := self._opened.get(entry[5])):
+            return opened[0], self._committed.get(entry[5], inf) if kind in TRAINED else inf
         if kind == "over" and entry[6] in self._final:
             return self._final[entry[6]]
         return -inf, inf
 
 
-def with_own_order(lower: list[float], upper: list[float]) -> tuple[list[float], list[float]]:
-    """Tighten the bounds by the order of the journal: an entry also follows the causes of earlier entries,
-    and precedes the effects of later ones."""
-    return list(accumulate(lower, max)), list(accumulate(reversed(upper), min))[::-1]
-
-
-def _bound_by_rollbacks(
-    promised: list[tuple[float, str]], journal: Sequence[Entry], lower: list[float], upper: list[float]
-) -> None:
-    """Tighten ``lower`` and ``upper`` in place: a rank holds the state that it promised for a rollback at the
-    time of that rollback.
+def _bounds_by_rollbacks(
+    promised: list[tuple[float, str]], bounded: Iterable[tuple[Entry, float, float]]
+) -> tuple[dict[int, float], dict[int, float]]:
+    """Return further lower and upper bounds by the number of the entry: a rank holds the state that it
+    promised for a rollback at the time of that rollback.
 
     A rank may hold one state several times. The bounds are valid whichever of these times the promise meant.
     """
-    after, before = with_own_order(lower, [*upper, inf])
-    changes = [i for i, e in enumerate(journal) if e[0] in LINEAGE_FIELD and e[0] != "shard"]
-    held: dict[str, list[tuple[int, int]]] = {}
-    for reached, left in pairwise([*changes, len(journal)]):
-        held.setdefault(journal[reached][LINEAGE_FIELD[journal[reached][0]]], []).append((reached, left))
+    held: dict[str, list[list[int]]] = {lineage: [] for _, lineage in promised}  # entries that reach, leave
+    initial = set()
+    first_after = {time: inf for time, _ in promised}  # the first entry that must follow each rollback
+    last_before = {time: -1 for time, _ in promised}  # the last one that must precede it
+    present = [0, 0]
+    for i, (entry, lower, upper) in enumerate(bounded if promised else ()):
+        if entry[0] in LINEAGE_FIELD and entry[0] != "shard":
+            present = [i, i]
+            held.get(entry[LINEAGE_FIELD[entry[0]]], []).append(present)
+            if entry[0] == "initial":
+                initial.add(i)
+        present[1] = i + 1
+        for time in first_after:
+            if lower >= time:
+                first_after[time] = min(first_after[time], i)
+            if upper <= time:
+                last_before[time] = i
+    lowers: dict[int, float] = {}
+    uppers: dict[int, float] = {}
     for time, lineage in promised:
-        if possible := [(i, j) for i, j in held.get(lineage, ()) if after[i] < time < before[j]]:
+        if possible := [(i, j) for i, j in held[lineage] if i < first_after[time] and j > last_before[time]]:
             reached = possible[0][0]
             left = possible[-1][1]
-            if journal[reached][0] != "initial":  # which is held before it is logged
-                upper[reached] = min(upper[reached], time)
-            if left < len(journal):
-                lower[left] = max(lower[left], time)
+            if reached not in initial:  # which is held before it is logged
+                uppers[reached] = min(uppers.get(reached, inf), time)
+            lowers[left] = max(lowers.get(left, -inf), time)
+    return lowers, uppers

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 
 import msgspec
@@ -17,76 +19,90 @@ from ftruntime.protocol.register import Lease, Register
 from ftruntime.stores import history_of, where
 from ftruntime.stores.query import CONNECT, Connect
 
+from .scratch import Log, Scratch
+
 Past = Iterable[tuple[float, s.Change]]
+Numbered = Iterator[tuple[int, Entry]]  # entries with the numbers of their runs
 
 
-class _LatestRun:
-    """Collects the head entries of a job's latest run. Earlier runs had other settings (docs/resume.md), so
-    they cannot be judged by the same configuration."""
+class _Runs:
+    """Numbers the runs of a job, and makes their head entries. Earlier runs had other settings
+    (docs/resume.md), so only the latest can be judged by the job's configuration."""
 
     def __init__(self) -> None:
         self._log = HeadLog(lists_checkpoints=True)
-        self.entries: list[list[object]] = []
+        self._number = 0
 
-    def add(self, before: Head | None, after: Head, live: list[Record], now: float) -> None:
+    def entries(self, before: Head | None, after: Head, live: list[Record], now: float) -> Numbered:
         if before is not None and after.epoch > before.epoch and after.status is Status.RUNNING:
             self._log = HeadLog(lists_checkpoints=True)
+            self._number += 1
             first = self._log.entries(None, after, live, now)
-            self.entries = [entry for entry in first if entry[0] != "register"]  # those lives are over
+            entries = [entry for entry in first if entry[0] != "register"]  # those lives are over
         else:
-            self.entries += self._log.entries(before, after, live, now)
+            entries = self._log.entries(before, after, live, now)
+        return ((self._number, entry) for entry in entries)
 
 
-def heads_of(folder: Path) -> list[Entry]:
+def heads_of(folder: Path, scratch: Scratch) -> Log:
     """Return the head entries of the run in ``folder``, read from the write-ahead log there or from the etcd
     that the run used.
 
     Raises OSError, DamagedLog, Away, and ConfigError for a store that keeps no history.
     """
     if (folder / "store").exists():
-        return heads(folder / "store")
+        return _latest(_replayed(folder / "store"), scratch)
     used = msgspec.json.decode((folder / CONNECT).read_bytes(), type=Connect)
     at = where(used.store)
     if at.kind != "etcd":
         raise ConfigError(f"the store at {at} keeps no history, so a job that used it cannot be judged")
     from ftruntime.stores.etcd import history
 
-    return from_changes(history(at.endpoints, used.token.encode(), used.job))
+    return _latest(_watched(history(at.endpoints, used.token.encode(), used.job)), scratch)
 
 
 def heads(folder: Path) -> list[Entry]:
     """Return the head entries by replaying the store's write-ahead log in ``folder``."""
-    register = Register()
-    run = _LatestRun()
-    for carried in history_of(folder):
-        before = register.head
-        register.execute(carried.request, carried.time)
-        if isinstance(carried.request, s.Cas):
-            run.add(before, carried.request.head, _live(register), carried.time)
-    return _plain(run.entries)
+    return list(_latest(_replayed(folder), Scratch()))
 
 
 def from_changes(past: Past) -> list[Entry]:
     """Return the head entries by replaying all changes that a watch on the store would have delivered."""
+    return list(_latest(_watched(past), Scratch()))
+
+
+def _latest(numbered: Numbered, scratch: Scratch) -> Log:
+    latest: Log = []
+    for _, run in groupby(numbered, itemgetter(0)):
+        latest = scratch.spool(entry for _, entry in run)
+    return latest
+
+
+def _replayed(folder: Path) -> Numbered:
     register = Register()
-    run = _LatestRun()
+    runs = _Runs()
+    for carried in history_of(folder):
+        before = register.head
+        register.execute(carried.request, carried.time)
+        register.changes.clear()
+        if isinstance(carried.request, s.Cas):
+            yield from runs.entries(before, carried.request.head, _live(register), carried.time)
+
+
+def _watched(past: Past) -> Numbered:
+    register = Register()
+    runs = _Runs()
     for when, change in past:
         if isinstance(change, s.RecordChanged):
             register.records[change.record.member] = change.record
         elif isinstance(change, s.HeadChanged):
-            run.add(register.head, change.head, _live(register), when)
+            yield from runs.entries(register.head, change.head, _live(register), when)
             register.head = change.head
         elif change.live:
             register.leases[change.member] = Lease(when, 0.0)
         else:
             register.leases.pop(change.member, None)
-    return _plain(run.entries)
 
 
 def _live(register: Register) -> list[Record]:
     return [register.records[m] for m in sorted(register.leases) if m in register.records]
-
-
-def _plain(entries: list[list[object]]) -> list[Entry]:
-    """Convert ``entries`` to the plain lists and dicts that reading them from a file would give."""
-    return [msgspec.msgpack.decode(msgspec.msgpack.encode(entry)) for entry in entries]

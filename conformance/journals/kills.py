@@ -1,13 +1,18 @@
-"""Adds a fault to a real job's event log for each process that was killed from outside without a note in
-faults.jsonl."""
+"""Adds a fault to a real job's event log for each process that hung, or was killed from outside, without a
+note in faults.jsonl."""
 
 from __future__ import annotations
 
+import heapq
 import math
 import re
 from collections.abc import Iterator
+from operator import itemgetter
 
 from conformance.checker import Entry
+
+from .reboots import Life
+from .scratch import Log
 
 EXTERNAL_SIGNALS = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
 NO_ANSWER = re.compile(r"\bnode \S+ does not answer")
@@ -16,43 +21,64 @@ WRITTEN_BY_A_LIFE = (
 )
 
 
-def with_kills(entries: list[Entry]) -> list[Entry]:
-    """Return ``entries`` sorted by time, with a crash fault added for each life that was killed.
-
-    Either the launcher saw the signal, or it was killed too: then a life falls silent, and a later one
-    registers. Other deaths stay unexplained, and the checker holds them against the runtime.
-    """
-    _delay_presumed_exits(entries)
-    return sorted([*_kills(entries), *entries], key=lambda entry: float(entry[1]))
-
-
 def is_presumed(entry: Entry) -> bool:
     """Return whether the launcher logged this exit for a node that it could not reach, whose ranks may still
     run."""
     return entry[0] == "exit" and NO_ANSWER.search(entry[4]) is not None
 
 
-def _delay_presumed_exits(entries: list[Entry]) -> None:
-    exits: dict[tuple[int, int], Entry] = {}
-    for entry in entries:
+class WithKills:
+    """Iterates over ``entries``, which are sorted by time, and adds a fault for each life that was killed.
+
+    Either the launcher saw the signal, or it was killed too: then a life falls silent, and a later one
+    registers. ``hung`` are the lives that were ended because a rank hung. Other deaths stay unexplained, and
+    the checker holds them against the runtime.
+    """
+
+    def __init__(self, entries: Log) -> None:
+        self._entries = entries
+        self._last: dict[Life, float] = {}  # the time of each life's last entry
+        self._worked: dict[Life, dict[int, float]] = {}  # of the last work of each of its ranks
+        self._presumed: dict[Life, Entry] = {}  # exits, delayed behind all that their lives still did
+        turns = []  # the entries at which lives begin and end
+        for entry in entries:
+            if entry[0] in ("register", "crash", "hangs", "exit"):
+                turns.append(entry)
+            self._note(entry)
+        self.hung = [(entry[2], entry[3]) for entry in turns if entry[0] == "hangs"]
+        self._added = sorted(self._kills(turns), key=itemgetter(1))
+
+    def __iter__(self) -> Iterator[Entry]:
+        kept = (entry for entry in self._entries if entry[0] != "hangs" and not is_presumed(entry))
+        presumed = sorted(self._presumed.values(), key=itemgetter(1))
+        return heapq.merge(map(list, self._added), kept, map(list, presumed), key=itemgetter(1))
+
+    def _note(self, entry: Entry) -> None:
+        kind, time = entry[:2]
         if is_presumed(entry):
-            exits[entry[2], entry[3]] = entry
-        elif (
-            exits and (entry[0] in WRITTEN_BY_A_LIFE or entry[0] == "over") and (entry[2], entry[3]) in exits
-        ):
-            exits[entry[2], entry[3]][1] = math.nextafter(entry[1], math.inf)
+            self._presumed[entry[2], entry[3]] = entry
+        elif kind in WRITTEN_BY_A_LIFE or kind == "over":
+            life = entry[2], entry[3]
+            if life in self._presumed:
+                self._presumed[life][1] = math.nextafter(time, math.inf)
+            if kind != "over":
+                self._last[life] = time
+            if kind in ("initial", "computed", "reused", "applied", "installed"):
+                self._worked.setdefault(life, {})[entry[4]] = time
 
-
-def _kills(entries: list[Entry]) -> Iterator[Entry]:
-    exited = {(entry[2], entry[3]) for entry in entries if entry[0] == "exit"}
-    last = {(entry[2], entry[3]): entry[1] for entry in entries if entry[0] in WRITTEN_BY_A_LIFE}
-    newest: dict[int, tuple[int, int]] = {}
-    for kind, time, *fields in entries:
-        if kind == "crash" and str(fields[3]).endswith(EXTERNAL_SIGNALS):
-            yield ["fault", time, {"kind": "crash", "replica": fields[0]}]
-        elif kind == "register":
-            life = newest.get(fields[0])
-            newest[fields[0]] = (fields[0], fields[1])
-            if life is not None and life not in exited and last[life] < time:
-                yield ["fault", last[life], {"kind": "crash", "replica": life[0]}]
-                yield ["exit", time, *life, "killed with its launcher", True]
+    def _kills(self, turns: list[Entry]) -> Iterator[Entry]:
+        exited = {(entry[2], entry[3]) for entry in turns if entry[0] == "exit"}
+        newest: dict[int, Life] = {}
+        for kind, time, replica, incarnation, *fields in turns:
+            if kind == "crash" and str(fields[1]).endswith(EXTERNAL_SIGNALS):
+                yield ["fault", time, {"kind": "crash", "replica": replica}]
+            elif kind == "hangs":
+                life = replica, incarnation
+                began = min(self._worked.get(life, {}).values(), default=self._last.get(life, time))
+                yield ["fault", began, {"kind": "hang", "replica": replica}]
+            elif kind == "register":
+                before = newest.get(replica)
+                newest[replica] = (replica, incarnation)
+                if before is not None and before not in exited and self._last[before] < time:
+                    yield ["fault", self._last[before], {"kind": "crash", "replica": replica}]
+                    yield ["exit", time, *before, "killed with its launcher", True]

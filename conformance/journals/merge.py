@@ -11,10 +11,10 @@ Only times change. Each process's entries keep their content and their order, an
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import chain, pairwise
+from dataclasses import dataclass, field
+from itertools import accumulate, chain, groupby, pairwise
 from math import inf
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -25,8 +25,9 @@ from ftruntime.log.clock_names import UNKNOWN
 from ftruntime.protocol.errors import ConfigError
 
 from .causes import TRAINED, WITHOUT_LIFE, Causes, life_of
-from .placement import TICK_S, Conflict, causal_times, earliest_times, fits
+from .placement import TICK_S, Conflict, causal_times, fits, place
 from .reboots import Life, join_boots
+from .scratch import Log, Scratch, first_time, last_time, set_times
 
 SAME_CLOCK_S: Final = 0.1  # unrecorded clocks that all agree so closely are taken for one
 MARGIN_S: Final = 600.0  # a fault that is noted further outside the job has the time of another clock
@@ -38,7 +39,7 @@ UNTIMED: Final = (
     "ordered by causality alone; not judged: time limits (progress, convergence, stalls), and whether a "
     "correct action came too early or too late"
 )
-Processes = list[tuple[Life, list[Entry]]]
+Processes = list[tuple[Life, Log]]
 _time = itemgetter(1)
 
 
@@ -50,13 +51,14 @@ class Logs:
     ``store_clocks`` is empty for etcd, where each head has the wall-clock time of its writer.
     """
 
-    heads: list[Entry]
-    ranks: list[list[Entry]]
+    heads: Log
+    ranks: list[Log]
     launcher: list[Entry]
     noted: list[Entry]
     store_clocks: frozenset[str]
     rank_clocks: frozenset[str]
     launcher_clocks: frozenset[str]
+    scratch: Scratch = field(default_factory=Scratch)
 
     @property
     def launched(self) -> bool:
@@ -70,7 +72,7 @@ class Merged(NamedTuple):
     the verdict.
     """
 
-    entries: list[Entry]
+    entries: Log
     timed: bool
     caveats: list[str]
 
@@ -81,43 +83,47 @@ def merge(logs: Logs) -> Merged:
     Raises ConfigError for noted faults that cannot be placed.
     """
     rebooted = bool(logs.store_clocks) and join_boots(logs.heads, logs.ranks, logs.launcher, logs.noted)
-    processes = [process for journal in logs.ranks for process in _processes(journal)]
+    scratch = logs.scratch
+    processes = [process for journal in logs.ranks for process in _processes(scratch, journal)]
     if not logs.heads or _has_one_clock(logs, processes):
-        return Merged(sorted(chain(*logs.ranks, logs.launcher, logs.heads, logs.noted), key=_time), True, [])
+        entries = chain(*logs.ranks, logs.launcher, logs.heads, logs.noted)
+        return Merged(scratch.spool(entries, by_time=True), True, [])
     if not logs.store_clocks:
         return _by_causes(logs, processes, "etcd's history has the wall clocks of its writers")
     if logs.launched and logs.launcher_clocks != logs.store_clocks:
         return _by_causes(logs, processes, "launcher and store had different clocks")
-    for before, head in pairwise(logs.heads):
-        head[1] = max(head[1], before[1])
-    causes = Causes(logs.heads, logs.launcher)
-    placed = [earliest_times(life, journal, causes) for life, journal in processes]
-    conflict = max((found for _, found in placed if found), key=itemgetter(0), default=None)
+    set_times(logs.heads, accumulate(map(_time, logs.heads), max))
+    causes = Causes(scratch, logs.heads, logs.launcher)
+    conflicts = [place(scratch, life, journal, causes, first_time(logs.heads)) for life, journal in processes]
+    conflict = max(filter(None, conflicts), key=itemgetter(0), default=None)
     if conflict and (rebooted or len(logs.store_clocks) > 1):
         return _by_causes(logs, processes, "the store's clock changed and disagrees with those of ranks")
-    for (_, journal), (times, _) in zip(processes, placed, strict=True):
-        _set_times(journal, times, logs.heads[0][1])
-    entries = sorted(chain(*(journal for _, journal in processes), logs.launcher, logs.heads), key=_time)
-    _refuse_foreign(logs.noted, entries[0][1], entries[-1][1])
+    placed = [*(journal for _, journal in processes), logs.launcher, logs.heads]
+    _refuse_foreign(
+        logs.noted, min(map(first_time, filter(None, placed))), max(map(last_time, filter(None, placed)))
+    )
     caveats = [SEVERAL, *([_explain(conflict)] if conflict else []), *_cut_short(processes, causes)]
     if any(entry[0] == "fault" and entry[2].get("kind") in corrupt.KINDS for entry in logs.noted):
         caveats.append("a noted corruption has no exact place among its rank's entries: equality may fail")
-    return Merged(sorted(logs.noted + entries, key=_time), True, caveats)
+    return Merged(scratch.spool(chain(logs.noted, *placed), by_time=True), True, caveats)
 
 
-def _processes(journal: list[Entry]) -> Iterator[tuple[Life, list[Entry]]]:
+def _processes(scratch: Scratch, journal: Log) -> Processes:
     """Split a journal by process, since processes on different machines may have appended to one file. A
     process that never registered is omitted."""
-    life = life_of(journal)
-    first = 0
-    if life is None:
-        return
-    for i, entry in enumerate(journal):
-        if entry[0] not in WITHOUT_LIFE and entry[3] != life[1]:
-            yield life, journal[first:i]
-            life = (entry[2], entry[3])
-            first = i
-    yield life, journal[first:]
+    if (life := life_of(journal)) is None:
+        return []
+    if all(entry[0] in WITHOUT_LIFE or entry[3] == life[1] for entry in journal):
+        return [(life, journal)]
+    writer: Life = life
+
+    def writer_of(entry: Entry) -> Life:
+        nonlocal writer
+        if entry[0] not in WITHOUT_LIFE:
+            writer = entry[2], entry[3]
+        return writer
+
+    return [(life, scratch.spool(entries)) for life, entries in groupby(journal, writer_of)]
 
 
 def _has_one_clock(logs: Logs, processes: Processes) -> bool:
@@ -126,15 +132,10 @@ def _has_one_clock(logs: Logs, processes: Processes) -> bool:
         return False
     if logs.store_clocks and UNKNOWN not in clocks:
         return True
-    causes = Causes(logs.heads, logs.launcher)
+    causes = Causes(logs.scratch, logs.heads, logs.launcher)
     tolerance_s = SAME_CLOCK_S if logs.store_clocks else 0.0
     steady = all(before[1] <= head[1] for before, head in pairwise(logs.heads))
     return steady and all(fits(life, journal, causes, tolerance_s) for life, journal in processes)
-
-
-def _set_times(journal: list[Entry], times: list[float], default_s: float) -> None:
-    for entry, time in zip(journal, times, strict=True):
-        entry[1] = default_s if time == -inf else time
 
 
 # -- without a steady clock ----------------------------------------------------------------------
@@ -142,20 +143,34 @@ def _set_times(journal: list[Entry], times: list[float], default_s: float) -> No
 
 def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
     shared = logs.store_clocks and (not logs.launched or logs.store_clocks == logs.launcher_clocks)
-    references = [(entry[1], entry) for entry in chain(logs.launcher, logs.heads if shared else ())]
-    gaps = [head[1] - before[1] for before, head in pairwise(logs.heads)]
-    for (before, head), gap_s in zip(pairwise(logs.heads), gaps, strict=True):
-        head[1] = before[1] + min(max(gap_s, 8 * TICK_S), MARGIN_S)
-    causes = Causes(logs.heads)
+    written = logs.scratch.spool(head[:2] for head in logs.heads)
+    gaps = (min(max(head[1] - before[1], 8 * TICK_S), MARGIN_S) for before, head in pairwise(written))
+    set_times(logs.heads, accumulate(gaps, initial=first_time(written)))
+    references = [(entry[1], entry) for entry in logs.launcher]
+    if shared:
+        references += _nearest_heads(logs.noted, zip(map(_time, written), logs.heads, strict=True))
+    causes = Causes(logs.scratch, logs.heads)
     for life, journal in processes:
-        _set_times(journal, causal_times(life, journal, causes), logs.heads[0][1])
+        set_times(journal, causal_times(life, journal, causes, first_time(logs.heads)))
     _place_exits(logs, processes, causes)
     _place_noted(logs.noted, sorted(references, key=itemgetter(0)), causes)
     entries = chain(*(journal for _, journal in processes), logs.noted, logs.launcher, logs.heads)
     caveats = [f"{reason}: {UNTIMED}", *_cut_short(processes, causes)]
     if logs.noted:
         caveats.append("the times of noted faults are estimates: a violation near one may be its effect")
-    return Merged(sorted(entries, key=_time), False, caveats)
+    return Merged(logs.scratch.spool(entries, by_time=True), False, caveats)
+
+
+def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> list[tuple[float, Entry]]:
+    """Of the ``heads`` with their times as written, return the next after each noted fault, and the last."""
+    times = sorted(map(_time, noted))
+    following: dict[int, tuple[float, Entry]] = {}  # by the number of noted faults before it
+    last = (-inf, list[object]())
+    for head in heads:
+        count = bisect_right(times, head[0])
+        following[count] = min(following.get(count, head), head, key=itemgetter(0))
+        last = max(head, last, key=itemgetter(0))
+    return [*following.values(), last]
 
 
 def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
@@ -165,14 +180,14 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
     not log that wait.
     """
     last = dict(causes.registered)
-    end_s = logs.heads[-1][1]
+    end_s = last_time(logs.heads)
     crashed = {(entry[2], entry[3]) for entry in logs.launcher if entry[0] == "crash"}
     for life, journal in processes:
-        last[life] = max(last.get(life, -inf), journal[-1][1])
+        last[life] = max(last.get(life, -inf), last_time(journal))
         if life not in crashed and any(entry[0] == "grows" for entry in journal):
             last[life] = max(last[life], min(causes.succeeded.get(life, inf) - 2 * TICK_S, end_s))
     for entry in logs.launcher:
-        entry[1] = last.get((entry[2], entry[3]), float(end_s)) + TICK_S
+        entry[1] = last.get((entry[2], entry[3]), end_s) + TICK_S
 
 
 def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], causes: Causes) -> None:

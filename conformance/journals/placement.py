@@ -7,17 +7,19 @@ also precedes its effects. If it does not, no offset between the clocks makes th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from math import inf
 from typing import Final, NamedTuple
 
 from conformance.checker import Entry
 
-from .causes import Causes, with_own_order
+from .causes import Causes
 from .reboots import Life
+from .scratch import Log, Scratch, set_times
 
 DRIFT: Final = 0.1  # far more than oscillators differ, since time daemons also slew the monotonic clock
 TICK_S: Final = 1e-6  # between a cause and its effect
+NAMING_FIELDS: Final = 6  # of an entry: its kind, time, rank and round
 
 
 class Conflict(NamedTuple):
@@ -29,38 +31,50 @@ class Conflict(NamedTuple):
     late: Entry
 
 
-def earliest_times(
-    life: Life, journal: Sequence[Entry], causes: Causes
-) -> tuple[list[float], Conflict | None]:
-    """Return the earliest possible time of each entry on the store's clock, and the largest conflict, if any.
+def place(scratch: Scratch, life: Life, journal: Log, causes: Causes, default_s: float) -> Conflict | None:
+    """Give each entry its earliest possible time on the store's clock, and return the largest conflict.
 
-    The times are minus infinity for a life that has no cause in the store's log.
+    A life that has no cause in the store's log gets ``default_s``.
     """
-    lower, upper = causes.bounds(life, journal)
-    times = [time + TICK_S for time in lower]
-    decisive = list(journal)  # the entry whose cause determines each time
-    for i in range(1, len(times)):
-        time = times[i - 1] + max(0.0, journal[i][1] - journal[i - 1][1]) * (1 - DRIFT)
-        if time > times[i]:
-            times[i] = time
-            decisive[i] = decisive[i - 1]
-    for i in reversed(range(len(times) - 1)):
-        time = times[i + 1] - max(0.0, journal[i + 1][1] - journal[i][1]) * (1 + DRIFT)
-        if time > times[i]:
-            times[i] = time
-            decisive[i] = decisive[i + 1]
-    seconds, worst = max((times[i] - upper[i], i) for i in range(len(times)))
-    return times, Conflict(seconds, decisive[worst], journal[worst]) if seconds > 0 else None
+    worst: Conflict | None = None
+
+    def backward(steps: Iterator[Entry]) -> Iterator[Entry]:
+        nonlocal worst
+        later: Entry = [None, -inf, [None, 0.0]]
+        for decisive, time, entry, upper in steps:
+            carried = later[1] - max(0.0, later[2][1] - entry[1]) * (1 + DRIFT)
+            later = [later[0], carried, entry] if carried > time else [decisive, time, entry]
+            if later[1] - upper > (worst.seconds if worst else 0.0):
+                worst = Conflict(later[1] - upper, later[0], entry)
+            yield [None, later[1]]
+
+    times = scratch.spool(backward(reversed(scratch.spool(_forward(life, journal, causes)))))
+    set_times(journal, (default_s if time == -inf else time for _, time in reversed(times)))
+    return worst
 
 
-def causal_times(life: Life, journal: Sequence[Entry], causes: Causes) -> list[float]:
-    """Return times that put each entry directly after its last cause. This is used when the store's log has
-    no steady clock."""
-    lower, _ = with_own_order(*causes.bounds(life, journal))
-    return [max(time, causes.registered.get(life, -inf)) + TICK_S for time in lower]
+def _forward(life: Life, journal: Log, causes: Causes) -> Iterator[Entry]:
+    """Yield for each entry: the entry whose cause determines its time, the earliest time that it and those
+    before it allow, the entry itself, and its latest time."""
+    earlier: Entry = [None, -inf, [None, 0.0]]
+    for whole, lower, upper in causes.bounds(life, journal):
+        entry = whole[:NAMING_FIELDS]
+        carried = earlier[1] + max(0.0, entry[1] - earlier[2][1]) * (1 - DRIFT)
+        own = lower + TICK_S
+        earlier = [earlier[0], carried, entry, upper] if carried > own else [entry, own, entry, upper]
+        yield earlier
 
 
-def fits(life: Life, journal: Sequence[Entry], causes: Causes, tolerance_s: float) -> bool:
+def causal_times(life: Life, journal: Log, causes: Causes, default_s: float) -> Iterator[float]:
+    """Yield times that put each entry directly after its last cause, and after the causes of earlier entries.
+    This is used when the store's log has no steady clock."""
+    time = causes.registered.get(life, -inf)
+    for _, lower, _ in causes.bounds(life, journal):
+        time = max(time, lower)
+        yield default_s if time == -inf else time + TICK_S
+
+
+def fits(life: Life, journal: Log, causes: Causes, tolerance_s: float) -> bool:
     """Return whether the times in ``journal``, as they were written, could be times of the store's clock."""
-    bounded = zip(journal, *causes.bounds(life, journal), strict=True)
+    bounded = causes.bounds(life, journal)
     return all(lower - tolerance_s <= entry[1] <= upper + tolerance_s for entry, lower, upper in bounded)

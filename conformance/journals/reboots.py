@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from math import inf
 from typing import Final
 
 from conformance.checker import Entry
+
+from .scratch import Log, set_times
 
 JITTER_S: Final = 1.0  # a smaller step back is no reboot
 GAP_S: Final = 1.0  # put between two boots, since the real gap is unknown
@@ -14,37 +18,43 @@ NEAR_S: Final = 60.0  # so close to the store's entries of a boot, a time may be
 Life = tuple[int, int]
 
 
-def join_boots(
-    heads: Sequence[Entry], journals: Sequence[Sequence[Entry]], *outside: Sequence[Entry]
-) -> bool:
+def join_boots(heads: Log, journals: Sequence[Log], *outside: list[Entry]) -> bool:
     """Shift the times of later boots behind those of earlier ones. Each sequence is in the order of writing.
 
     The store's log shows each reboot, and in which boot each life registered. ``outside``: logs of the
     launcher's machine about lives, which may outlast its boot. Returns whether there was a reboot.
     """
-    numbered = list(_with_boots(heads, {}))
-    if not numbered or numbered[-1][0] == 0:
+    lives = {}
+    last_boot = 0
+    for last_boot, entry in _with_boots(heads, {}):
+        if entry[0] == "register":
+            lives[entry[2], entry[3]] = last_boot
+    if last_boot == 0:
         return False
-    lives = {(entry[2], entry[3]): boot for boot, entry in numbered if entry[0] == "register"}
-    boots: dict[int, list[Entry]] = {}
-    for boot, entry in [*numbered, *(pair for journal in journals for pair in _with_boots(journal, lives))]:
-        boots.setdefault(boot, []).append(entry)
-    for log in outside:
-        for boot, entry in _nearest_boots(_with_boots(log, lives), numbered):
-            boots[boot].append(entry)
+    nearest = [
+        pair for log in outside for pair in _nearest_boots(_with_boots(log, lives), _with_boots(heads, {}))
+    ]
+    logs = [(heads, dict[Life, int]()), *((journal, lives) for journal in journals)]
+    spans: dict[int, tuple[float, float]] = {}
+    for boot, entry in chain(nearest, *(_with_boots(log, known) for log, known in logs)):
+        first_s, last_s = spans.get(boot, (inf, -inf))
+        spans[boot] = min(first_s, entry[1]), max(last_s, entry[1])
+    shifts_s = {}
     end_s = 0.0
-    for boot in sorted(boots):
-        shift_s = end_s + GAP_S - min(entry[1] for entry in boots[boot])
-        for entry in boots[boot]:
-            entry[1] += shift_s
-            end_s = max(end_s, entry[1])
+    for boot, (first_s, last_s) in sorted(spans.items()):
+        shifts_s[boot] = end_s + GAP_S - first_s
+        end_s = last_s + shifts_s[boot]
+    for log, known in logs:
+        set_times(log, (entry[1] + shifts_s[boot] for boot, entry in _with_boots(log, known)))
+    for boot, entry in nearest:
+        entry[1] += shifts_s[boot]
     return True
 
 
-def _with_boots(entries: Sequence[Entry], lives: Mapping[Life, int]) -> Iterator[tuple[int, Entry]]:
+def _with_boots(entries: Log, lives: Mapping[Life, int]) -> Iterator[tuple[int, Entry]]:
     """Yield each entry with the number of the boot in which it was written."""
     boot = 0
-    last_s = float("-inf")
+    last_s = -inf
     for entry in entries:
         boot += entry[1] < last_s - JITTER_S
         if lives and entry[0] not in ("fault", "heal"):
@@ -54,7 +64,7 @@ def _with_boots(entries: Sequence[Entry], lives: Mapping[Life, int]) -> Iterator
 
 
 def _nearest_boots(
-    guessed: Iterable[tuple[int, Entry]], heads: Sequence[tuple[int, Entry]]
+    guessed: Iterable[tuple[int, Entry]], heads: Iterable[tuple[int, Entry]]
 ) -> Iterator[tuple[int, Entry]]:
     """Yield each entry with the boot whose times are nearest to its own.
 

@@ -9,6 +9,7 @@ launcher's monotonic clock.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,11 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 
+from .gaps import find_gaps
 from .heads import heads_of
-from .kills import with_kills
+from .kills import WithKills
 from .merge import Logs, Merged, merge
+from .scratch import Scratch, first_time
 
 FORMAT = 1  # of the file CONFIG, which has no number: it is the configuration and nothing else
 FAULTS = "faults.jsonl"
@@ -36,6 +39,8 @@ FOLDING = "folding.json"  # in the folder of journals, if the job is folded
 FOLDING_FORMAT = 1
 INJECTED = "injected"  # the cause of a crash that the rank has noted itself
 SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
+HANGS = ("hang", "loader_stuck")
+STATE_FIELD = {"applied": 13, "installed": 5, "initial": 5}  # where the step is, and then the lineage
 
 
 class Folding(msgspec.Struct, frozen=True):
@@ -79,47 +84,83 @@ def whole_log(folder: Path) -> list[Entry]:
 
     Raises OSError, CorruptLog, DamagedLog and msgspec.DecodeError.
     """
+    return list(streamed_log(folder))
+
+
+def streamed_log(folder: Path) -> Iterator[Entry]:
+    """Iterate over ``whole_log`` in memory that does not grow with the steps. Also raises sqlite3.Error.
+
+    The opening entry has lines about the journals under ``missing`` and ``caveats``.
+    """
     if (folder / "journals" / INCOMPLETE).exists():
         raise ConfigError(
             "its journals were shortened, or their disk was full: launch a long job with --history"
         )
-    return framed(merge(read_logs(folder)), meta_of(read_config(folder)), read_folding(folder))
+    logs = read_logs(folder)
+    config = read_config(folder)
+    folding = read_folding(folder)
+    missing, caveats = find_gaps(logs, folding.positions if folding else range(config.ranks_per_replica))
+    has_exits = (folder / "journals" / LAUNCHER).exists()
+    if not has_exits and (logs.launched or (folder / "lives").exists()):
+        missing.append(f"journals/{LAUNCHER} is missing, which tells how each life ended")
+    hangs = any(e[0] == "hangs" for e in logs.launcher) or any(
+        e[0] == "fault" and e[2].get("kind") in HANGS for e in logs.noted
+    )
+    meta = meta_of(config, hangs) | {"missing": missing, "has_exits": has_exits}
+    merged = merge(logs)
+    return _framed(merged._replace(caveats=merged.caveats + caveats), meta, folding)
 
 
 def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> list[Entry]:
     """Return the merged entries with the opening and closing entries that the checker needs. The opening
     entry also carries the caveats."""
-    entries = with_kills(merged.entries)
-    began, end = (entries[0][1], entries[-1][1]) if entries else (0.0, 0.0)
-    for entry in entries:
-        entry[1] -= began
-    # How long a replica takes to start again is not the runtime's to bound.
-    last = max((e[1] for e in entries if e[0] in ("fault", "heal", "crash", "start")), default=0.0)
-    states = final_states(entries)
-    meta = meta | {"timed": merged.timed, "caveats": merged.caveats, "store_epoch": _first_epoch(entries)}
+    return list(_framed(merged, meta, folding))
+
+
+def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> Iterator[Entry]:
+    entries = WithKills(merged.entries)
+    caveats = list(merged.caveats)
+    if entries.hung:
+        names = ", ".join(f"{replica}.{incarnation}" for replica, incarnation in entries.hung[:3])
+        caveats.append(
+            f"hangs count as faults, although the journals do not show their cause: {len(entries.hung)} of "
+            f"the lives hung ({names})"
+        )
+    meta = meta | {"timed": merged.timed, "caveats": caveats, "store_epoch": _first_epoch(merged.entries)}
     if not merged.timed:
         meta |= {"progress_bound_s": math.inf, "convergence_bound_s": math.inf}
     if folding:
         meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
-        _apply_folding(entries, folding)
-    return [["meta", 0.0, meta], *entries, ["last_fault", last], ["end", end - began, states, "enough"]]
-
-
-def _apply_folding(entries: list[Entry], folding: Folding) -> None:
-    """Convert entries of a folded job to the whole job, in place: a rank reports only its own resources, and
-    the launcher numbers its processes from 0."""
-    counts = dict(zip(folding.positions, folding.counts, strict=True))
+    yield ["meta", 0.0, meta]
+    began_s = first_time(merged.entries) if merged.entries else 0.0
+    end_s = last_fault_s = 0.0
+    lives = _Lives()
     for entry in entries:
-        if entry[0] == "resources":
-            count = counts[entry[4]]
-            entry[6:] = count, {name: count * value for name, value in entry[7].items()}
-        elif entry[0] == "crash" and entry[5] != INJECTED:
-            entry[4] = folding.launched[entry[4]]
+        entry[1] = end_s = entry[1] - began_s
+        # How long a replica takes to start again is not the runtime's to bound.
+        if entry[0] in ("fault", "heal", "crash", "start"):
+            last_fault_s = end_s
+        if folding:
+            _apply_folding(entry, folding)
+        lives.add(entry)
+        yield entry
+    yield ["last_fault", last_fault_s]
+    yield ["end", end_s, lives.final_states(), "enough"]
+
+
+def _apply_folding(entry: Entry, folding: Folding) -> None:
+    """Convert an entry of a folded job to the whole job, in place: a rank reports only its own resources, and
+    the launcher numbers its processes from 0."""
+    if entry[0] == "resources":
+        count = folding.counts[folding.positions.index(entry[4])]
+        entry[6:] = count, {name: count * value for name, value in entry[7].items()}
+    elif entry[0] == "crash" and entry[5] != INJECTED:
+        entry[4] = folding.launched[entry[4]]
 
 
 def entries_of(folder: Path) -> list[Entry]:
     """Return the entries of all processes of the run in ``folder``, ordered by time."""
-    return merge(read_logs(folder)).entries
+    return list(merge(read_logs(folder)).entries)
 
 
 def read_logs(folder: Path) -> Logs:
@@ -127,28 +168,30 @@ def read_logs(folder: Path) -> Logs:
     does not match the schema."""
     journals = folder / "journals"
     store = folder / "store"
+    scratch = Scratch()
     logs = Logs(
-        heads_of(folder),
+        heads_of(folder, scratch),
         [],
         [],
         _read_faults(folder / FAULTS),
         recorded_clocks(store, "store") if store.exists() else frozenset(),
         recorded_clocks(journals, "rank"),
         recorded_clocks(journals, "launcher"),
+        scratch,
     )
     for path in rank_files(journals, "*.log"):
-        entries = _validated(path, list(LogReader(path, alone=True)))
+        entries = _validated(path, LogReader(path, alone=True))
         if path.name == LAUNCHER:
-            logs.launcher = entries
+            logs.launcher = list(entries)
         elif path.name.endswith(".fault.log"):
             logs.noted += entries
         else:
-            logs.ranks.append(entries)
+            logs.ranks.append(scratch.spool(entries))
     _drop_earlier_runs(logs)
     return logs
 
 
-def _first_epoch(entries: list[Entry]) -> int:
+def _first_epoch(entries: Iterable[Entry]) -> int:
     return next((int(entry[3]) for entry in entries if entry[0] == "head"), 1)
 
 
@@ -159,47 +202,63 @@ def _drop_earlier_runs(logs: Logs) -> None:
     lives = [entry[2:4] for entry in logs.heads if entry[0] == "register"]
     logs.ranks = [entries for entries in logs.ranks if any(entry[2:4] in lives for entry in entries)]
     logs.launcher = [entry for entry in logs.launcher if entry[2:4] in lives]
-    logs.noted = [entry for entry in logs.noted if entry[1] >= logs.heads[0][1]]
+    logs.noted = [entry for entry in logs.noted if entry[1] >= first_time(logs.heads)]
 
 
 def _read_faults(path: Path) -> list[Entry]:
     lines = path.read_bytes().splitlines() if path.exists() else []
-    return _validated(path, [msgspec.json.decode(line) for line in lines if line])
+    return list(_validated(path, (msgspec.json.decode(line) for line in lines if line)))
 
 
-def _validated(path: Path, entries: list[Entry]) -> list[Entry]:
+def _validated(path: Path, entries: Iterable[Entry]) -> Iterator[Entry]:
     try:
         for number, entry in enumerate(entries, 1):
             typed(entry, number)
+            yield entry
     except BadEntry as error:
         raise BadEntry(f"{path}: {error}") from None
-    return entries
 
 
-def final_states(entries: list[Entry]) -> list[Entry]:
-    """Return for each replica its last life, the state of that life, and whether it was still running when
-    the log ends."""
-    lives = {e[2]: e[3] for e in entries if e[0] == "register"}
-    left = {(e[2], e[3]) for e in entries if e[0] in ("exit", "crash")}
-    held = _leader_states(entries)
-    return [[*life, *held.get(life, (0, "")), life not in left] for life in sorted(lives.items())]
+class _Lives:
+    """Follows the lives of a log. ``held`` has the last (step, lineage) of rank 0 of each."""
+
+    def __init__(self) -> None:
+        self._newest: dict[int, int] = {}
+        self._left: set[tuple[int, int]] = set()
+        self.held: dict[tuple[int, int], tuple[int, str]] = {}
+
+    def add(self, e: Entry) -> None:
+        if e[0] == "register":
+            self._newest[e[2]] = e[3]
+        elif e[0] in ("exit", "crash"):
+            self._left.add((e[2], e[3]))
+        elif e[0] in STATE_FIELD and e[4] == 0:
+            self.held[e[2], e[3]] = e[STATE_FIELD[e[0]]], e[STATE_FIELD[e[0]] + 1]
+
+    def final_states(self) -> list[Entry]:
+        """Return for each replica its last life, the state of that life, and whether it is still running."""
+        lives = sorted(self._newest.items())
+        return [[*life, *self.held.get(life, (0, "")), life not in self._left] for life in lives]
 
 
 def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:
     """Return the last (step, lineage) that rank 0 of this life held."""
-    return _leader_states(entries).get((replica, life), (0, ""))
+    lives = _Lives()
+    for entry in entries:
+        lives.add(entry)
+    return lives.held.get((replica, life), (0, ""))
 
 
-def _leader_states(entries: list[Entry]) -> dict[tuple[int, int], tuple[int, str]]:
-    at = {"applied": 13, "installed": 5, "initial": 5}
-    return {(e[2], e[3]): (e[at[e[0]]], e[at[e[0]] + 1]) for e in entries if e[0] in at and e[4] == 0}
+def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
+    """Return the content of the log's first entry. The time bounds in it follow from the job's timeouts.
 
-
-def meta_of(config: JobConfig) -> dict[str, Any]:
-    """Return the content of the log's first entry. The time bounds in it follow from the job's timeouts."""
+    ``hangs`` says that a rank hung, which the others notice only when the round's time is over.
+    """
     c = config
     t = config.timeouts
     stall = 2 * t.close + t.lease + t.rollback_grace
+    if hangs:
+        stall += t.round + t.chunk
     return {
         "schema": 1,
         "job": c.job,

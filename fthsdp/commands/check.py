@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import gc
 import json
+import os
+import sqlite3
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
 
-from conformance.checker import BadEntry, CorruptLog, Result, check
-from conformance.journals.run_log import whole_log
+from conformance.checker import BadEntry, CorruptLog, Entry, Result, check
+from conformance.journals.run_log import streamed_log
 from emulator.results.summary import invariants_table
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable
@@ -19,6 +24,7 @@ from ..cli import OK, WRONG, UserError
 
 AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty
 TIMED = ("progress", "convergence")
+PROGRESS_ENTRIES = 1_000_000
 BY_NUMBER = (
     "exactly_once was judged by the numbers of samples; whether all processes read the same data under them "
     "was not exercised: that needs Trainer(audit=True) and samples that read the same twice"
@@ -32,12 +38,13 @@ def check_run(folder: Path, as_json: bool) -> int:
     """Judge the job that fthsdp launch ran in FOLDER, from what its processes wrote.
 
     The job must have ended. Equal states and right gradients can only be judged if the script's Trainer has
-    audit=True; otherwise they are "not exercised". Processes that were killed, alone or with the whole job,
-    count as faults. Note other things that you do to processes in FOLDER/faults.jsonl, with
+    audit=True; otherwise they are "not exercised". Processes that hung or were killed, alone or with the
+    whole job, count as faults. Note other things that you do to processes in FOLDER/faults.jsonl, with
     time.monotonic() of the launcher's machine. The clocks of the job's machines need not agree.
     A job of more than some thousand steps must have run with --history.
 
-    Exit status: 0 all invariants held; 1 one did not, or no step was committed; 2 bad input.
+    Exit status: 0 all invariants held; 1 one did not, a journal is missing, or no step was committed;
+    2 bad input.
 
     \b
     Examples:
@@ -46,9 +53,13 @@ def check_run(folder: Path, as_json: bool) -> int:
     """
     gc.disable()  # entries are many and have no cycles: to look for some would take longer than all the rest
     click.get_current_context().call_on_close(gc.enable)
+    seen = _Seen()
     try:
-        log = whole_log(folder)
-        result = check(log)
+        result = check(seen.watch(streamed_log(folder)))
+    except sqlite3.Error as error:
+        raise UserError(
+            f"the journals cannot be sorted: {error}; let TMPDIR name a folder with room"
+        ) from None
     except FileNotFoundError as error:
         raise UserError(f"{error.filename} is missing: is {folder} the --folder of a job that ran?") from None
     except (
@@ -61,16 +72,44 @@ def check_run(folder: Path, as_json: bool) -> int:
         msgspec.MsgspecError,
     ) as error:
         raise UserError(f"{folder} cannot be read: {error}") from None
-    audited = any(entry[0] == "initial" and entry[7] for entry in log)
-    if not audited:
+    if not seen.audited:
         _discount(result, AUDITED)
-    meta = log[0][2]
+    meta = seen.meta
     if not meta["timed"]:
         _discount(result, TIMED)
-    probed = sum(bool(entry[5]) for entry in log if entry[0] == "audit") > 1
-    unprobed = not probed and result.invariants["exactly_once"].checked and meta["replicas"] > 1
-    _print(result, audited, meta["caveats"] + ([BY_NUMBER] if unprobed else []), as_json)
+    if not meta["has_exits"]:
+        _discount(result, ("blast_radius",))
+    result.failures += [f"incomplete: {line}" for line in meta["missing"]]
+    unprobed = seen.probes < 2 and result.invariants["exactly_once"].checked and meta["replicas"] > 1
+    caveats = meta["caveats"] + result.caveats + ([BY_NUMBER] if unprobed else [])
+    try:
+        _print(result, seen.audited, caveats, as_json)
+    except OSError as error:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python's last flush would fail too
+        raise UserError(f"the verdict cannot be written: {error.strerror}") from None
     return OK if result.ok else WRONG
+
+
+class _Seen:
+    """What a log tells of itself: its opening entry, whether it has digests, and how many probes of data."""
+
+    def __init__(self) -> None:
+        self.meta: dict[str, Any] = {}
+        self.audited = False
+        self.probes = 0
+
+    def watch(self, log: Iterator[Entry]) -> Iterator[Entry]:
+        """Pass the entries on, and tell a terminal how far the check is."""
+        for count, entry in enumerate(log, 1):
+            if entry[0] == "meta":
+                self.meta = entry[2]
+            elif entry[0] in ("initial", "installed"):
+                self.audited |= bool(entry[7])
+            elif entry[0] == "audit":
+                self.probes += bool(entry[5])
+            if count % PROGRESS_ENTRIES == 0 and sys.stderr.isatty():
+                click.echo(f"checked {count:,} entries, up to second {entry[1]:,.0f} of the job", err=True)
+            yield entry
 
 
 def _discount(result: Result, names: tuple[str, ...]) -> None:
@@ -101,5 +140,5 @@ def _print(result: Result, audited: bool, caveats: list[str], as_json: bool) -> 
         click.echo(line)
     if not audited:
         click.echo(f"{' and '.join(AUDITED)} were not exercised: they need Trainer(audit=True)")
-    well = "all is well" if audited else "all is well in what was exercised"
+    well = "all is well" if audited and not caveats else "all is well in what was exercised"
     click.echo(f"{result.steps_committed:,} steps committed; {well if result.ok else 'NOT well'}")

@@ -124,6 +124,7 @@ class Work:
         self.grads = grads
         self.events: list[Any] = []
         self.corpus_digest = 0
+        self.sample_digests: Sequence[object] = ()  # for the journal of an audited job
         self.plan: Plan | None = None
         self.not_finite: set[int] = set()
         self.discarded = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -14,7 +14,7 @@ from ftruntime.protocol.register import Register
 from .claim import Claim
 from .messages import RankEndpoint
 from .snapshot import Seats, Snapshot, sit, snapshot
-from .wal import DamagedLog, WriteAheadLog, is_known, read_records
+from .wal import DamagedLog, WriteAheadLog, each_record
 
 LOG = "store.wal"
 KEPT = "store.history"  # marker file, so that a restart without --history still keeps the history
@@ -120,22 +120,19 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
     """All changes that a store has made durable, in order. Raises DamagedLog, OSError, and ConfigError if its
     log has been compacted."""
     path = folder / LOG
-    content = path.read_bytes()
-    if is_known(content, path):
-        for record in _decoded(read_records(content, path)[0], path):
-            if isinstance(record, Snapshot):
-                raise ConfigError(f"{path} was shortened since the job began: run it with --history")
-            if isinstance(record, LoggedRequest):
-                yield record
+    for record in _decoded(each_record(path), path):
+        if isinstance(record, Snapshot):
+            raise ConfigError(f"{path} was shortened since the job began: run it with --history")
+        if isinstance(record, LoggedRequest):
+            yield record
 
 
 def register_in(folder: Path) -> Register:
     """Return the register that the log in ``folder`` describes, without locking or changing the folder.
     Raises DamagedLog and OSError."""
     path = folder / LOG
-    content = path.read_bytes()
     register = Register()
-    for record in _decoded(read_records(content, path)[0] if is_known(content, path) else [], path):
+    for record in _decoded(each_record(path), path):
         if isinstance(record, Snapshot):
             register = record.restored()[0]
         elif isinstance(record, LoggedRequest):
@@ -144,7 +141,7 @@ def register_in(folder: Path) -> Register:
     return register
 
 
-def _decoded(bodies: list[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:
+def _decoded(bodies: Iterable[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:
     """Decode records into single changes. Raises DamagedLog."""
     for body in bodies:
         try:

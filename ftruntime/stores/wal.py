@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import struct
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -99,6 +100,20 @@ def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
             " to let the members rebuild the store from what they know"
         )
     return records, at
+
+
+def each_record(path: Path) -> Iterator[bytes]:
+    """Yield what ``read_records`` returns for a file, one record at a time. Raises DamagedLog and OSError."""
+    with path.open("rb") as file:
+        if not is_known(file.read(len(MAGIC)), path):
+            return
+        size = os.fstat(file.fileno()).st_size
+        while head := file.read(HEAD.size):
+            length = min(int.from_bytes(head[:4], "little"), size)  # a torn one may be anything
+            if (body := _record(head + file.read(length), 0)) is None:
+                read_records(path.read_bytes(), path)  # tells a torn last record from damage
+                return
+            yield body
 
 
 def _record(content: bytes, at: int) -> bytes | None:

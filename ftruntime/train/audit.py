@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftruntime.driver import Work
 from ftruntime.driver.handlers.event_journal import AuditFacts
 
 from .feeds import Feed
+from .feeds.content import fingerprint
+from .feeds.iterated import IteratedFeed
 from .model.bucket_groups import WRAPPERS
 from .state.trainee import TorchTrainee
 
@@ -29,3 +38,32 @@ def audit_facts(feed: Feed, trainee: TorchTrainee, whole: bool) -> AuditFacts:
         if piece.param in names
     ]
     return AuditFacts(samples, gradients, trainee.names())
+
+
+def describe_data(work: Work, feed: Feed) -> None:
+    """Note the digests of the samples of ``work``. The script splits iterable data itself, so there only the
+    content of each sample can show that it is trained once."""
+    work.corpus_digest = feed.digest(work.ranges)
+    if isinstance(feed, IteratedFeed) and work.plan is not None:
+        work.sample_digests = [
+            (shard, number, batch.epoch, _sample_digests(batch.content, batch.samples))
+            for shard, number, batch in feed.numbered_batches(work.ranges)
+        ]
+
+
+def _sample_digests(content: Any, count: int) -> list[int]:
+    """Hash each sample of a batch, or the whole batch if it has no columns of ``count`` rows."""
+    samples = list(zip(*_columns(content, count), strict=True)) or [content]
+    return [int(fingerprint(sample), 16) for sample in samples]
+
+
+def _columns(content: Any, count: int) -> list[Any]:
+    if isinstance(content, Mapping):
+        return [column for key in sorted(content, key=str) for column in _columns(content[key], count)]
+    if isinstance(content, torch.Tensor | np.ndarray):
+        return [content] if content.shape[:1] == (count,) else []
+    if not isinstance(content, list | tuple):
+        return []
+    if len(content) == count and all(isinstance(part, str | bytes) for part in content):
+        return [content]
+    return [column for part in content for column in _columns(part, count)]

@@ -31,7 +31,7 @@ from ftruntime.driver import Work
 from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
-from .audit import audit_facts
+from .audit import audit_facts, describe_data
 from .checkpoints.phases import Phase
 from .execution import Execution
 from .feeds import feed_of
@@ -361,7 +361,8 @@ class Job:
         loop_thread = threading.get_ident()
         self._failures.working(self._name, work)
         with record_function("fthsdp.warm-up" if work.plan is None else "fthsdp.compute"):
-            work.corpus_digest = self._feed.digest(work.ranges) if self._process.audit else 0
+            if self._process.audit:
+                describe_data(work, self._feed)
             step = self._body.begin(work, self.config)
             with guards.watching(step):
                 self._work = work

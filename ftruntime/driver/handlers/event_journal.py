@@ -107,6 +107,8 @@ class EventJournal:
     def computed(self, work: Work) -> None:
         """Record that all gradients of ``work`` are computed. This happens before its last bucket is sent."""
         if self._log is not None:
+            if work.sample_digests:
+                self._write("samples", work.sample_digests)
             state = (work.base, self._state.digest)
             self._write(
                 "computed",

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -104,6 +104,12 @@ class IteratedFeed(Feed):
         for stream in [s for s in self._readers if s not in self._own][:-_MAX_FOREIGN_READERS]:
             del self._readers[stream]
         return batches
+
+    def numbered_batches(self, ranges: Sequence[SampleRange]) -> Iterator[tuple[int, int, Batch]]:
+        """Yield this rank's batches, each with its shard and its number there."""
+        for stream, index in self._microbatches(ranges):
+            number = index // (self.batch * self._share.ranks)
+            yield self._shard(stream), number, self._batch(*self._reader(stream).get(number))
 
     def probe(self) -> dict[str, str]:
         """Hash the first batch of each of the first shards."""

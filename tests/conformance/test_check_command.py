@@ -1,0 +1,145 @@
+"""``fthsdp check`` says what is missing from a job's journals, and needs no more memory for a longer job."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tracemalloc
+
+import pytest
+from click.testing import CliRunner
+
+from conformance.checker.overlap import KEPT, Overlap
+from conformance.checker.reader import LogReader, write
+from conformance.journals.merge import Logs, merge
+from conformance.journals.scratch import Scratch
+from fthsdp.cli import main
+
+SCRIPT = """
+import os, threading, torch
+from torch.utils.data import DataLoader
+from fthsdp import Sharded, Trainer
+
+def make(shard, shards):  # the second shard begins within the first
+    return DataLoader(torch.arange(200.0).view(-1, 2)[shard * int(os.environ["OFFSET"]) :][:40], batch_size=2)
+
+is_victim = (os.environ["FTHSDP_REPLICA"], os.environ["FTHSDP_LIFE"]) == ("1", "0")
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+config = {"timeouts": {"round": float(os.environ["ROUND"]), "chunk": float(os.environ["ROUND"]) / 3}}
+job = Trainer(model, torch.optim.SGD(model.parameters(), 1e-6), Sharded(make, 2), audit=True, config=config)
+for step in job.steps(until=12):
+    if is_victim and step.number == int(os.environ["HANG"]):
+        threading.Event().wait()
+    for x in step:
+        step.backward(model(x).square().mean())
+"""
+
+
+def launched(folder, **variables):
+    (folder / "train.py").write_text(SCRIPT)
+    settings = [
+        f"{name}={value}" for name, value in ({"OFFSET": 50, "HANG": -1, "ROUND": 60} | variables).items()
+    ]
+    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", "2", "--tries", "2", "--", "train.py"]
+    subprocess.run(["env", *settings, *command], cwd=folder, check=True, timeout=200)
+    return folder / "run"
+
+
+def verdict(folder):
+    result = CliRunner().invoke(main, ["check", "--json", str(folder)])
+    found = json.loads(result.stdout)
+    assert result.exit_code == (not found["ok"])
+    return found
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    return launched(tmp_path_factory.mktemp("finished"))
+
+
+def without_last(kinds):
+    def damage(path):
+        entries = list(LogReader(path, alone=True))
+        for kind in kinds:
+            del entries[max(i for i, entry in enumerate(entries) if entry[0] == kind)]
+        write(path, entries)
+
+    return damage
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "damage", "where", "text"),
+    [
+        ("launcher.log", lambda path: path.unlink(), "failures", "launcher.log is missing"),
+        ("1-0-0.log", lambda path: path.unlink(), "failures", "1.1 rank 0 has no journal"),
+        ("0-0-0.log", without_last(["applied"]), "failures", "a state that its journal never reaches"),
+        ("0-0-0.log", without_last(["applied", "over"]), "caveats", "ends before the job does"),
+        ("launcher.log", without_last(["exit"]), "caveats", "has no end in the launcher's journal"),
+    ],
+)
+def test_what_is_missing_from_the_journals_is_named(finished, tmp_path, name, damage, where, text):
+    whole = verdict(finished)
+    assert whole["ok"] and not whole["caveats"]
+    shutil.copytree(finished, tmp_path / "run")
+    damage(tmp_path / "run" / "journals" / name)
+    assert any(text in line for line in verdict(tmp_path / "run")[where])
+
+
+@pytest.mark.slow
+def test_shards_that_overlap_violate_exactly_once(tmp_path):
+    found = verdict(launched(tmp_path, OFFSET=7))
+    assert [line.partition(":")[0] for line in found["failures"]] == ["exactly_once"]
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_a_hang_that_the_job_survives_counts_as_a_fault(tmp_path):
+    found = verdict(launched(tmp_path, HANG=5, ROUND=3))
+    assert found["ok"] and "lives hung (1.1)" in found["caveats"][0], found
+
+
+def overlap_of(*shards):
+    overlap = Overlap()
+    for number, batches in enumerate(zip(*shards, strict=True)):
+        overlap.add(
+            ["samples", 0.0, 0, 1, 0, [[shard, number, 0, [one]] for shard, one in enumerate(batches)]]
+        )
+    return overlap
+
+
+def test_duplicates_in_the_data_are_no_proof_of_an_overlap():
+    overlap = overlap_of([n % 10 for n in range(40)], [n % 15 for n in range(40)])
+    assert not overlap.is_proven and "duplicates in the data would explain" in overlap.caveats()[0]
+
+
+def test_an_overlap_is_found_among_more_samples_than_are_kept():
+    overlap = overlap_of(range(KEPT), range(KEPT - 100, 2 * KEPT - 100))
+    assert overlap.is_proven and "1 in 2 samples" in overlap.caveats()[0]
+
+
+def merged_peak_bytes(steps, rank_clock):
+    def heads():
+        yield ["register", 0.0, 0, 1]
+        for n in range(steps):
+            closed = {"outcome": "committed", "round": n - 1, "lineage_after": str(n)}
+            yield ["head", 1.0 + n, n, 1, n, "running", [0, 1], closed, {"contributors": [[0, 1]]}, None]
+
+    scratch = Scratch()
+    journal = scratch.spool(["computed", 1.5 + n, 0, 1, 0, n] for n in range(steps))
+    one = frozenset("a")
+    logs = Logs(scratch.spool(heads()), [journal], [], [], one, frozenset(rank_clock), one, scratch)
+    tracemalloc.start()
+    try:
+        assert sum(1 for _ in merge(logs).entries) == 2 * steps + 1
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("rank_clock", ["a", "b"])
+def test_merging_a_longer_job_takes_no_more_memory(rank_clock):
+    assert merged_peak_bytes(2000, rank_clock) < merged_peak_bytes(500, rank_clock) + 10_000
