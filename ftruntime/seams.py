@@ -14,6 +14,7 @@ Their operations that take time return the second at which they are done (infini
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -154,6 +155,8 @@ class Summing(NamedTuple):
     events:       for each gradient, a device event after which it is complete (None: it already is). The
                   sequence grows while later gradients are computed. No sequence: all are complete
     patience_s:   seconds by which a member may be late in this round, on top of the usual timeouts
+    news:         if given, it is set whenever ``events`` grows or the round is given up, so one thread may
+                  wait for it in place of polling, and clear it
     """
 
     round: Round
@@ -165,6 +168,7 @@ class Summing(NamedTuple):
     events: Sequence[Any] | None = None
     begins: Any = None
     patience_s: float = 0.0
+    news: threading.Event | None = None
 
     @property
     def ready(self) -> int:

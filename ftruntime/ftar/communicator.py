@@ -212,7 +212,8 @@ class Communicator:
             elif until is not None and self._clock() > until:
                 reason = f"the kernel has not copied a bucket in {self._patience.kernel:g} s"
                 raise failure(ErrorClass.LOCAL_FATAL, reason)
-            idle = rest(idle)
+            if until is not None or not self._kernel_launcher.doze():
+                idle = rest(idle)
 
     def _exchange(self, shape: Geometry, wanted: Summing, buffer: torch.Tensor | None) -> Exchange:
         members = wanted.members
@@ -271,7 +272,7 @@ class Communicator:
             if exchange.failure is not None:
                 raise Failure(exchange.failure)
             check_given_up(wanted.given_up)
-            if not moved:
+            if not moved and not exchange.doze(self._kernel_launcher.doze):
                 exchange.rest(idle)
             idle = 0 if moved else idle + 1
 

@@ -137,6 +137,11 @@ class Exchange(abc.ABC):
     def _move(self, effect: f.Effect, now: float) -> None:
         """Carry out an effect of the ring that concerns chunks or credits."""
 
+    def doze(self, wait: Callable[[], bool]) -> bool:
+        """Call ``wait``, the kernel launcher's ``doze``, unless chunks need this thread. Returns whether it
+        has waited."""
+        return self.ready == 0 and wait()
+
     def replay(self, now: float) -> None:  # noqa: B027
         """Bring the protocol's ring up to date, if it does not move the chunks itself."""
 

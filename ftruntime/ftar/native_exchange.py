@@ -7,6 +7,7 @@ counters are first replayed into the protocol's ring, which then decides as if i
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
@@ -123,6 +124,11 @@ class NativeExchange(Exchange):
             self.replay(now)
         self._watch(now)
         return False
+
+    def doze(self, wait: Callable[[], bool]) -> bool:
+        if has_waited := wait():
+            self._progress = self._loop.wait(0.0)
+        return has_waited
 
     def rest(self, idle: int) -> None:
         expects_gradient = self._engine.on_host and self.ready < len(self._geometry.buckets)

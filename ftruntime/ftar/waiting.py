@@ -14,6 +14,7 @@ __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line",
 
 BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30  # between the first idle polls
 IDLE_S: Final = 1e-3  # between later ones
+DOZE_S: Final = 0.1  # between looks at the neighbours and the device, while this rank computes
 
 
 class Pace:
@@ -67,8 +68,23 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
         idle = 0
         while not is_there(wanted, bucket):
             check_given_up(wanted.given_up)
-            idle = rest(idle)
+            idle = await_gradient(wanted, bucket, idle)
         yield bucket
+
+
+def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
+    """Wait a while for the gradient of ``bucket``, and return the ``idle`` for the next call.
+
+    Each poll takes the interpreter lock from the training thread, so this sleeps until there is news. A
+    device's event gives none. But while the backward pass goes on, a bucket that is seen late delays nothing.
+    """
+    if wanted.news is None or wanted.ready == len(wanted.sums):
+        return rest(idle)
+    is_queued = bucket < wanted.ready
+    sleep_s = min(IDLE_S * (1 + idle / 4), DOZE_S) if is_queued else DOZE_S
+    wanted.news.wait(max(sleep_s, Pace.idle_s))
+    wanted.news.clear()
+    return idle + 1 if is_queued and wanted.ready < len(wanted.sums) else 0
 
 
 def first_line(error: BaseException) -> str:

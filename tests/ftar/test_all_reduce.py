@@ -1,7 +1,10 @@
 """The whole back end on CPU tensors: kernels, wire and control give the bits that the protocol defines."""
 
+import contextlib
 import itertools
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar
 
 import pytest
@@ -11,6 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from ftruntime.ftar import Failure
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.stream import InterpreterStream
+from ftruntime.ftar.waiting import DOZE_S
 from ftruntime.seams import Summing
 
 from .members import BOUND_S, Members, zeros
@@ -185,3 +189,24 @@ def test_nothing_is_allocated_after_the_first_round(ring, monkeypatch):
     members.check(members.reduce(3, sizes, members=others, watch=Allocations))
     assert members.all[others[1]].grants.revoked == 1 and members.all[others[1]].sets_of_slots == 2
     assert not Allocations.made
+
+
+@pytest.mark.parametrize(("count", "loop"), [(1, "python"), (2, "python"), (2, "native")])
+def test_a_member_sleeps_until_there_is_news_of_its_gradient(count, loop):
+    polls = []
+    with contextlib.closing(Members(count, loop=loop, stream=processor)) as ring:
+        ones = [torch.ones(4).view(torch.uint8)]
+        first = Summing(1, ring.ids, (16,), ones, [], lambda: polls.append(0), events=[])
+        rounds = [first._replace(sums=zeros([16]), news=threading.Event()) for _ in ring.ids]
+        with ThreadPoolExecutor() as threads:
+            began_s = time.monotonic()
+            done = [
+                threads.submit(ring.all[me].all_reduce, r) for me, r in zip(ring.ids, rounds, strict=True)
+            ]
+            time.sleep(0.3)
+            idle_polls = len(polls) / count - (time.monotonic() - began_s) / DOZE_S
+            first.events.append(None)
+            for wanted in rounds:
+                wanted.news.set()
+            assert [future.exception(BOUND_S) for future in done] == [None] * count
+    assert idle_polls < 10 and all(r.sums[0].view(torch.float32).tolist() == [count] * 4 for r in rounds)

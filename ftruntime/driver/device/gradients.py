@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -67,6 +68,7 @@ class Gradients:
         self.earlier_parts: list[Work] = []  # parts that ``work`` adds to, and that the journal lacks
         self.blocks: GradientBlocks | None = None  # the gradients of ``work``
         self.reported = 0  # the number of leading buckets of ``work`` that are ready
+        self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
         state.before_each_change(self._forget_work)
@@ -170,6 +172,7 @@ class Gradients:
             callbacks.ready(work, range(first, self.reported))
             # An external all-reduce sends a bucket as soon as it is listed here, so the journal comes first.
             work.events += [self._events[bucket] for bucket in range(first, self.reported)]
+            self.news.set()
 
     def is_finite(self, bucket: int) -> bool:
         """Return False if a check found an infinity or a NaN in this bucket of the current work."""

@@ -68,7 +68,8 @@ class RoundSums:
         scales = None
         if not zeros:
             assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
-            wanted = wanted._replace(grads=gradients.blocks.tensors(), events=gradients.work.events)
+            grads = gradients.blocks.tensors()
+            wanted = wanted._replace(grads=grads, events=gradients.work.events, news=gradients.news)
             own = gradients.blocks.gradients()
             scales = gradients.work.scales
         held_in = self._held_in if zeros and not memory.on_cpu else None

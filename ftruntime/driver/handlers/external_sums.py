@@ -62,6 +62,7 @@ class ExternalSums:
         self._over: Round = 0  # rounds up to this one are given up
         self._busy_with: Round = 0  # the round that the thread is in; 0: none
         self._lost: set[MemberId] = set()
+        self._news = threading.Event()  # for which the back end may be waiting
         self._met: dict[MemberId, bytes] = {}
 
     def begin(self, me: MemberId) -> None:
@@ -73,11 +74,13 @@ class ExternalSums:
         """Queue a round, whose result goes to ``SumCallbacks.summed``. ``here`` names the members that are
         connected now, even if they were reported lost before. A given ``memory`` provides the sums."""
         self._lost = self._lost - here
+        self._news = wanted.news or self._news
         self._inbox.put((wanted, memory))
 
     def give_up(self, round: Round) -> None:
         """End the sum of ``round`` soon, if it has not ended."""
         self._over = max(self._over, round)
+        self._news.set()
         self._loop.after(self._patience, lambda: self._check_ended(round, again=True))
 
     def _check_ended(self, round: Round, again: bool) -> None:
@@ -96,6 +99,7 @@ class ExternalSums:
     def lost(self, peer: MemberId) -> None:
         """Record that the process of ``peer`` is gone."""
         self._lost = {other for other in self._lost if other.replica != peer.replica} | {peer}
+        self._news.set()
 
     def close(self) -> None:
         """Close the back end: some libraries crash at exit otherwise."""

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ftruntime.ftar.waiting import Pace, failure, first_line, is_there, rest
+from ftruntime.ftar.waiting import DOZE_S, Pace, await_gradient, failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
 
@@ -34,6 +34,7 @@ class KernelLauncher:
         self._failure: Failure | None = None
         self._stopping = threading.Event()
         self._stopped = threading.Event()
+        self._has_launched = threading.Event()
         self._inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.launched = 0
         if not engine.on_host:
@@ -60,6 +61,21 @@ class KernelLauncher:
             reason = f"the kernel gave up: its host did not run for {self._limit_s:g} s"
             raise failure(ErrorClass.TRANSIENT, reason)
 
+    def doze(self) -> bool:
+        """Wait until a further bucket may be launched or has been, for at most ``DOZE_S``. Returns False
+        without waiting if all are launched, or if the round's caller gives no news."""
+        assert self._round is not None, "no round has begun"
+        wanted = self._round[0]
+        if wanted.news is None or self.launched == len(wanted.sums):
+            return False
+        if self._engine.on_host:
+            if self.launched == wanted.ready:
+                await_gradient(wanted, self.launched, 0)
+        else:
+            self._has_launched.wait(max(DOZE_S, Pace.idle_s))
+            self._has_launched.clear()
+        return True
+
     def end(self) -> None:
         """Wait for the kernels to end after the engine's abort, and finish the round. Raises Failure if they
         hang or have failed."""
@@ -67,6 +83,8 @@ class KernelLauncher:
             self._await_kernels()
         elif self._round is not None:
             self._stopping.set()
+            if (news := self._round[0].news) is not None:
+                news.set()
             if not self._stopped.wait(self._limit_s):
                 raise self._hung()
             if self._failure is not None:
@@ -90,13 +108,14 @@ class KernelLauncher:
             self._stopped.set()
 
     def _serve_round(self) -> None:
+        assert self._round is not None, "no round has begun"
         idle = 0
         while not self._stopping.is_set():
             before = self.launched
             if self._launch_ready():
                 self._stopping.wait(max(WATCH_S, Pace.idle_s))
             else:
-                idle = rest(idle if before == self.launched else 0)
+                idle = await_gradient(self._round[0], self.launched, idle if before == self.launched else 0)
         self._await_kernels()
 
     def _launch_ready(self) -> bool:
@@ -106,6 +125,7 @@ class KernelLauncher:
         while self.launched < len(wanted.sums) and is_there(wanted, self.launched):
             launch(self.launched)
             self.launched += 1
+            self._has_launched.set()
         if (error := self._engine.broken) is not None:
             raise failure(ErrorClass.LOCAL_FATAL, f"a kernel failed: {first_line(error)}")
         return self.launched == len(wanted.sums)

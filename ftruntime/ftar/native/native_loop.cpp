@@ -22,6 +22,8 @@ using namespace std::chrono_literals;
 constexpr auto SPIN = 40us;
 // The longest sleep also holds between rounds: over TCP a neighbour's writes land only in a turn.
 std::atomic<std::chrono::nanoseconds> longest_sleep{1ms};
+// While the rank's own gradient is missing, nothing that arrives can be used, and add_bucket ends the sleep.
+constexpr auto DOZE = 100ms;
 constexpr auto STALLED = 100ms;
 
 // The CUDA context of the constructing thread, if it has one. UCX needs it to handle GPU memory.
@@ -146,8 +148,10 @@ class Loop {
     std::unique_lock lock(mutex_);
     while (links_) {
       auto idle = timed_turn();
-      if (waiting_ || !round_ || round_->finished() || round_->waits_for_gradient())
+      if (waiting_ || !round_ || round_->finished())
         wake_.wait_for(lock, longest_sleep.load());
+      else if (round_->waits_for_gradient())
+        wake_.wait_for(lock, std::max(std::min<Clock::duration>(idle / 4, DOZE), longest_sleep.load()));
       else if (idle > SPIN)
         wake_.wait_for(lock, std::min<Clock::duration>(idle / 4, longest_sleep.load()));
     }
