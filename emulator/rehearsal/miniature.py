@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +20,7 @@ from ftruntime.driver.device.gradient_blocks import GradientBlocks
 from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.plan import Plan
 from ftruntime.rank_memory import slot_bytes
+from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import VALUES
 
@@ -61,7 +63,10 @@ class Miniature(SmallShard):
                 if bucket < self._count
                 else place.fetch(full.grads[bucket], event)
             )
-            self.place.load([work.grads[bucket]], small)
+            if self.place.on_cpu:
+                self.place.load([work.grads[bucket]], small)
+            else:  # a blocking copy would make the host wait for each reduce-scatter, as no real job's does
+                work.grads[bucket].copy_(torch.from_numpy(small).pin_memory(), non_blocking=True)
             work.ready(bucket, self.place.mark())
 
         self._release()
@@ -87,7 +92,8 @@ class Miniature(SmallShard):
         self._sums = []
 
     def _floats(self, sums: Sequence[Any]) -> Any:
-        return super()._floats([self.place.fetch(block) for block in sums[: self._count]])
+        joined = torch.cat([as_tensor(block) for block in sums[: self._count]])  # for one wait in all
+        return self.place.fetch(joined).view(np.float32).reshape(self._count, -1)
 
     def state(self) -> list[Any]:
         return [*super().state(), self._trainee.content.values.data]

@@ -29,7 +29,13 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "cases", ["device_cases", "memory_cases", pytest.param("command_cases", marks=pytest.mark.real_time)]
+    "cases",
+    [
+        "device_cases",
+        "memory_cases",
+        "cost_cases",
+        pytest.param("command_cases", marks=pytest.mark.real_time),
+    ],
 )
 def test_programs_run_on_mock_gpus(cases, monkeypatch):
     monkeypatch.delenv("TRITON_INTERPRET", raising=False)  # conftest.py sets it, and users seldom do

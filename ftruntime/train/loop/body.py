@@ -118,6 +118,7 @@ class Body:
         totals = range(self.gradients.buckets, len(work.grads))
         shared = self.shared.for_attempt(work, self._config)
         self._form.write_totals(step, [place.tensor(work.grads[bucket]) for bucket in totals], shared)
+        self.gradients.run_checks()
         for bucket in totals:
             work.ready(bucket, place.mark())
         self._trainee.gradients_are_there()

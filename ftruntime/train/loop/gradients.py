@@ -259,11 +259,8 @@ class Gradients(SubmittedGradients):
     def _check_norms(self, work: Work) -> None:
         for bucket in list(self._norms):
             self._compare_norm(work, bucket)
-        if self._changes and torch.stack(self._changes).any():
-            raise ConfigError(
-                "gradients were changed between the backward passes of a step: remove zero_grad() from the "
-                "loop, replace clipping by max_norm=, and do the rest in before_update="
-            )
+        if self._changes:
+            self.refuse_if(torch.stack(self._changes), _changed_between_passes)
 
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
         """Return ``work.scales`` if ``param.grad`` may lie in the buckets, which saves a GPU a copy of all
@@ -278,6 +275,8 @@ class Gradients(SubmittedGradients):
         """Fill and send the buckets that are left. Raises ConfigError."""
         self._check()
         self._check_norms(work)
+        if len(work.grads) == self.buckets:  # no totals follow, without which the round could not commit
+            self.run_checks()
         if self._first_step:
             check_schedules(self._model, self._layout)  # the body may have made one
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
@@ -328,6 +327,13 @@ class Gradients(SubmittedGradients):
                 if dim.name != "tp":
                     dist.all_reduce(span, group=self._layout.group(dim))
         self._send(work, bucket)
+
+
+def _changed_between_passes(index: int) -> ConfigError:
+    return ConfigError(
+        "gradients were changed between the backward passes of a step: remove zero_grad() from the loop, "
+        "replace clipping by max_norm=, and do the rest in before_update="
+    )
 
 
 def _flat_gradient(param: Tensor) -> Tensor:

@@ -265,11 +265,9 @@ class Guards(StateGuards):
                 self._check_accumulated(param)
                 raise self._changed_gradient(param)
         if self._norms is not None:
-            for param, changed in zip(
-                self._grads, (self._norms != self._present_norms()).tolist(), strict=True
-            ):
-                if changed:
-                    raise self._changed_gradient(param)
+            params = list(self._grads)
+            changed = self._norms != self._present_norms()
+            self._gradients.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
         self._norms = None
         self._grads.clear()
         for tensor, name in self._trainee.outside.items():

@@ -5,7 +5,7 @@ A framework gives them to ``step.submit``. The Trainer's subclass takes them fro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,7 @@ from ftruntime.train.model.shards import Shards
 from ftruntime.train.model.unused import UNUSED
 from ftruntime.train.state.named_losses import NamedLosses
 
-from .loss_scale import Number, copy_scaled
+from .loss_scale import Number, is_one
 
 
 class SubmittedGradients:
@@ -47,6 +47,7 @@ class SubmittedGradients:
         self.in_backward = False
         self._work: Work | None = None
         self._sent: set[int] = set()
+        self._checks: list[tuple[Tensor, Callable[[int], ConfigError]]] = []
         self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
         places = {p.param: (bucket, p) for bucket, group in enumerate(groups) for p in group.pieces}
         shards = model.trained if isinstance(model, Shards) else {}
@@ -56,6 +57,7 @@ class SubmittedGradients:
         """Drop all earlier gradients, and collect the next ones for ``work``."""
         self._work = work
         self._sent = set()
+        self._checks = []
         self._missing = set(self._places)
         self._lacking = [len(group.pieces) for group in self._groups]  # how many gradients each bucket lacks
         for _, piece in self._places.values():
@@ -68,6 +70,7 @@ class SubmittedGradients:
             raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
         if work is None:
             raise ConfigError("step.submit is called after its step: call it in the loop's body")
+        by_bucket: dict[int, list[tuple[Piece, Tensor | None]]] = {}
         for name, gradient in gradients.items():
             if name not in self._missing:
                 why = "was submitted before in this step" if name in self._places else "is not in the job"
@@ -79,21 +82,32 @@ class SubmittedGradients:
                     f"of shape {list(piece.param.shape)}"
                 )
             self._missing.remove(name)
-            self._hand_in(work, bucket, [(piece, None if gradient is None else gradient.detach())], scale)
+            by_bucket.setdefault(bucket, []).append((piece, None if gradient is None else gradient.detach()))
+        for bucket, given in by_bucket.items():
+            self._hand_in(work, bucket, given, scale)
 
     def _hand_in(
         self, work: Work, bucket: int, gradients: Iterable[tuple[Piece, Tensor | None]], scale: Number
     ) -> None:
         """Copy ``gradients`` x ``scale`` to their places in one bucket, which may then be full."""
         flat = self._floats(work, bucket)
+        targets = []
+        sources = []
+        firsts = []
         for (param, start, numel), gradient in gradients:
             target = flat[start : start + numel]
             if gradient is None:
                 target.fill_(UNUSED if param in self._marked else 0.0)
             else:
-                copy_scaled(target if gradient.ndim == 1 else target.view(gradient.shape), gradient, scale)
-                target[:1].add_(0.0)  # or negative zeros would mark the parameter as unused
+                targets.append(target if gradient.ndim == 1 else target.view(gradient.shape))
+                sources.append(gradient)
+                firsts.append(target[:1])
             self._lacking[bucket] -= 1
+        if targets:
+            torch._foreach_copy_(targets, sources)
+            if not is_one(scale):
+                torch._foreach_mul_(targets, scale.reshape(()) if isinstance(scale, Tensor) else scale)
+            torch._foreach_add_(firsts, 0.0)  # or negative zeros would mark a parameter as unused
         if not self._lacking[bucket]:
             flat[sum(piece.numel for piece in self._groups[bucket].pieces) :].zero_()
             self._filled(work, bucket)
@@ -110,6 +124,22 @@ class SubmittedGradients:
     def _send(self, work: Work, bucket: int) -> None:
         self._sent.add(bucket)
         work.ready(bucket, self._place.mark())
+
+    def refuse_if(self, changed: Tensor, error: Callable[[int], ConfigError]) -> None:
+        """Have ``run_checks`` raise ``error`` of the index of the first true element of ``changed``."""
+        self._checks.append((changed, error))
+        if self._place.on_cpu:
+            self.run_checks()
+
+    def run_checks(self) -> None:
+        """Raise ConfigError for what ``refuse_if`` was given. This waits for the device, once for all checks,
+        so it is best called when nothing is left to launch. No round may commit before it (!)."""
+        checks = self._checks
+        self._checks = []
+        if checks and torch.cat([changed for changed, _ in checks]).any():
+            for changed, error in checks:
+                if True in (flags := changed.tolist()):
+                    raise error(flags.index(True))
 
     def complete(self, work: Work) -> None:
         """Raise ConfigError unless all gradients were submitted."""

@@ -41,15 +41,20 @@ class UnusedParameters:
             torch.tensor([p.start for p in some], dtype=torch.int64).to(device) for some in pieces
         ]
 
-    def find(self, sums: Sequence[Tensor]) -> set[Tensor]:
-        """Return the unused parameters, given the bytes of each bucket. This waits for the device."""
-        bits = [block.view(torch.int32) for block in sums]
-        starts = zip(bits, self._starts, strict=False)
-        firsts = torch.cat([flat.index_select(0, at.to(flat.device)) for flat, at in starts])
+    def firsts(self, sums: Sequence[Tensor]) -> Tensor:
+        """Return the bits of the first element of each gradient, given the bytes of each bucket."""
+        starts = zip(sums, self._starts, strict=False)
+        return torch.cat([flat.view(torch.int32).index_select(0, at.to(flat.device)) for flat, at in starts])
+
+    def find(self, sums: Sequence[Tensor], firsts: Tensor | None = None) -> set[Tensor]:
+        """Return the unused parameters. This waits for the device, unless ``firsts`` is a copy on the host
+        that shows no mark."""
+        firsts = self.firsts(sums) if firsts is None else firsts
         marked = [
             pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS
         ]
         if not marked:
             return set()
+        bits = [block.view(torch.int32) for block in sums]
         highest = torch.stack([bits[bucket][p.start : p.start + p.numel].max() for bucket, p in marked])
         return {p.param for (_, p), most in zip(marked, highest.tolist(), strict=True) if most == UNUSED_BITS}

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
+import torch
 from torch import Tensor, nn, optim
+from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
 
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
 LEAN_PARTS: Final = 16
+PART_TENSORS: Final = 64  # on average at most
+FUSED: Final = ("_fused_adam_", "_fused_adamw_", "_fused_adagrad_", "_fused_sgd_")
 OBSERVERS: Final = (
     "ftruntime.train.loop.guards",
     "fthsdp.",
@@ -60,11 +65,12 @@ class Optimizers:
         return list({id(one.state): one.state for one in self.all}.values())
 
     def step(self) -> None:
-        for one in self.given:
-            if by_parameter(one):
-                _step_leanly(one)
-            else:
-                one.step()
+        with fused_on_shards():
+            for one in self.given:
+                if by_parameter(one):
+                    _step_leanly(one)
+                else:
+                    one.step()
 
     def outside(self, model: nn.Module, has_hook: bool) -> dict[Tensor, str]:
         """Return names for the tensors outside ``model`` that the optimizers update, such as master weights.
@@ -153,20 +159,60 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
     return all(str(getattr(hook, "__module__", "")).startswith(OBSERVERS) for hook in (*everywhere, *own))
 
 
+def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
+    def shards(argument: Any) -> Any:
+        if isinstance(argument, list | tuple):
+            return [one._local_tensor if isinstance(one, DTensor) else one for one in argument]
+        return argument
+
+    def run(params: Sequence[Any], grads: Sequence[Any], *more: Any, **options: Any) -> None:
+        if all(map(_are_sharded_alike, params, grads)):
+            kernel(shards(params), shards(grads), *map(shards, more), **options)
+        else:
+            kernel(params, grads, *more, **options)
+
+    return run
+
+
+def _are_sharded_alike(param: Tensor, grad: Tensor) -> bool:
+    if isinstance(param, DTensor) and isinstance(grad, DTensor):
+        return param._spec.placements == grad._spec.placements and param._spec.mesh is grad._spec.mesh
+    return False
+
+
+_ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
+
+
+@contextmanager
+def fused_on_shards() -> Iterator[None]:
+    """Give torch's fused optimizer kernels the shards of DTensors inside the block.
+
+    They work element by element, so the bits are the same. DTensor would find that out for each list anew: in
+    most of the host's time of a step, and at first in a time that grows with the square of the list's length.
+    """
+    kernels = {name: getattr(torch, name) for name in FUSED}
+    vars(torch).update(_ON_SHARDS)
+    try:
+        yield
+    finally:
+        vars(torch).update(kernels)
+
+
 def _step_leanly(optimizer: optim.Optimizer) -> None:
     """Take one step. On a GPU, torch's default kernels make temporary tensors for all parameters at once, so
-    they are given about one of ``LEAN_PARTS`` at a time."""
+    they are given about one of ``LEAN_PARTS`` at a time. Short lists also keep DTensor's first step short."""
     groups = optimizer.param_groups
     on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
-    if not on_gpu or all(group.get("fused") or group.get("foreach") is False for group in groups):
+    if not any(_takes_lists(group, on_gpu) for group in groups):
         optimizer.step()
         return
     grads = {param: param.grad for group in groups for param in group["params"] if param.grad is not None}
     total = max(1, sum(param.numel() for param in grads))
+    count = max(LEAN_PARTS, len(grads) // PART_TENSORS)
     parts: dict[int, list[Tensor]] = {}
     before = 0
     for param in grads:
-        parts.setdefault(before * LEAN_PARTS // total, []).append(param)
+        parts.setdefault(before * count // total, []).append(param)
         before += param.numel()
         param.grad = None  # an optimizer passes over such parameters
     for part in list(parts.values()) or [[]]:
@@ -177,6 +223,12 @@ def _step_leanly(optimizer: optim.Optimizer) -> None:
             param.grad = None
     for param, grad in grads.items():
         param.grad = grad
+
+
+def _takes_lists(group: Options, on_gpu: bool) -> bool:
+    """Return whether torch steps ``group`` with its foreach kernels, which are the default on a GPU."""
+    foreach = group.get("foreach")
+    return not group.get("fused") and (on_gpu if foreach is None else bool(foreach))
 
 
 def not_in_the_model(what: str) -> ConfigError:

@@ -87,10 +87,15 @@ class TotalsFormat:
             dist.all_reduce(bucket)
         torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
 
-    def read(self, blocks: Sequence[Tensor]) -> tuple[Totals, Tensor]:
-        """Return the totals and the changes of buffers from the summed buckets."""
+    def head_of(self, first: Tensor) -> Tensor:
+        """Return the numbers of ``Totals``, given the bytes of the first bucket."""
+        return first[: 4 * self._head].view(torch.float32)
+
+    def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:
+        """Return the totals and the changes of buffers from the summed buckets. This waits for the device,
+        unless ``head`` is a copy of ``head_of`` on the host."""
         bucket = torch.cat(list(blocks)).view(torch.float32)
-        loss, weight, samples, damaged, *pairs = bucket[: self._head].tolist()
+        loss, weight, samples, damaged, *pairs = (self.head_of(blocks[0]) if head is None else head).tolist()
         sums = dict(zip(self.names, pairs[::2], strict=True))
         weights = dict(zip(self.names, pairs[1::2], strict=True))
         return Totals(loss, weight, samples, damaged, sums, weights), bucket[self._head :]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -21,10 +22,19 @@ from ftruntime.train.model.unused import UnusedParameters
 from ftruntime.train.update import Update, UpdateHooks
 
 from .frozen_state import FrozenState
+from .mean_gradients import set_gradients
 from .named_losses import NamedLosses, TrainedBy
 from .objects import Stateful
 from .offload import Offload
-from .optimizers import Optimizers, by_parameter, check_step, listed, not_in_the_model, set_options
+from .optimizers import (
+    Optimizers,
+    by_parameter,
+    check_step,
+    fused_on_shards,
+    listed,
+    not_in_the_model,
+    set_options,
+)
 from .overlapped_step import OverlappedStep
 from .seeds import seed_all
 from .totals import Totals, TotalsFormat
@@ -79,6 +89,7 @@ class TorchTrainee:
         self.params = [param for bucket in self._buckets for param in bucket]
         self.losses = NamedLosses(losses, self.groups) if losses else None
         self._unused = UnusedParameters(self.groups, self.device)
+        self._ahead: tuple[weakref.ref[Tensor], Tensor | None, Tensor] | None = None
         self._frozen: FrozenState | None = None
         self.outside = self.optimizers.outside(model, has_hook=self._hooks.before is not None)
         objects = _named([*others, *self.schedulers], state or {})
@@ -168,13 +179,29 @@ class TorchTrainee:
 
     def square_norm(self, sums: Sequence[Any]) -> float:
         """Return this rank's share of the squared norm of the gradient in ``sums``."""
+        if self.params and self.losses is None and not as_tensor(sums[0]).is_cpu:
+            self._begin_to_read(sums)
         return self.norm_of_buckets(self._combined(sums))
+
+    def _begin_to_read(self, sums: Sequence[Tensor]) -> None:
+        """Queue copies of the numbers that the update needs on the host. The norm waits for the same stream
+        next, so the update need not wait for the device again (!)."""
+        head = None
+        if self._totals is not None:
+            head = self._totals.head_of(sums[-len(self._totals.bucket_bytes)]).to("cpu", non_blocking=True)
+        firsts = self._unused.firsts(sums).to("cpu", non_blocking=True)
+        self._ahead = (weakref.ref(sums[-1]), head, firsts)
+
+    def _read_ahead(self, sums: Sequence[Any]) -> tuple[Tensor | None, Tensor | None]:
+        """Return the head of the totals and the first element of each gradient, if they came to the host with
+        the norm of ``sums``. A replica that catches up may have measured later sums since."""
+        ahead = self._ahead
+        return ahead[1:] if ahead is not None and ahead[0]() is sums[-1] else (None, None)
 
     def _read_totals(self, sums: Sequence[Any]) -> tuple[Totals, Tensor]:
         assert self._totals is not None
-        return self._totals.read(
-            [self.place.tensor(block) for block in sums[-len(self._totals.bucket_bytes) :]]
-        )
+        blocks = [self.place.tensor(block) for block in sums[-len(self._totals.bucket_bytes) :]]
+        return self._totals.read(blocks, self._read_ahead(sums)[0])
 
     def _combined(self, sums: Sequence[Any]) -> Sequence[Any]:
         """Return the model's buckets. Named losses are each divided by their weight, and added up."""
@@ -331,22 +358,14 @@ class TorchTrainee:
         return min(1.0, self._max_norm / (norm + 1e-6)) if self._max_norm else 1.0
 
     def _set_gradients(self, sums: Sequence[Any], divisor: float, clip: float) -> None:
-        """Give each parameter its sum, divided and then clipped. That order gives the bits of torch's own
-        HSDP."""
-        blocks = sums[: len(self.groups)]
-        unused = self._unused.find([as_tensor(block) for block in blocks])
+        """Give each parameter that any replica has used its mean gradient."""
+        blocks = [as_tensor(block) for block in sums[: len(self.groups)]]
+        unused = self._unused.find(blocks, self._read_ahead(sums)[1])
         for group, block in zip(self.groups, blocks, strict=True):
-            flat = self.place.tensor(block).view(torch.float32)  # held sums reach a GPU one at a time
-            for param, start, numel in group.pieces:
-                if param in unused:
-                    param.grad = None
-                    continue
-                if param.grad is None or not _same_layout(param.grad, param):
-                    param.grad = torch.zeros_like(param)
-                grad = local(param.grad)
-                torch.div(flat[start : start + numel].view(grad.shape), divisor, out=grad)
-                if clip != 1.0:
-                    grad.mul_(clip)
+            flat = block.to(self.device).view(torch.float32)  # held sums reach a GPU one at a time
+            set_gradients(group, flat, divisor, clip)
+        for param in unused:
+            param.grad = None
 
     def _step(self, step: Callable[[], None], lr_factor: float) -> None:
         """Run ``step`` with the rates multiplied by ``lr_factor``."""
@@ -354,7 +373,8 @@ class TorchTrainee:
         rates = [(group, rate) for group, rate in pairs if not math.isnan(rate)]
         for group, rate in rates:
             set_options(group, {"lr": rate * lr_factor})
-        step()
+        with fused_on_shards():
+            step()
         for group, rate in rates:
             set_options(group, {"lr": rate})
 
@@ -364,11 +384,6 @@ class TorchTrainee:
 
 def _nothing_is_copied(view: int) -> None:
     """Stand for ``free`` in an update that no copy of the state accompanies."""
-
-
-def _same_layout(grad: torch.Tensor, param: torch.Tensor) -> bool:
-    """Return whether ``grad`` can be reused. Tensor parallelism may leave it partial, and so summed again."""
-    return not grad.is_sparse and getattr(grad, "placements", None) == getattr(param, "placements", None)
 
 
 def _schedulers(given: Any, hooks: UpdateHooks) -> list[Any]:

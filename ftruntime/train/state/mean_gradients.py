@@ -1,0 +1,67 @@
+"""Turns a summed bucket into the gradients of its parameters, with a few kernels for the whole bucket.
+
+The device is idle meanwhile, because the host has just waited for the norm. A launch for each tensor would
+therefore add to every step.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from ftruntime.train.model.bucket_groups import Group, local
+
+
+def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float) -> None:
+    """Give each parameter its part of ``sums``, divided and then clipped. That order gives the bits of
+    torch's own HSDP."""
+
+    def mean(into: Tensor) -> Tensor:
+        torch.div(sums[: len(into)], divisor, out=into)
+        return into if clip == 1.0 else into.mul_(clip)
+
+    if (block := _block_of_gradients(group)) is not None:
+        mean(block)
+        return
+    for dtype in dict.fromkeys(piece.param.dtype for piece in group.pieces):
+        means = mean(torch.empty_like(sums, dtype=dtype))
+        pieces = [piece for piece in group.pieces if piece.param.dtype == dtype]
+        shards = [local(_gradient_of(piece.param)) for piece in pieces]
+        parts = [means[start : start + numel] for _, start, numel in pieces]
+        torch._foreach_copy_(shards, list(map(Tensor.view_as, parts, shards)))
+
+
+def _block_of_gradients(group: Group) -> Tensor | None:
+    """Return the block in which FSDP has left all gradients of ``group``, laid out as the bucket is, or None
+    if they lie elsewhere."""
+    first = None
+    address = item = end = 0
+    for param, start, numel in group.pieces:
+        grad = param.grad
+        if group.module is None or not isinstance(grad, DTensor) or grad.dtype != group.pieces[0].param.dtype:
+            return None
+        shard = grad._local_tensor
+        if first is None:
+            first = shard
+            address = shard.data_ptr()
+            item = shard.element_size()
+        if numel and not (shard.data_ptr() == address + item * start and shard.is_contiguous()):
+            return None
+        end = start + numel if numel else end
+    if first is None or first.untyped_storage().nbytes() < item * (int(first.storage_offset()) + end):
+        return None
+    return first.detach().as_strided((end,), (1,))
+
+
+def _gradient_of(param: Tensor) -> Tensor:
+    """Return a gradient for ``param`` to overwrite. Tensor parallelism may leave one that is partial, and
+    would be summed again."""
+    grad = param.grad
+    if (
+        grad is None
+        or grad.is_sparse
+        or getattr(grad, "placements", None) != getattr(param, "placements", None)
+    ):
+        grad = param.grad = torch.empty_like(param)
+    return grad

@@ -1,0 +1,109 @@
+"""Counts what a step of the Trainer asks of a GPU after backward: ``python -m tests.gpu.cost_cases``."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+
+import pytest
+import torch
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+from emulator.gpu import install
+from emulator.rehearsal.mock_ftar import MockPlatform
+from emulator.timing.recording import LAUNCH
+from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
+from ftruntime.ftar import backends
+from ftruntime.train.state.optimizers import fused_on_shards
+
+from .cases import run_cases
+
+
+def network(layers, sharded=True):
+    mesh = replica_mesh()
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(layers))).cuda()
+    return fully_shard(model, mesh=mesh) if sharded else model
+
+
+def trainer_of(model, **more):
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    data = RandomBatches(lambda: torch.ones(1, 4), 1)
+    return Trainer(model, optimizer, data=data, max_norm=1e-6, config={"compare_every": 0}, **more)
+
+
+def costs_after_backward(model, **more):
+    """Return the waits for the device by thread, and the launches, between two passes of late steps."""
+    waits = Counter()
+    machine._host_waits = lambda *_: waits.update([threading.current_thread().name.partition("_")[0]])
+    entries = machine.recorder._entries
+    machine.recorder.active = True
+    for step in trainer_of(model, **more).steps(until=4):
+        if step.number == 3:
+            found = dict(waits), sum(action == LAUNCH for action, _, _ in entries)
+        for x in step:
+            step.backward(model(x).square().mean())
+        waits.clear()
+        entries.clear()
+    return found
+
+
+def case_a_sharded_step_waits_for_its_backward_pass_and_for_the_norm():
+    waits, launches = costs_after_backward(network(50), accumulation=2)
+    assert waits == {"MainThread": 1, "ft-norm": 1} and 0 < launches < 50, (waits, launches)
+
+
+def case_a_step_without_fsdp_launches_for_each_bucket_too():
+    waits, launches = costs_after_backward(network(50, sharded=False))
+    assert waits == {"ft-norm": 1} and 0 < launches < 50, (waits, launches)
+
+
+def case_a_gradient_that_a_late_step_changes_through_data_is_refused_before_its_commit():
+    model = network(3)
+    job = trainer_of(model)
+    with pytest.raises(ConfigError, match=r"the gradient of 1\.bias was changed before replicas summed it"):
+        for step in job.steps(until=6):
+            for x in step:
+                step.backward(model(x).square().mean())
+            if step.number == 4:
+                model[1].bias.grad.to_local().data.mul_(0.5)
+    assert job.driver.rank.leader.session.client.head.end.step == 4
+
+
+def case_a_fused_optimizer_gives_the_same_bits_on_shards():
+    for kind, options in ((torch.optim.AdamW, {"amsgrad": True}), (torch.optim.SGD, {"momentum": 0.9})):
+        models = [network(2), network(2)]
+        plain, ours = (kind(model.parameters(), 0.1, fused=True, **options) for model in models)
+        for _ in range(2):
+            for model in models:
+                model(torch.ones(1, 4, device="cuda")).square().mean().backward()
+            plain.step()
+            with fused_on_shards():
+                ours.step()
+        for one, other in zip(*(model.parameters() for model in models), strict=True):
+            assert torch.equal(one.to_local(), other.to_local())
+        assert all(
+            isinstance(value, DTensor) for s in ours.state.values() for value in s.values() if value.ndim
+        )
+
+
+def case_no_list_of_dtensors_reaches_a_fused_kernel():
+    model = network(2)
+    propagator = DTensor._op_dispatcher.sharding_propagator
+    seen = []
+    propagate = propagator.propagate_op_sharding_non_cached
+    propagator.propagate_op_sharding_non_cached = lambda schema: (
+        seen.append(str(schema.op)) or propagate(schema)
+    )
+    propagator.propagate_op_sharding = propagator.propagate_op_sharding_non_cached
+    for step in trainer_of(model).steps(until=2):
+        for x in step:
+            step.backward(model(x).square().mean())
+    assert seen and not [op for op in seen if "fused" in op], seen
+
+
+if __name__ == "__main__":
+    machine = install("h100:1")
+    backends.platform = MockPlatform(machine)
+    run_cases(globals())
