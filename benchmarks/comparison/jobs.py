@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from faultinject.fuzz.settings import OF_A_TRAINER
 from ftruntime.launch import Launcher
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.stores import Where
@@ -161,7 +162,7 @@ class Job(abc.ABC):
         return "\n".join(word for word in last if word)
 
     def whole(self, steps: int = 5, seconds: float = 90.0) -> None:
-        """Wait until every replica has committed ``steps`` new steps in which all replicas took part.
+        """Wait until every replica has committed ``steps`` new steps in a row, each of all replicas.
 
         A replica that was away trains a while, too, before anybody takes its steps for usual ones.
         """
@@ -171,7 +172,8 @@ class Job(abc.ABC):
         def there() -> bool:
             newest = [self.commits(r)[-steps:] for r in everyone]
             together = all(entry[3] == self.shape.replicas for last in newest for entry in last)
-            return together and all(len(last) == steps and last[-1][2] >= goal + steps for last in newest)
+            in_a_row = all(len(last) == steps and last[-1][2] - last[0][2] == steps - 1 for last in newest)
+            return together and in_a_row and all(last[-1][2] >= goal + steps for last in newest)
 
         self.until(there, seconds, f"{steps} steps of all {self.shape.replicas} replicas")
 
@@ -217,6 +219,7 @@ class Ours(Job):
                 samples_per_step=1, lr_scaling="none", max_stream_lag=64,
                 ftar=Ftar(buckets=(size,), chunk_bytes=chunk),
                 catch_up=CatchUp(ranges=32, window=HELD), chain_limit=2 * HELD, timeouts=timeouts,
+                **OF_A_TRAINER,
             )
         )  # fmt: skip
         environment = {

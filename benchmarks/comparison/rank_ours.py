@@ -2,7 +2,7 @@
 
     python benchmarks/comparison/rank_ours.py '{"replica": 0, "life": 0, "report": "file", ...}'
 
-It does what `vs_rank_torchft.py` does: sleeps, gives a gradient that has a one for each sample, applies sums.
+It does what `rank_torchft.py` does: sleeps, gives a gradient that has a one for each sample, applies sums.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,19 @@ from ftruntime.data import sample_ids
 from ftruntime.driver import Driver, Settings, Stopped
 from ftruntime.memory import Bytes
 from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.plan import Plan
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint
+
+# What the Trainer has leaders compare before each step of AdamW.
+UPDATE_SETTINGS = (
+    ("lr", "0.001"),
+    ("betas", "(0.9, 0.999)"),
+    ("eps", "1e-08"),
+    ("weight_decay", "0.01"),
+    ("max_norm", "1.0"),
+)
 
 
 def die(*_: object, **__: object) -> None:
@@ -114,6 +125,8 @@ def train(job: Job) -> None:
             work = driver.worker.next()
         except Stopped:
             return
+        assert work.plan is not None
+        driver.loop.call(partial(driver.handle, UpdateKnown(work.plan, UPDATE_SETTINGS)))
         time.sleep(job["compute_s"])
         gradient = work.grads[0].view(np.float32)
         gradient[:] = 0

@@ -16,6 +16,7 @@ import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Entry, Job, Lost, Shape, TorchFT
@@ -31,14 +32,18 @@ WAYS = {"same host": {}, "spare host": {}, "no warm process": {"FTHSDP_PRELOAD":
 
 
 class Launched(Job):
-    """A job under the shipped commands. With ``spares``, each kill moves the replica to an unused node."""
+    """A job under the shipped commands. With ``spares``, each kill moves the replica to an unused node.
+    Another ``script``, with its arguments, gets the folder for its reports as the last."""
 
-    def __init__(self, shape: Shape, variables: dict[str, str], spares: int) -> None:
+    def __init__(
+        self, shape: Shape, variables: dict[str, str], spares: int, script: Sequence[object] = ()
+    ) -> None:
         super().__init__(shape)
         self._variables = {**os.environ, **ENVIRONMENT, **variables, "FTHSDP_TOKEN": secrets.token_hex(16)}
         self._variables |= {"FTHSDP_LOG": str(self.folder / "log.json"), "FTHSDP_NOTICE_SECONDS": "0"}
         self._processes: list[subprocess.Popen[bytes]] = []
-        script = ["--", HERE / "returning_rank.py", self.folder, shape.state_bytes, shape.compute_s]
+        script = script or (HERE / "returning_rank.py", shape.state_bytes, shape.compute_s)
+        script = ["--", *script, self.folder]
         launch = ["launch", "--replicas", shape.replicas, "--folder", self.folder / "run"]
         if not spares:
             self._run(*launch, *script)
@@ -78,9 +83,9 @@ class Launched(Job):
         time.sleep(0.05)
 
 
-def one_return(job: Job) -> dict[str, float]:
+def one_return(job: Job, steps_before: int = 10) -> dict[str, float]:
     """Kill a replica, and return the seconds until it has committed a step of all, and our phases."""
-    job.whole(10, PATIENCE_S)
+    job.whole(steps_before, PATIENCE_S)
     killed = job.kill(VICTIM)
     job.wait(0.05)
     before = len(job.entries(VICTIM))

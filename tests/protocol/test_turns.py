@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections import Counter, deque
+from collections import Counter
 
 import pytest
 
+from benchmarks.comparison.healthy_job import HealthyJob
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store
-from ftruntime.protocol.config import Ftar, JobConfig
-from ftruntime.protocol.rank import Rank
-from ftruntime.protocol.register import Register
 
 from .builders import job, life, no
 from .chair import HEAD, ROUND, Chair
@@ -44,53 +42,6 @@ def test_another_leader_steps_in_for_the_last(happens):
     assert made.timers() == [f.SetTimer("turn", ROUND, 0.5)]
     happens(made)
     assert [cas.head.end.round for cas in made.requests(store.Cas)] == [ROUND]
-
-
-class HealthyJob:
-    """Leaders with external sums, whose devices and store answer at once."""
-
-    def __init__(self, replicas, **settings):
-        config = JobConfig(replicas, 1, ftar=Ftar(buckets=(64,), sums="ftar"), **settings)
-        self.ranks = [Rank(config, replica, 0, nonce=f"n{replica}") for replica in range(replicas)]
-        self.register = Register()
-        self.queue = deque((replica, e.Started(0)) for replica in range(replicas))
-        self.counts = Counter()
-        self.drain()
-
-    def step(self):
-        """Train one step, and return what was counted in it."""
-        self.counts.clear()
-        round = self.register.head.round
-        for event in (e.BucketReady(round, 0), e.Summed(round, True)):
-            self.queue.extend((replica, event) for replica in range(len(self.ranks)))
-        self.drain()
-        assert self.register.head.end.round == round
-        return self.counts
-
-    def drain(self):
-        while self.queue:
-            replica, event = self.queue.popleft()
-            for effect in self.ranks[replica].step(event, 0.0):
-                self.queue.extend(self.answers(replica, effect))
-
-    def answers(self, replica, effect):
-        match effect:
-            case f.StoreCall(call, request):
-                self.counts[type(request).__name__] += 1
-                yield replica, e.StoreAnswer(call, self.register.execute(request, 0.0))
-                changes, self.register.changes = self.register.changes, []
-                yield from ((to, e.Watched(change)) for change in changes for to in range(len(self.ranks)))
-            case f.Send(to, message):
-                self.counts["Send"] += 1
-                yield to[0], e.Received((replica, 0), message)
-            case f.WarmUp():
-                yield replica, e.Warm()
-            case f.Launch(plan):
-                yield replica, e.UpdateKnown(plan, (("lr", "3e-4"),))
-            case f.Measure(round):
-                yield replica, e.Measured(round, (2.0,))
-            case f.Apply(plan):
-                yield replica, e.Applied(plan.round)
 
 
 @pytest.mark.parametrize("replicas", [2, 3, 16])
@@ -125,3 +76,10 @@ def test_the_chain_of_a_healthy_job_does_not_grow_after_a_replica_has_written_it
             healthy.queue.extend((to, e.Watched(store.RecordChanged(session.draft))) for to in range(3))
         healthy.step()
     assert len(healthy.register.head.chain) == 10
+
+
+def test_the_chain_of_a_healthy_job_keeps_only_the_checkpoints_among_older_commits():
+    healthy = HealthyJob(3, checkpoint_every=10)
+    for _ in range(55):
+        healthy.step()
+    assert [commit.step for commit in healthy.register.head.chain] == [0, 30, 40, *range(47, 56)]
