@@ -270,7 +270,7 @@ class Job:
 
     @property
     def last_update(self) -> Update | None:
-        """The newest update that this process has applied, or None if it has applied none."""
+        """The update that led to this process's state, also if it was fetched or restored; None before any."""
         return self.trainee.last_update
 
     @property

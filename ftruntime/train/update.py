@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class _UpdateFields(NamedTuple):
@@ -42,6 +42,20 @@ class Update(_UpdateFields):
     # These are no fields of the tuple, so that scripts which unpack it keep working.
     metrics: Mapping[str, float] = MappingProxyType({})
     sums: Mapping[str, float] = MappingProxyType({})
+
+
+def stored_update(update: Update) -> list[Any]:
+    """Return what of ``update`` is equal at all replicas, as plain values for their state."""
+    return [list(update[:-1]), dict(update.metrics), dict(update.sums)]
+
+
+def loaded_update(stored: list[Any]) -> Update:
+    """Return the update that a state came with. Another process has applied it, and was the main one."""
+    fields, metrics, sums = stored
+    update = Update(*[*fields, False])
+    update.metrics = metrics
+    update.sums = sums
+    return update
 
 
 UpdateHook = Callable[[Update], object]

@@ -33,30 +33,30 @@ def trainer_of(model, **more):
     return Trainer(model, optimizer, data=data, max_norm=1e-6, config={"compare_every": 0}, **more)
 
 
-def costs_after_backward(model, **more):
-    """Return the waits for the device by thread, and the launches, between two passes of late steps."""
+def costs_of_a_step(model, **more):
+    """Return a late step's waits for the device by thread, and its launches after the backward passes."""
     waits = Counter()
     machine._host_waits = lambda *_: waits.update([threading.current_thread().name.partition("_")[0]])
     entries = machine.recorder._entries
-    machine.recorder.active = True
-    for step in trainer_of(model, **more).steps(until=4):
-        if step.number == 3:
-            found = dict(waits), sum(action == LAUNCH for action, _, _ in entries)
+    for step in trainer_of(model, metrics=["size"], **more).steps(until=4):
+        launches = sum(action == LAUNCH for action, _, _ in entries)
+        found = waits["MainThread"], waits["ft-norm"], launches  # the other threads hold nothing up
+        waits.clear()
         for x in step:
             step.backward(model(x).square().mean())
-        waits.clear()
+            step.log(size=4.0)
         entries.clear()
     return found
 
 
-def case_a_sharded_step_waits_for_its_backward_pass_and_for_the_norm():
-    waits, launches = costs_after_backward(network(50), accumulation=2)
-    assert waits == {"MainThread": 1, "ft-norm": 1} and 0 < launches < 50, (waits, launches)
+def case_a_sharded_step_waits_only_for_its_backward_pass_and_for_the_norm():
+    *waits, launches = costs_of_a_step(network(50), accumulation=2)
+    assert waits == [1, 1] and 0 < launches < 50, (waits, launches)
 
 
 def case_a_step_without_fsdp_launches_for_each_bucket_too():
-    waits, launches = costs_after_backward(network(50, sharded=False))
-    assert waits == {"ft-norm": 1} and 0 < launches < 50, (waits, launches)
+    *waits, launches = costs_of_a_step(network(50, sharded=False))
+    assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
 
 
 def case_a_gradient_that_a_late_step_changes_through_data_is_refused_before_its_commit():
@@ -72,7 +72,7 @@ def case_a_gradient_that_a_late_step_changes_through_data_is_refused_before_its_
 
 
 def case_a_fused_optimizer_gives_the_same_bits_on_shards():
-    for kind, options in ((torch.optim.AdamW, {"amsgrad": True}), (torch.optim.SGD, {"momentum": 0.9})):
+    for kind, options in ((torch.optim.AdamW, {"amsgrad": True}), (torch.optim.Adam, {"weight_decay": 0.1})):
         models = [network(2), network(2)]
         plain, ours = (kind(model.parameters(), 0.1, fused=True, **options) for model in models)
         for _ in range(2):

@@ -17,7 +17,7 @@ from .running import ROOT
 
 ONLY_REAL = {
     "Summed": "emulated ranks sum with the protocol's ring; tests/protocol/test_external_sum.py sends it",
-    "Notice": "no emulated scheduler gives notice; tests/protocol/test_rank.py sends it",
+    "Notice": "no emulated scheduler gives notice",
 }
 SCRIPT = """
 import torch

@@ -211,3 +211,14 @@ def test_every_part_of_the_state_has_a_recognizable_name():
     after = b"".join(range_check(np.asarray(view)) for view in trainee.state())
     differ = [name for i, name in enumerate(names) if sums[8 * i : 8 * i + 8] != after[8 * i : 8 * i + 8]]
     assert differ == ["2.weight"]
+
+
+def test_a_replica_that_only_fetches_the_state_knows_its_last_update():
+    donor, joiner = make(), make()
+    initial = state_of(joiner)
+    sums = sums_of(donor)
+    donor.apply(sums, plan(), norm_of(sums))
+    for state, expected in ((state_of(donor), donor.last_update._replace(is_main=False)), (initial, None)):
+        joiner.place.load(joiner.state(), np.frombuffer(state, np.uint8))
+        joiner.installed()
+        assert repr(joiner.last_update) == repr(expected)  # the loss is NaN

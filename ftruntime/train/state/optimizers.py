@@ -18,7 +18,7 @@ Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
 LEAN_PARTS: Final = 16
 PART_TENSORS: Final = 64  # on average at most
-FUSED: Final = ("_fused_adam_", "_fused_adamw_", "_fused_adagrad_", "_fused_sgd_")
+FUSED: Final = ("_fused_adam_", "_fused_adamw_")
 OBSERVERS: Final = (
     "ftruntime.train.loop.guards",
     "fthsdp.",
@@ -185,7 +185,7 @@ _ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
 
 @contextmanager
 def fused_on_shards() -> Iterator[None]:
-    """Give torch's fused optimizer kernels the shards of DTensors inside the block.
+    """Give torch's fused Adam kernels the shards of DTensors inside the block.
 
     They work element by element, so the bits are the same. DTensor would find that out for each list anew: in
     most of the host's time of a step, and at first in a time that grows with the square of the list's length.

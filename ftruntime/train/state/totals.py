@@ -69,19 +69,20 @@ class TotalsFormat:
     def write(self, blocks: Sequence[Tensor], tally: Tally, layout: ReplicaLayout) -> None:
         """Fill ``blocks`` with the sums over the replica. All of its ranks call this together."""
         bucket = blocks[0].new_zeros(self._head + self.buffers.elements, dtype=torch.float32)
+        # ``fill_``, because assigning a number would copy it from the host, which waits for the device.
         if layout.counts_loss:
-            bucket[0] = tally.loss
-        bucket[1] = tally.weight
+            bucket[0].fill_(tally.loss)
+        bucket[1].fill_(tally.weight)
         if layout.stages > 1:  # stages without labels may record 0
             dist.all_reduce(bucket[1:2], dist.ReduceOp.MAX, layout.group(layout.dim("pp")))
         if not layout.counts_weight:
-            bucket[1] = 0
+            bucket[1].zero_()
         if layout.counts_samples:
-            bucket[2] = tally.samples
-            bucket[3] = tally.damaged
+            bucket[2].fill_(tally.samples)
+            bucket[3].fill_(tally.damaged)
         for name, pair in tally.metrics.items():
-            at = HEAD + 2 * self.names.index(name)
-            bucket[at], bucket[at + 1] = pair
+            for at, value in enumerate(pair, HEAD + 2 * self.names.index(name)):
+                bucket[at].fill_(value)
         self.buffers.take_changes(bucket[self._head :])
         if layout.ranks > 1:
             dist.all_reduce(bucket)

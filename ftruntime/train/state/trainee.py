@@ -19,7 +19,7 @@ from ftruntime.train.model.accelerator import as_tensor, place_of
 from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.model.unused import UnusedParameters
-from ftruntime.train.update import Update, UpdateHooks
+from ftruntime.train.update import Update, UpdateHooks, loaded_update, stored_update
 
 from .frozen_state import FrozenState
 from .mean_gradients import set_gradients
@@ -224,6 +224,8 @@ class TorchTrainee:
         if self._offload is not None:
             self._offload.forget()
         self.content.installed()
+        stored = self.content.last_update
+        self.last_update = None if stored is None else loaded_update(stored)
 
     # -- an update -----------------------------------------------------------------------------
 
@@ -303,6 +305,7 @@ class TorchTrainee:
         for tensor in (*self.params, *self.outside):
             tensor.grad = None
         self.last_update = update
+        self.content.last_update = stored_update(update)
         if self._hooks.after is not None:
             free(ALL_VIEWS)
             self._hooks.after(update)

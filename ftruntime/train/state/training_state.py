@@ -2,7 +2,7 @@
 
 The order is: parameters, tensors of the optimizers, buffers, tensors of the script's objects, and one block
 of plain values. That block has the numbers of the parameter groups, the rest of each object's state_dict, and
-after the first update the optimizers' own numbers.
+after the first update the optimizers' own numbers and what the script may ask about the last update.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from .plain_values import pack, unpack
 from .state_tensor import PER_RANK, Part
 
 VALUES: Final = "numbers of optimizer and schedulers"
+LAST_UPDATE: Final = "the last update of the job"
 VALUES_BYTES: Final = 64 << 10
 
 
@@ -40,6 +41,7 @@ class State:
     outside:       names of the tensors outside the model that the optimizers update
     objects:       schedulers and the script's own objects, with their names
     values_bytes:  room for plain values; by default 64 KiB, or four times their first size if that is more
+    last_update:   plain values that describe the update which led to this state, or None
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class State:
         values_bytes: int = 0,
     ) -> None:
         self._optimizers = optimizers
+        self.last_update: list[Any] | None = None
         self._buffers = buffers
         self.param_names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._params = [part for param, name in self.param_names.items() for part in _parts_of(name, param)]
@@ -105,13 +108,15 @@ class State:
             | {VALUES_NAME: self.optimizer.values or b"\0"}
         )
 
-    def _packed(self) -> bytes:
+    def _packed(self, with_last_update: bool = True) -> bytes:
         self._numbers = [options(group) for group in self._optimizers.param_groups]
         parts = [
             pack(self._numbers, "param_groups"),
             *(one.values for one in self.objects),
             self.optimizer.values,
         ]
+        if with_last_update and self.last_update is not None:
+            parts.append(pack({LAST_UPDATE: self.last_update}, LAST_UPDATE))
         content = pack(list(filter(None, parts)), VALUES)
         return len(content).to_bytes(4, "little") + content
 
@@ -119,6 +124,8 @@ class State:
         """Take what the optimizers, buffers and objects hold now as the state. Call it after each update."""
         self._follow()
         packed = self._packed()
+        if len(packed) > len(self.values):  # a job of an earlier release has reserved no room for it
+            packed = self._packed(with_last_update=False)
         if len(packed) > len(self.values):
             raise ConfigError(
                 f"the state's plain values have grown to {len(packed)} bytes, and {len(self.values)} are "
@@ -144,7 +151,8 @@ class State:
     def installed(self) -> None:
         """Load the bytes of ``views``, which were overwritten, into optimizers, buffers and objects."""
         numbers, *states = _unpacked(self.values)
-        of_optimizer = states.pop() if states and _is_of_optimizer(states[-1]) else None
+        self.last_update = states.pop()[LAST_UPDATE] if states and _has(states[-1], LAST_UPDATE) else None
+        of_optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
         groups = self._optimizers.param_groups
         if (len(numbers), len(states)) != (len(groups), len(self.objects)):
             raise ConfigError(
@@ -204,11 +212,13 @@ def used_bytes(values: Bytes) -> int:
 
 def unpack_values(values: Bytes) -> list[Any]:
     """Return the numbers of all parameter groups, followed by the plain values of each object."""
-    return [entry for entry in _unpacked(values) if not _is_of_optimizer(entry)]
+    return [
+        entry for entry in _unpacked(values) if not (_has(entry, VALUES_NAME) or _has(entry, LAST_UPDATE))
+    ]
 
 
-def _is_of_optimizer(entry: Any) -> bool:
-    return type(entry) is dict and VALUES_NAME in entry
+def _has(entry: Any, name: str) -> bool:
+    return type(entry) is dict and name in entry
 
 
 def _unpacked(values: Bytes) -> list[Any]:
