@@ -270,7 +270,7 @@ class Job:
 
     @property
     def last_update(self) -> Update | None:
-        """The update that led to this process's state, also if it was fetched or restored; None before any."""
+        """The update that led to the state, also if that was fetched or restored; None before any."""
         return self.trainee.last_update
 
     @property
