@@ -97,12 +97,6 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "The least time between two reports of a replica for `fthsdp status`. With 0 it sends none.",
         ),
     },
-    "Frameworks": {
-        "FTHSDP_UNTESTED": (
-            "none",
-            "Packages, with commas, whose [adapters](frameworks.md) accept versions that are not tested.",
-        ),
-    },
     "Emulation and compiled code": {
         "FTHSDP_EMULATE": (
             "",

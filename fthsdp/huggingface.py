@@ -2,12 +2,14 @@
 
     trainer = fault_tolerant(Trainer)(model=model, args=args, train_dataset=dataset)
 
-The trainer keeps its model, loader, loss, optimizer and callbacks. Only its inner loop is replaced.
+The trainer keeps its model, loader, loss, optimizer and callbacks, and prepares and ends the training itself.
+Only its loop over the steps is replaced: the job runs all of them in the place of the first epoch.
 """
 
 from __future__ import annotations
 
 import math
+import sys
 import time
 from functools import partial
 from typing import Any, ClassVar, TypeVar, cast
@@ -15,20 +17,34 @@ from unittest.mock import patch
 
 import torch
 
-from ftruntime.train import ConfigError, Step, Trainer, Update, job_size
-from ftruntime.train.feeds.samplers import order_of
+from ftruntime.train import ConfigError, Step, Trainer, Update, final_refusals
 
-from .adapters.evaluations import read_evaluations, write_evaluation
-from .adapters.huggingface_checks import AFTER_BEST, NOT_CALLED, check_trainer
+from .adapters.evaluations import folder_of, read_evaluations, write_evaluation
+from .adapters.huggingface_checks import (
+    AFTER_BEST,
+    check_class,
+    check_release,
+    check_trainer,
+    checkpoint_to_resume,
+    in_words_of_callbacks,
+    not_the_jobs,
+)
+from .adapters.huggingface_loss import Losses
 from .adapters.options import with_options
-from .adapters.versions import require
+from .adapters.versions import needs
 
-require("transformers")
+with needs("transformers"):
+    import transformers
 
-import transformers  # noqa: E402
+    from .adapters.huggingface_epochs import Epochs
+
+check_release(transformers.Trainer)
 
 __all__ = ["fault_tolerant"]
 T = TypeVar("T")
+ALWAYS = (
+    "random numbers, as of dropout and group_by_length, are others; a request to stop takes one more step"
+)
 
 
 def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
@@ -36,11 +52,7 @@ def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
 
     ``options`` are more arguments of fthsdp's ``Trainer``, such as ``config``. That is in ``trainer.job``.
     """
-    if not (isinstance(trainer_class, type) and issubclass(trainer_class, transformers.Trainer)):
-        raise ConfigError("give fault_tolerant the class of the trainer: fault_tolerant(Trainer)(model=...)")
-    for name, remedy in NOT_CALLED.items():
-        if getattr(trainer_class, name) is not getattr(transformers.Trainer, name):
-            raise ConfigError(f"{trainer_class.__name__} overrides {name}, which a job never calls: {remedy}")
+    check_class(trainer_class, transformers.Trainer)
     return cast(type[T], type(trainer_class.__name__, (_Replica, trainer_class), {"job_options": options}))
 
 
@@ -50,61 +62,86 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     job_options: ClassVar[dict[str, Any]]
     _writes = True  # whether this replica writes and reports
+    _starting = False  # whether transformers is preparing the training
+    _resumed = ""  # the checkpoint-N that the script has named, until the first step
 
-    def _inner_training_loop(
-        self, *unused: Any, resume_from_checkpoint: Any, trial: Any, ignore_keys_for_eval: Any, **more: Any
-    ) -> Any:
-        check_trainer(self, resume_from_checkpoint, trial)
-        self._ignore_keys = ignore_keys_for_eval
-        model = self._join()
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Train as a replica. The job continues by itself, so a checkpoint-N of its own is not loaded."""
+        self._resumed = checkpoint_to_resume(resume_from_checkpoint, self.args.output_dir)
+        return super().train(*(None, *args) if args else (), **kwargs)
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        check_trainer(self, kwargs["trial"])
+        if named := kwargs["resume_from_checkpoint"]:  # by a subclass's own ``train``
+            self._resumed = checkpoint_to_resume(named, self.args.output_dir)
+        self._ignore_keys = kwargs["ignore_keys_for_eval"]
+        with patch.object(self.accelerator, "prepare", lambda loader: loader):
+            loader = self.get_train_dataloader()
+        seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
+        loader.generator = loader.generator or torch.Generator().manual_seed(seed)
+        with final_refusals():
+            self._epochs = Epochs(loader, self.args)
+        self._losses = Losses(self, self._announce)
+        self._starting = True
+        with in_words_of_callbacks():
+            return super()._inner_training_loop(*args, **kwargs | {"resume_from_checkpoint": None})
+
+    def get_train_dataloader(self) -> Any:
+        return self._epochs.loader if self._starting else super().get_train_dataloader()
+
+    def set_initial_training_values(self, args: Any, dataloader: Any, *more: Any, **named: Any) -> Any:
+        """Count steps, epochs and samples for the whole job."""
+        with self._losses.as_whole_job(), patch.object(args, "max_steps", self._epochs.steps):
+            return super().set_initial_training_values(args, range(self._epochs.rounds), *more, **named)
+
+    def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
+        with patch.object(self.accelerator, "prepare", partial(self._prepare, self.accelerator.prepare)):
+            prepared = super()._prepare_for_training(*args, **kwargs)
+        self._train_mode()
+        return prepared
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Leave ``eval_on_start`` to the first step, since a process that starts may be far behind it."""
+        return {} if self._starting else super()._evaluate(*args, **kwargs)
+
+    def _run_epoch(self, *unused: Any, **more: Any) -> None:
+        self._starting = False
+        self._join()  # after on_train_begin, since a callback may change the model
         self._began_s = time.time()
         self.control.should_evaluate = self.args.eval_on_start
         for step in self.job.steps(until=self.state.max_steps):
             self._at_step(step.number)
             if step.first_attempt:
                 self._begin_step(step)
+            self._losses.examine(step)
+            rounds = self._epochs.rounds_in(step.number)
             for count, inputs in enumerate(step, 1):
-                self._train_microbatch(model, step, inputs)
-                if step.first_attempt and count < self.args.gradient_accumulation_steps:
+                self._losses.train(step, inputs, rounds)
+                if step.first_attempt and count < rounds:
                     self._event("on_substep_end")
-        return self._finish()
+        self.control.should_training_stop = True
 
-    def _join(self) -> Any:
-        """Prepare the model and the optimizer as transformers does, make the job, and return the model."""
+    def _join(self) -> None:
         args = self.args
-        with patch.object(self.accelerator, "prepare", lambda loader: loader):
-            loader = self.get_train_dataloader()
-        seed = args.seed if args.data_seed is None else args.data_seed
-        loader.generator = loader.generator or torch.Generator().manual_seed(seed)
-        size = job_size(loader, args.gradient_accumulation_steps)
-        if args.max_steps <= 0 and not size.steps_per_epoch:
-            raise ConfigError(f"max_steps is {args.max_steps}, and the data has no length: set max_steps")
-        self._epoch_steps = order_of(loader).size / size.global_batch if size.steps_per_epoch else math.inf
-        rounded = math.floor if args.dataloader_drop_last else math.ceil
-        steps = args.max_steps if args.max_steps > 0 else rounded(args.num_train_epochs * self._epoch_steps)
-        whole_epochs = args.max_steps <= 0 and args.num_train_epochs % 1 == 0
-        self._samples = steps * size.global_batch
-        self._init_training_state(steps, 0, math.ceil(steps / self._epoch_steps), None, None)
-        with patch.object(self.accelerator, "prepare", partial(self._prepare, self.accelerator.prepare)):
-            model, _ = self._prepare_for_training(steps, loader, None)
-        self._train_mode()
-        self._initial_num_input_tokens_seen = self._initial_global_step = self._total_loss_scalar = 0
-        self._event("on_train_begin")  # before the job is made, since a callback may change the model
-        self._event("on_epoch_begin")
         self._loss = {"total": 0.0, "logged": 0.0, "logged_step": 0}
         own = {
-            "epochs": int(args.num_train_epochs) if whole_epochs and not args.dataloader_drop_last else None,
+            "data": self._epochs.loader,
+            "epochs": self._epochs.whole_epochs,
             "accumulation": args.gradient_accumulation_steps,
             "batch": "constant",
             "scheduler": self.lr_scheduler,
             "max_norm": args.max_grad_norm or 0.0,
             "before_update": self._before_update,
             "after_update": self._after_update,
-            "save_every": self._save_every(size.steps_per_epoch),
-            "state": {"train_loss": self._loss},
+            "save_every": self._save_every(0 if self._epochs.is_stream else self._epochs.per_epoch),
+            "state": {"train_loss": self._loss, **self._epochs.state},
         }
-        self.job = Trainer(model, self.optimizer, data=loader, **with_options(own, self.job_options))
-        return model
+        self.job = Trainer(self.model_wrapped, self.optimizer, **with_options(own, self.job_options))
+        self._announce("; ".join([ALWAYS, *self._epochs.differences]))
+
+    def _announce(self, difference: str) -> None:
+        if self.job.me.replica == self.job.me.position == 0:
+            print(f"fthsdp: unlike in a stock run, {difference}", file=sys.stderr, flush=True)
 
     def _save_every(self, epoch_steps: int) -> int:
         """Return the steps between fthsdp's checkpoints, which are as frequent as those of transformers."""
@@ -127,6 +164,11 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         return self.accelerator.prepare_model(*models, evaluation_mode=True), optimizer
 
     def _begin_step(self, step: Step) -> None:
+        if self._resumed and not step.number:
+            if not folder_of(self).exists():
+                raise not_the_jobs(self._resumed)
+            self._announce(f"the job has saved no state of its own, and begins before {self._resumed}")
+        self._resumed = ""
         self._set_writes(step.main_replica)
         if step.main_replica and (self.control.should_evaluate or self.control.should_save):
             with self.job.pause():
@@ -135,15 +177,6 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         if self.control.should_training_stop:
             self.job.stop()
         self._event("on_step_begin")
-
-    def _train_microbatch(self, model: Any, step: Step, inputs: Any) -> None:
-        """Run the trainer's own ``training_step`` for a mean loss, whose backward pass goes to ``step``."""
-        self.current_gradient_accumulation_steps = 1
-        with patch.multiple(self.args, average_tokens_across_devices=False, gradient_accumulation_steps=1):
-            _, items = self.get_batch_samples(iter([inputs]), 1, self.args.device)
-            weight = None if self.loss_is_scaled_for_ga is False else items
-            with patch.object(self.accelerator, "backward", lambda loss: step.backward(loss, weight)):
-                self.training_step(model, inputs, None if items is None else items + (items == 0))
 
     def _before_update(self, update: Update) -> None:
         self._at_step(update.step - 1)
@@ -179,14 +212,15 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             loss.update(logged=loss["total"], logged_step=update.step)
 
     def _evaluate_and_save(self) -> None:
-        read_evaluations(self)
+        folder_of(self).mkdir(parents=True, exist_ok=True)  # it shows whose the checkpoints beside it are
+        earlier = read_evaluations(self)
         evaluates = self.control.should_evaluate
         self.control.should_log = False
         self._maybe_log_save_evaluate(None, None, self.model, None, 0, self._ignore_keys, self._began_s)
         if evaluates and self.args.should_save:
-            write_evaluation(self)
+            write_evaluation(self, earlier)
 
-    def _finish(self) -> Any:
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate and save at the main replica, which may have just restarted. All load the best model."""
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
@@ -195,7 +229,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         if self._writes:
             self.control.should_evaluate = self.args.eval_strategy != "no"
             self.control.should_save = self.args.save_strategy != "no"
-            self._evaluate_and_save()
+            if self.control.should_evaluate or self.control.should_save:
+                self._evaluate_and_save()
         elif self.args.load_best_model_at_end:  # it cannot wait for the main replica, which may die
             read_evaluations(self)
             if self._determine_best_metric(self._evaluate(None, self._ignore_keys), None):
@@ -204,7 +239,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         with patch.object(
             self.args, "save_total_limit", self.args.save_total_limit if self._writes else None
         ):
-            return self._finalize_training(None, self._samples, self._began_s)
+            return super()._finalize_training(*args, **kwargs)
 
     def _train_mode(self) -> None:
         """Undo an evaluation's swap of weights by a schedule-free optimizer."""
@@ -212,7 +247,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     def _at_step(self, number: int) -> None:
         self.state.global_step = number
-        self.state.epoch = number / self._epoch_steps
+        self.state.epoch = self._epochs.epoch_at(number)
 
     def _set_writes(self, writes: bool) -> None:
         self._writes = writes

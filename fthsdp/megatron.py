@@ -10,7 +10,7 @@ the master weights, of which each rank of the distributed optimizer has only its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -21,13 +21,12 @@ from ftruntime.train import Job, Step, Update, job_size
 
 from .adapters.megatron_checks import check_setup
 from .adapters.options import with_options
-from .adapters.versions import require
+from .adapters.versions import needs
 
-require("megatron-core")
+with needs("megatron-core"):
+    from megatron.core import parallel_state
 
-from megatron.core import parallel_state  # noqa: E402
-
-from .adapters.megatron_schedule import Schedule, update_expert_bias  # noqa: E402
+    from .adapters.megatron_schedule import Schedule, update_expert_bias
 
 __all__ = ["MegatronJob"]
 
@@ -43,6 +42,7 @@ class MegatronJob(Job):
     options:           More arguments of ``Job``.
     """
 
+    @needs("megatron-core")
     def __init__(
         self,
         model: nn.Module | Sequence[nn.Module],
@@ -97,6 +97,7 @@ class MegatronJob(Job):
         self._optimizer.zero_grad()
         return names
 
+    @needs("megatron-core")
     def forward_backward(
         self, step: Step, forward_step_func: Callable[..., Any], **options: Any
     ) -> list[Any]:
@@ -105,7 +106,7 @@ class MegatronJob(Job):
         ``options``, such as ``seq_length``, go to the schedule. Returns what the schedule returns.
         """
         self._optimizer.zero_grad()
-        schedule = Schedule(self._chunks, forward_step_func, self._feed.batch)
+        schedule = Schedule(self._chunks, forward_step_func, self.batch_size)
         results = schedule.run(step, options)
         step.record(schedule.loss_sum, weight=schedule.weight)
         weight = schedule.weight.clone()
@@ -114,9 +115,8 @@ class MegatronJob(Job):
         step.submit({name: shard.grad for name, shard in self._shards.items()}, scale=weight)
         return results
 
-    def _attempts(self, until: int | None) -> Generator[Step, None, None]:
-        """Leave the model with its newest parameters when the loop ends."""
-        yield from super()._attempts(until)
+    def after_loop(self) -> None:
+        """Leave the model with its newest parameters."""
         self._gather_parameters()
 
     def pause(self) -> AbstractContextManager[None]:  # type: ignore[override]

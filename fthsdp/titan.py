@@ -12,18 +12,21 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from .adapters.versions import require
+from .adapters.versions import needs
 
-if TYPE_CHECKING or require("torchtitan") >= (0, 4):
-    from .adapters.titan_0_4 import FaultTolerantTrainer, parse_arguments
-else:
-    from .adapters.titan_0_3 import FaultTolerantTrainer, parse_arguments
+with needs("torchtitan"):
+    import torchtitan.config
+    from torchtitan.observability import structured_logger
 
-from torchtitan.observability import structured_logger
+    if TYPE_CHECKING or hasattr(torchtitan.config, "ConfigLoader"):
+        from .adapters.titan_0_4 import FaultTolerantTrainer, parse_arguments
+    else:
+        from .adapters.titan_0_3 import FaultTolerantTrainer, parse_arguments
 
 __all__ = ["FaultTolerantTrainer", "main"]
 
 
+@needs("torchtitan")
 def main(arguments: list[str]) -> None:
     """Train with torchtitan's command line. Each replica logs to its own folder in the output folder."""
     config = parse_arguments(arguments)

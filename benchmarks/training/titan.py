@@ -23,11 +23,10 @@ import torch
 
 from benchmarks.frameworks.exports import exported_weights
 from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
-from fthsdp.adapters.versions import require
 from fthsdp.titan import FaultTolerantTrainer
 from ftruntime.train.model.fsdp import fsdp_groups
 
-if require("torchtitan") >= (0, 4):
+if FaultTolerantTrainer.__module__.endswith("titan_0_4"):
     from benchmarks.training.titan_recipes import BaseLogger, case_config
 else:
     from benchmarks.training.titan_cpu import BaseLogger, case_config

@@ -7,56 +7,69 @@ job's state. They are in one small file for each evaluation, ``evaluations/JOB/S
 from __future__ import annotations
 
 import json
-import zlib
+import os
+import secrets
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.checkpoints.catalogue import durable
-from ftruntime.formats import refusal_of_json
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
 BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
 
 
-def write_evaluation(trainer: Any) -> None:
-    """Store the best result so far and the state of the callbacks, as of the trainer's step."""
+def write_evaluation(trainer: Any, earlier: int) -> None:
+    """Store the best result so far and the state of the callbacks, as of the trainer's step.
+
+    ``earlier`` is the number of earlier evaluations that this result covers.
+    """
     content = {
         "format": FORMAT,
+        "earlier": earlier,
         "best": {name: getattr(trainer.state, name) for name in BEST},
         "callbacks": {name: one.state().get("attributes", {}) for name, one in _stateful(trainer).items()},
     }
-    file = _folder(trainer) / f"{trainer.state.global_step}.json"
-    durable(file, json.dumps(content, default=float).encode())
+    partial = folder_of(trainer) / f"{secrets.token_hex(8)}.new"
+    with partial.open("w") as file:
+        json.dump(content, file, default=float)
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(partial.with_name(f"{trainer.state.global_step}.json"))
 
 
-def read_evaluations(trainer: Any) -> None:
-    """Load the files from before the trainer's step. Later ones were cut off by a rollback.
+def read_evaluations(trainer: Any) -> int:
+    """Load the results from before the trainer's step, and return their number. Later ones were cut off by a
+    rollback.
 
-    The best result may be in any of them, because two replicas can evaluate at the same time.
+    Two replicas can evaluate at the same time, so files are read back to one that covers all before it.
     """
-    files = {int(file.stem): file for file in _folder(trainer).glob("*.json") if file.stem.isdigit()}
-    earlier = [_read(files[step]) for step in sorted(files) if step < trainer.state.global_step]
+    folder = folder_of(trainer)
+    steps = sorted(int(file.stem) for file in folder.glob("*.json") if file.stem.isdigit())
+    steps = [step for step in steps if step < trainer.state.global_step]
+    earlier: list[Any] = []
+    for before, step in reversed(list(enumerate(steps))):
+        earlier.insert(0, _read(folder / f"{step}.json"))
+        if earlier[0].get("earlier") == before:
+            break
     results = [content["best"] for content in earlier if content["best"]["best_metric"] is not None]
     choose = max if trainer.args.greater_is_better else min
     vars(trainer.state).update(choose(results, key=itemgetter("best_metric"), default={}))
     for name, callback in _stateful(trainer).items() if earlier else ():
         vars(callback).update(earlier[-1]["callbacks"].get(name, {}))
+    return len(steps)
 
 
 def _read(file: Path) -> Any:
-    text = file.read_bytes()
-    if why := refusal_of_json(text, FORMAT):
-        raise ConfigError(f"{file}: {why}")
-    return json.loads(text)
+    content = json.loads(file.read_bytes())
+    if (number := content.get("format", FORMAT)) != FORMAT:
+        raise ConfigError(f"{file}: format {number} is newer than {FORMAT}; install a newer fthsdp")
+    return content
 
 
-def _folder(trainer: Any) -> Path:
+def folder_of(trainer: Any) -> Path:
     """Return a folder for this job alone, since another job may have had the same output folder."""
-    config = trainer.job.config
-    key = zlib.crc32((config.random_key or config.initial_digest).encode())
-    return Path(trainer.args.output_dir, "evaluations", f"{key:08x}")
+    return Path(trainer.args.output_dir, "evaluations", trainer.job.key)
 
 
 def _stateful(trainer: Any) -> dict[str, Any]:

@@ -1,14 +1,17 @@
-"""Refuses the arguments of a transformers Trainer that cannot work in a fault-tolerant job."""
+"""Refuses the releases, classes and arguments of a transformers Trainer that cannot work in a job."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import ConfigError, final_refusals, job_size
 
-from .versions import require
+from .versions import check_method, needs
 
 LEAVE_OUT = "leave it out"
 KEEPS_SAMPLES = "means that samples are generated and kept between steps: use SFT or DPO"
@@ -28,17 +31,88 @@ NOT_CALLED = {
     "_clip_grad_norm": "change the gradients in a callback's on_pre_optimizer_step",
 }
 AFTER_BEST = "load_best_model_at_end, whose model is not the job's: launch it by itself, with from_pretrained"
+# What the remedies of fthsdp's Trainer are called in a script for transformers. The first match counts.
+REMEDIES = {
+    "give the Trainer lr=function of the step, or scheduler=": "set lr_scheduler_type, or give a scheduler",
+    "give the Trainer before_update=": "do that in a callback's on_pre_optimizer_step",
+    "after_update=lambda update: ema.update_parameters(model)": "update it in a callback's on_step_end",
+    "before_update=": "a callback's on_pre_optimizer_step",
+    "after_update=": "a callback's on_step_end",
+    "max_norm=": "max_grad_norm",
+    "before the Trainer is made": "in on_train_begin",
+    "in job.pause()": "in an evaluation or a save",
+    "before the pause ends": "in on_evaluate or on_save",
+    "give the Trainer": "give fault_tolerant",
+}
 
 
-def check_trainer(trainer: Any, resume_from_checkpoint: object, trial: object) -> None:
+@needs("transformers")
+def check_release(stock: Any) -> None:
+    """Raise ConfigError unless the class ``stock`` has the methods that the adapter overrides and calls."""
+    check = partial(check_method, "transformers")
+    parts = ("get_train_dataloader", "set_initial_training_values", "_prepare_for_training", "_run_epoch")
+    check(stock.train, uses=["_inner_training_loop"])
+    check(
+        stock._inner_training_loop,
+        takes=["resume_from_checkpoint", "trial", "ignore_keys_for_eval"],
+        uses=[*parts, "_evaluate", "should_training_stop", "_finalize_training"],
+    )
+    check(stock._prepare_for_training, uses=["prepare", "model_wrapped"])
+    check(stock._run_epoch, uses=["get_batch_samples", "training_step", "_clip_grad_norm"])
+    check(stock.get_batch_samples, takes=["epoch_iterator", "num_batches", "device"])
+    check(stock.training_step, takes=["model", "inputs", "num_items_in_batch"], uses=["backward"])
+    check(stock._evaluate, takes=["trial", "ignore_keys_for_eval"])
+    check(stock._determine_best_metric, takes=["metrics", "trial"])
+    check(
+        stock._maybe_log_save_evaluate,
+        takes=["tr_loss", "grad_norm", "model", "trial", "epoch", "ignore_keys_for_eval", "start_time"],
+    )
+    check(stock._finalize_training, uses=["_tr_loss"])
+
+
+@final_refusals()
+def check_class(given: Any, stock: type) -> None:
+    """Raise ConfigError unless ``given`` is a subclass of ``stock`` that keeps its loop."""
+    if not (isinstance(given, type) and issubclass(given, stock)):
+        raise ConfigError("give fault_tolerant the class of the trainer: fault_tolerant(Trainer)(model=...)")
+    for name, remedy in NOT_CALLED.items():
+        if getattr(given, name) is not getattr(stock, name):
+            raise ConfigError(f"{given.__name__} overrides {name}, which a job replaces: {remedy}")
+
+
+@final_refusals()
+def checkpoint_to_resume(given: Any, output_dir: str) -> str:
+    """Return the checkpoint that ``resume_from_checkpoint`` names, or "". Raises ConfigError for one outside
+    ``output_dir``, which cannot be the job's."""
+    if given is True:
+        return str(max(Path(output_dir).glob("checkpoint-*"), key=lambda p: (len(p.name), p), default=""))
+    if given and Path(given).resolve().parent != Path(output_dir).resolve():
+        raise not_the_jobs(given)
+    return str(given or "")
+
+
+def not_the_jobs(checkpoint: str) -> ConfigError:
+    return ConfigError(
+        f"resume_from_checkpoint is {checkpoint}, which this job has not written: to begin with those "
+        "weights, load them with from_pretrained, and give a new output_dir"
+    )
+
+
+@contextmanager
+def in_words_of_callbacks() -> Iterator[None]:
+    """Reword the remedy of a ConfigError from this block."""
+    try:
+        yield
+    except ConfigError as error:
+        for ours, theirs in REMEDIES.items():
+            error.args = (str(error).replace(ours, theirs),)
+        raise
+
+
+@final_refusals()
+@needs("transformers")
+def check_trainer(trainer: Any, trial: object) -> None:
     """Raise ConfigError, with the argument's name, for the first thing that cannot work."""
-    if any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
-        require("trl")
-    if resume_from_checkpoint:
-        raise ConfigError(
-            "resume_from_checkpoint is set: leave it out, since a job continues by itself; to begin with "
-            "those weights, load them with from_pretrained"
-        )
     if hasattr(trainer, "_buffered_inputs"):
         raise ConfigError(f"{type(trainer).__name__} {KEEPS_SAMPLES}")
     if trial is not None:
@@ -59,6 +133,8 @@ def _of_arguments(args: Any) -> Iterator[str]:
         yield "train_sampling_strategy batch_rebalance deals to fixed ranks: use group_by_length"
     if args.include_num_input_tokens_seen != "no":
         yield f"include_num_input_tokens_seen would count one replica's tokens: {LEAVE_OUT}"
+    if args.accelerator_config.split_batches and job_size().data_ranks > 1:
+        yield "split_batches would make a microbatch global: divide per_device_train_batch_size instead"
     if args.n_gpu > 1:
         yield f"one process has {args.n_gpu} GPUs: give each its own, with fthsdp launch --ranks {args.n_gpu}"
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import ConfigError, final_refusals
+
+from .versions import refuse
 
 NOT_CAPTURED: Final = "keeps state that a returning replica would not get: turn it off"
 OWN_CLIPPING: Final = "clips or skips by a norm of its own: turn it off"
@@ -25,12 +27,14 @@ REFUSED: Final = {
 }
 
 
+@final_refusals()
 def check_setup(chunks: list[Any], optimizer: Any) -> None:
     """Raise ConfigError, with the setting's name, for the first thing that cannot work."""
     if not chunks or not all(hasattr(chunk, "ddp_config") for chunk in chunks):
         raise ConfigError("the model has no gradient buffers: wrap it in Megatron's DistributedDataParallel")
     if not hasattr(optimizer, "chained_optimizers"):
         raise ConfigError(f"the optimizer is a {type(optimizer).__name__}: use get_megatron_optimizer")
+    _check_names(chunks, optimizer)
     model = chunks[0].config
     configs = [model, chunks[0].ddp_config, *(one.config for one in optimizer.chained_optimizers)]
     for name, why in REFUSED.items():
@@ -53,3 +57,19 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
                 f"moe_router_load_balancing_type {kind} would see one replica's tokens: use aux_loss, "
                 "seq_aux_loss or moe_router_enable_expert_bias"
             )
+
+
+def _check_names(chunks: list[Any], optimizer: Any) -> None:
+    """Refuse a release without the names that only an update or a recovery uses, or that are only set."""
+    needed = [(optimizer, "step_with_ready_grads")]
+    for chunk in chunks:
+        needed += [(chunk, "start_param_sync")]
+        groups = (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups)
+        needed += [(group, "param_gather_dispatched") for group in groups]
+    for one in optimizer.chained_optimizers:
+        if one.config.bf16 or one.config.use_distributed_optimizer:  # it has master weights
+            needed += [(one, "_copy_main_params_to_model_params")]
+    needed += [(chunks[0].config, "finalize_model_grads_func")]
+    for owner, name in needed:
+        if not hasattr(owner, name):
+            refuse("megatron-core", f"{type(owner).__name__}.{name}")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftruntime.train.update import Update, UpdateHook
+from ftruntime.train import Update
+
+UpdateHook = Callable[[Update], object]
 
 
 def with_options(own: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:

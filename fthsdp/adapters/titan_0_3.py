@@ -10,22 +10,24 @@ from torchtitan.config import ConfigManager
 from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer as TitanTrainer
 
-from ftruntime.protocol.errors import ConfigError
-from ftruntime.train import Sharded, Trainer, Update
-from ftruntime.train.loop.step import WeightedStep
+from ftruntime.train import ConfigError, Sharded, Trainer, Update, final_refusals
 
 from . import titan_common as common
 from .options import with_options
+from .versions import check_method, needs
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     """``config`` is torchtitan's; ``options`` are more arguments of ``Trainer``. Raises ConfigError."""
 
+    @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:
         _check(config)
         super().__init__(config)
         self.checkpointer.load(step=config.checkpoint.load_step)
         common.refuse_resumed(self.step)
+        if config.checkpoint.enable:
+            common.check_export(self.checkpointer)
         self.output_folder = config.dump_folder
         size = config.training.global_batch_size
         defaults = {
@@ -61,6 +63,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             local_batch_size=self.config.training.local_batch_size,
         )
 
+    @needs("torchtitan")
     def train(self) -> None:
         """Train until the last step, and export the model if torchtitan's checkpoints are enabled."""
         super().train()
@@ -77,7 +80,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     def train_step(self, data_iterator: object) -> None:
         """Gradients of the summed loss. The update divides by the tokens of all replicas."""
         step, one = self.attempt, torch.ones((), device=self.device)
-        assert isinstance(step, WeightedStep)
+        assert step is not None
         if self._validates and step.number and step.due(self.config.validator.freq):
             with self.job.pause():
                 self.validator.validate(self.model_parts, step.number)
@@ -97,7 +100,9 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         common.log(self.metrics_processor, update)
 
 
+@final_refusals()
 def _check(config: Any) -> None:
+    check_method("torchtitan", TitanTrainer.train, uses=["should_continue_training", "train_step"])
     if not hasattr(torch.distributed, "set_timeout"):
         raise ConfigError(f"torchtitan 0.3 does not run on torch {torch.__version__}: install torch 2.14")
     common.check_common(config, TitanTrainer)

@@ -15,15 +15,17 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.observability.logging import init_logger
 from torchtitan.trainer import Trainer as TitanTrainer
 
-from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update
+from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update, final_refusals
 
 from . import titan_common as common
 from .options import with_options
+from .versions import check_method, needs
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     """``config`` is torchtitan's; ``options`` are more arguments of ``Trainer``. Raises ConfigError."""
 
+    @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:
         _check(config)
         if config.parallelism.pipeline_parallel_degree > 1:
@@ -32,9 +34,9 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         super().__init__(config)
         engine = self.engine
         engine.load_checkpoint()
-        common.refuse_resumed(engine.num_completed_steps)
-        if any(name.endswith("_cumulative_expert_counts_E") for name in _buffer_names(engine.model_parts)):
-            raise ConfigError("BatchWiseLoadBalanceLoss would see one replica: use the microbatch-wise loss")
+        _check_engine(engine)
+        if config.checkpointer is not None:
+            common.check_export(engine.checkpointer)
         self.output_folder = config.dump_folder
         tokens = config.training.num_tokens_per_train_step
         own = {
@@ -64,6 +66,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         )
         return _Groups(loader, self.num_pp_microbatches)
 
+    @needs("torchtitan")
     def train(self) -> None:
         """Train until the last step, and export the model if torchtitan has a checkpointer."""
         engine = self.engine
@@ -133,10 +136,17 @@ class _Groups:
         self._loader.close()  # or its thread would live on
 
 
-def _buffer_names(parts: list[torch.nn.Module]) -> Iterator[str]:
-    return (name for part in parts for name, _ in part.named_buffers())
+@final_refusals()
+def _check_engine(engine: Any) -> None:
+    counts = ["global_loss_token_counts", "global_routing_token_counts"]
+    check_method("torchtitan", type(engine).forward_backward, takes=["microbatch_groups", *counts])
+    common.refuse_resumed(engine.num_completed_steps)
+    buffers = (name for part in engine.model_parts for name, _ in part.named_buffers())
+    if any(name.endswith("_cumulative_expert_counts_E") for name in buffers):
+        raise ConfigError("BatchWiseLoadBalanceLoss would see one replica: use the microbatch-wise loss")
 
 
+@final_refusals()
 def _check(config: Any) -> None:
     common.check_common(config, TitanTrainer)
     refused = {

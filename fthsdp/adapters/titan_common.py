@@ -9,8 +9,17 @@ from typing import Any, Final
 
 import torch
 
-from ftruntime.train import ConfigError, Trainer, Update, local_device
-from ftruntime.train.membership.process_group import init_replica_group
+from ftruntime.train import (
+    ConfigError,
+    Trainer,
+    Update,
+    final_refusals,
+    init_replica_group,
+    job_size,
+    local_device,
+)
+
+from .versions import refuse
 
 BUFFERS: Final = {"*tokens_per_expert*": "sum", "*rope.cache": "local"}
 
@@ -21,9 +30,10 @@ def init_group(comm: Any) -> None:
     init_replica_group(local_device(), timedelta(seconds=comm.init_timeout_seconds))
 
 
+@final_refusals()
 def accumulation(setting: str, size: int, passes: int) -> int:
     """Return a replica's share of the ``passes`` that torchtitan derives from the global batch ``size``."""
-    replicas = int(os.environ.get("FTHSDP_REPLICAS", "1"))
+    replicas = job_size().replicas
     if size > 0 and passes % replicas:
         raise ConfigError(
             f"{setting} is {size}: make it a multiple of {size // passes * replicas}, which is one "
@@ -42,6 +52,7 @@ def check_common(config: Any, stock: type) -> None:
         raise ConfigError("training.enable_cpu_offload is not supported: leave it out")
 
 
+@final_refusals()
 def refuse_resumed(step: int) -> None:
     if step:
         raise ConfigError(
@@ -61,6 +72,13 @@ def log(metrics: Any, update: Update) -> bool:
         extra = {"lr": update.lr, "replicas": update.replicas}
         metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
     return bool(due)
+
+
+def check_export(checkpointer: Any) -> None:
+    """Refuse a release without the names that ``export`` sets, since it would save elsewhere."""
+    for name in ("folder", "last_save_model_only"):
+        if not hasattr(checkpointer, name):
+            refuse("torchtitan", f"{type(checkpointer).__name__}.{name}")
 
 
 def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:

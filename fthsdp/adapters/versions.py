@@ -1,40 +1,74 @@
-"""Refuses releases of a framework that its adapter was not tested with, since adapters use private names."""
+"""Checks a framework for the names that its adapter uses, many of which are private.
+
+No number of a release is checked. A new one works if it has these names, or is refused with one it lacks.
+"""
 
 from __future__ import annotations
 
-import os
-import re
+import inspect
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from importlib import metadata
-from typing import Final
+from typing import Any, Final, NoReturn
 
-from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.failure_report import FailureReport
+from ftruntime.train import ConfigError, final_refusals
 
-# The oldest and the newest release series of each package, and the extra that installs it.
-TESTED: Final = {
-    "transformers": ((5, 27), (5, 27), "huggingface"),
-    "trl": ((1, 20), (1, 20), "huggingface"),
-    "megatron-core": ((0, 16), (0, 21), "megatron"),
-    "torchtitan": ((0, 3), (0, 4), "torchtitan"),
+# The module of each package, and the extra that installs it.
+PACKAGES: Final = {
+    "transformers": ("transformers", "huggingface"),
+    "megatron-core": ("megatron", "megatron"),
+    "torchtitan": ("torchtitan", "torchtitan"),
 }
 
 
-def require(package: str) -> tuple[int, ...]:
-    """Return the release series of ``package``. Raises ConfigError if it is absent or untested.
-
-    From then on, a refusal that the script does not catch is printed as one line.
-    """
-    FailureReport()
-    oldest, newest, extra = TESTED[package]
+@final_refusals()
+def refuse(package: str, missing: str) -> NoReturn:
+    """Raise ConfigError, because ``package`` is absent or lacks what ``missing`` describes."""
+    extra = f"fthsdp[{PACKAGES[package][1]}]"
     try:
         version = metadata.version(package)
     except metadata.PackageNotFoundError:
-        raise ConfigError(f"{package} is not installed: install fthsdp[{extra}]") from None
-    series = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    if not oldest <= series <= newest and package not in os.environ.get("FTHSDP_UNTESTED", "").split(","):
-        tested = " to ".join(dict.fromkeys(f"{major}.{minor}" for major, minor in (oldest, newest)))
-        raise ConfigError(
-            f"{package} is {version}, and its adapter is tested with {tested}: install fthsdp[{extra}], or "
-            f"set FTHSDP_UNTESTED={package} and run the crash test"
-        )
-    return series
+        raise ConfigError(f"{package} is not installed: install {extra}") from None
+    raise ConfigError(
+        f"{package} {version} lacks {missing}, which its adapter needs: install a release that "
+        "docs/frameworks.md lists, or a newer fthsdp"
+    )
+
+
+@contextmanager
+def needs(package: str) -> Iterator[None]:
+    """Refuse ``package`` if an adapter's own line in this block or function misses one of its names."""
+    try:
+        yield
+    except (ImportError, AttributeError) as error:
+        *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+        owners = {module.partition(".")[0] for module in _modules_of(error)}
+        if PACKAGES[package][0] not in owners or not frame.f_globals["__name__"].startswith("fthsdp."):
+            raise
+        refuse(package, f"a name ({str(error).partition(' (/')[0]})")
+
+
+def _modules_of(error: ImportError | AttributeError) -> list[str]:
+    """Return the modules that could have defined the missing name."""
+    if isinstance(error, ImportError):
+        return [error.name or ""]
+    if inspect.ismodule(error.obj):
+        return [error.obj.__name__]
+    kind = error.obj if isinstance(error.obj, type) else type(error.obj)
+    return [base.__module__ for base in kind.__mro__]
+
+
+def check_method(
+    package: str, method: Callable[..., Any], takes: Sequence[str] | None = None, uses: Sequence[str] = ()
+) -> None:
+    """Refuse ``package`` unless its ``method`` can be called with exactly the arguments ``takes``, and its
+    body has the names ``uses``. Such a change would otherwise show late, or not at all."""
+    for name in uses:
+        if name not in inspect.unwrap(method).__code__.co_names:
+            refuse(package, f"{name} in {method.__qualname__}")
+    if takes is not None:
+        try:
+            inspect.signature(method).bind(None, **dict.fromkeys(takes))
+        except TypeError as error:
+            refuse(package, f"{method.__qualname__}({', '.join(takes)}) ({error})")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 from types import SimpleNamespace
 
 import peft
@@ -12,7 +13,8 @@ import transformers
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Job
-from fthsdp.adapters.evaluations import read_evaluations, write_evaluation
+from fthsdp.adapters import evaluations
+from fthsdp.adapters.huggingface_checks import check_release
 from fthsdp.huggingface import fault_tolerant
 
 pytestmark = pytest.mark.slow
@@ -62,6 +64,7 @@ class Events(transformers.TrainerCallback):
 @pytest.fixture(autouse=True)
 def in_scratch_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
 
 
 def assert_equal_weights(one, other):
@@ -113,6 +116,22 @@ class OwnBatches(transformers.Trainer):
         return self.accelerator.prepare(loader)
 
 
+class OwnMean(transformers.Trainer):
+    """Ignores the number of labels, so that the stock Trainer adds its means up."""
+
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        return model(inputs["input_ids"], labels=inputs["input_ids"]).loss
+
+
+class Uncounted(OwnMean):
+    def get_batch_samples(self, *given):
+        return super().get_batch_samples(*given)[0], None
+
+
+# Two epochs of five microbatches, the last of which is short and has a step of its own.
+UNEVEN = {"per_device_train_batch_size": 5, "train_sampling_strategy": "random"}
+
+
 class PreparesModel(transformers.TrainerCallback):
     def on_train_begin(self, args, state, control, model, **more):
         model.lm_head.weight.requires_grad_(False).mul_(2)
@@ -121,22 +140,51 @@ class PreparesModel(transformers.TrainerCallback):
 @pytest.mark.parametrize(
     ("kind", "given"),
     [
-        (OwnStep, {"max_steps": 2}),
-        (OwnBatches, {"num_train_epochs": 1}),
+        (OwnStep, UNEVEN),
+        (OwnMean, UNEVEN | {"learning_rate": 0.1}),
+        (Uncounted, UNEVEN | {"gradient_accumulation_steps": 3}),
+        (transformers.Trainer, UNEVEN | {"num_train_epochs": 2.5, "data_seed": 7}),
+        (OwnBatches, {"gradient_accumulation_steps": 3}),
         (transformers.Trainer, {"max_steps": 2, "callbacks": [PreparesModel]}),
         (transformers.Trainer, {"max_steps": 3, "optim": "adafactor", "learning_rate": 0.001}),
-        (
-            transformers.Trainer,
-            {"num_train_epochs": 1, "per_device_train_batch_size": 5, "dataloader_drop_last": True},
-        ),
+        (transformers.Trainer, {"per_device_train_batch_size": 7, "dataloader_drop_last": True}),
     ],
-    ids=["own step", "batch sampler", "callback", "adafactor", "drop_last"],
+    ids=[
+        "own step",
+        "own mean",
+        "uncounted",
+        "epochs",
+        "batch sampler",
+        "callback",
+        "adafactor",
+        "drop_last",
+    ],
 )
 def test_a_customised_trainer_trains_as_the_stock_one(tmp_path, kind, given):
     given = {"optim": "sgd", "learning_rate": 0.3, "max_grad_norm": 0, "save_strategy": "no"} | given
     stock, tolerant = (trainer_of(one, tmp_path, **given) for one in (kind, fault_tolerant(kind)))
     assert tolerant.train().global_step == stock.train().global_step
     assert_equal_weights(tolerant.model, stock.model)
+
+
+def test_a_balancing_loss_has_its_stock_weight_and_the_limit_is_announced(tmp_path, capsys):
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_key_value_heads": 2}
+    config = transformers.MixtralConfig(
+        vocab_size=32, num_attention_heads=2, output_router_logits=True, router_aux_loss_coef=1.0, **sizes
+    )
+    model = transformers.MixtralForCausalLM(config)
+    given = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "save_strategy": "no", "max_steps": 1}
+    stock, tolerant = (
+        trainer_of(kind, tmp_path, copy.deepcopy(model), **given)
+        for kind in (transformers.Trainer, TolerantTrainer)
+    )
+    for trainer in (stock, tolerant):
+        trainer.train_dataset = [
+            {"input_ids": row["input_ids"], "labels": row["input_ids"]} for row in rows()
+        ]
+        trainer.train()
+    assert_equal_weights(tolerant.model, stock.model)
+    assert capsys.readouterr().err.count("router_aux_loss_coef") == 1
 
 
 def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
@@ -193,16 +241,19 @@ def test_the_next_replica_to_evaluate_gets_the_results_from_before_its_step(tmp_
         stopping.early_stopping_patience_counter = counter
         return SimpleNamespace(
             args=SimpleNamespace(output_dir=tmp_path, greater_is_better=False),
-            job=SimpleNamespace(config=SimpleNamespace(random_key="", initial_digest="a")),
+            job=SimpleNamespace(key="a"),
             state=transformers.TrainerState(global_step=step, best_metric=best),
             callback_handler=SimpleNamespace(callbacks=[stopping]),
         )
 
     # Step 10 was evaluated while another replica was still evaluating step 4.
-    for written in (replica(2, 0.9), replica(4, 0.5), replica(10, 0.7, counter=3), replica(12, 0.1)):
-        write_evaluation(written)
+    evaluations.folder_of(replica(0)).mkdir(parents=True)
+    written = (replica(2, 0.9), replica(4, 0.5), replica(10, 0.7, counter=3), replica(12, 0.1))
+    for one, earlier in zip(written, (0, 1, 1, 3), strict=True):
+        evaluations.write_evaluation(one, earlier)
+    (tmp_path / "evaluations/a/2.json").write_text("not read, since step 4 covers it")
     reader = replica(12)
-    read_evaluations(reader)
+    assert evaluations.read_evaluations(reader) == 3
     assert reader.state.best_metric == 0.5
     assert reader.callback_handler.callbacks[0].early_stopping_patience_counter == 3
 
@@ -223,12 +274,30 @@ def test_an_argument_that_cannot_work_is_refused_by_name(tmp_path, given):
         trainer_of(TolerantTrainer, tmp_path, **given).train()
 
 
-def test_resuming_from_a_checkpoint_of_transformers_is_refused(tmp_path):
-    (tmp_path / "checkpoint-1").mkdir()
-    llama().save_pretrained(tmp_path / "checkpoint-1")
-    transformers.TrainerState().save_to_json(tmp_path / "checkpoint-1/trainer_state.json")
-    with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is set"):
-        trainer_of(TolerantTrainer, tmp_path).train(resume_from_checkpoint=True)
+def test_only_a_checkpoint_of_the_job_itself_may_be_named_for_resuming(tmp_path):
+    trainer_of(transformers.Trainer, tmp_path / "stock", max_steps=1).train()
+    for folder, given in (("stock", True), ("own", "stock/checkpoint-1")):
+        with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is .*checkpoint-1, which this job"):
+            trainer_of(TolerantTrainer, tmp_path / folder).train(resume_from_checkpoint=given)
+    first, second = (trainer_of(TolerantTrainer, tmp_path / "own", max_steps=1) for _ in range(2))
+    first.train(resume_from_checkpoint=True)
+    second.train("own/checkpoint-1")
+    assert_equal_weights(second.model, first.model)
+
+
+def test_a_release_that_lacks_a_method_is_refused_with_its_name():
+    renamed = type("Trainer", (transformers.Trainer,), {"_run_epoch": lambda self: None})
+    with pytest.raises(ConfigError, match=r"^transformers \S+ lacks get_batch_samples in"):
+        check_release(renamed)
+
+
+def test_the_remedy_for_a_callback_that_changes_weights_names_a_callback(tmp_path):
+    class Shrinks(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, model, **more):
+            model.lm_head.weight.detach().mul_(0.5)
+
+    with pytest.raises(ConfigError, match=r"do that in a callback's on_step_end, or in on_train_begin$"):
+        trainer_of(TolerantTrainer, tmp_path, callbacks=[Shrinks]).train()
 
 
 @pytest.mark.parametrize("name", ["_run_epoch", "_clip_grad_norm"])

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
+import fthsdp
 from fthsdp import ConfigError, Job
 from fthsdp.adapters import versions
 from fthsdp.adapters.options import with_options
@@ -104,15 +108,39 @@ def test_arguments_that_cannot_work_are_refused(shards, options, message):
         Job(shards, None, loader(), **({"apply": print} | options))
 
 
-def test_an_untested_release_of_a_framework_is_refused_unless_it_is_allowed(monkeypatch):
+def test_a_framework_is_refused_with_the_name_that_it_lacks_and_not_by_its_number(monkeypatch):
+    def adapter(line):
+        with versions.needs("torchtitan"):
+            exec(line, {"__name__": "fthsdp.titan", "engine": engine})
+
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
-    monkeypatch.setattr(versions.metadata, "version", lambda package: "0.10.0.dev3")
-    with pytest.raises(
-        ConfigError, match=r"^torchtitan is 0.10.0.dev3, and its adapter is tested with 0.3 to"
-    ):
-        versions.require("torchtitan")
-    monkeypatch.setenv("FTHSDP_UNTESTED", "trl,torchtitan")
-    assert versions.require("torchtitan") == (0, 10)
+    monkeypatch.setattr(versions.metadata, "version", lambda package: "9.0")
+    engine = type("Engine", (), {"__module__": "torchtitan.engine", "step": lambda self, batch: self.run()})()
+    versions.check_method("torchtitan", type(engine).step, takes=["batch"], uses=["run"])
+    with pytest.raises(ConfigError, match=r"^torchtitan 9.0 lacks .*'optim'"):
+        adapter("engine.optim")
+    with pytest.raises(AttributeError):  # the framework's own fault keeps its traceback
+        adapter("engine.step(0)")
+    for changed, missing in (({"takes": ["batches"]}, r"\(batches\)"), ({"uses": ["clip"]}, "lacks clip in")):
+        with pytest.raises(ConfigError, match=missing):
+            versions.check_method("torchtitan", type(engine).step, **changed)
+
+
+def test_adapters_import_only_public_names_and_use_no_private_ones_of_a_job():
+    folder = Path(fthsdp.__file__).parent
+    runtime = ast.parse(inspect.getsource(inspect.getmodule(Job)))
+    private = {n.attr for n in ast.walk(runtime) if isinstance(n, ast.Attribute) and n.attr[0] == "_"}
+    for file in [
+        *folder.glob("adapters/*.py"),
+        *(folder / f"{name}.py" for name in ("huggingface", "megatron", "titan")),
+    ]:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("ftruntime"):
+                assert node.module == "ftruntime.train", file
+                assert {alias.name for alias in node.names} <= set(fthsdp.__all__), file
+            if isinstance(node, ast.Attribute) and node.attr in private and "__" not in node.attr:
+                owner = ast.unparse(node.value)
+                assert not (owner.endswith("job") or (owner == "self" and file.stem == "megatron")), file
 
 
 def test_a_users_options_add_to_the_hooks_and_state_of_an_adapter():

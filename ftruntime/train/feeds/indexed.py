@@ -174,8 +174,8 @@ class IndexedFeed(Feed):
         found = {}
         for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
             located: Any = self._order.locate(number)[1]
-            index = located[0] if self._order.of_batches else located
             with suppress(Exception), seeded(self._order.seed, number):
+                index = located[0] if self._order.of_batches else located
                 found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
         return found
 
@@ -262,8 +262,9 @@ class _Reader(Dataset[Any]):
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch
-            indices: list[Any] = [index for _, index in located]
-            yield from self._fetch(list(chain(*indices)) if self._order.of_batches else indices)
+            given: list[Any] = [index for _, index in located if index is not None]  # None leaves a gap
+            if indices := list(chain(*given)) if self._order.of_batches else given:
+                yield from self._fetch(indices)
 
     def _fetch(self, indices: list[int]) -> list[Any]:
         failed = False

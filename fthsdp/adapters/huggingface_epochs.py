@@ -1,0 +1,162 @@
+"""Lays the samples of a job out in the steps and epochs that transformers has on as many processes.
+
+A *round* is one microbatch for each process. transformers completes an epoch's last round with its first
+samples, or drops it, and then ends the epoch with a step of fewer rounds. A job deals equally many places in
+every step, so the places that such a step lacks stay empty.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import os
+from collections.abc import Iterator
+from itertools import count, cycle, islice
+from typing import Any, Final
+
+from accelerate.data_loader import SeedableRandomSampler
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, RandomSampler
+
+from ftruntime.train import ConfigError, job_size, stored_values
+
+_PHASES: Final = count()
+
+
+class Epochs:
+    """Holds the ``loader`` of a job, made from the one that transformers has built for one process.
+
+    steps:        the number of steps to train
+    state:        what the job must note, so that a later launch lays the samples out alike
+    differences:  what a stock run does otherwise, as sentences
+    """
+
+    def __init__(self, loader: Any, args: Any) -> None:
+        self._args = args
+        self.loader = loader
+        self._batch = job_size(loader, args.gradient_accumulation_steps).global_batch
+        self._round = self._batch // args.gradient_accumulation_steps
+        self.differences: list[str] = []
+        # In this order, since a new job may store its first checkpoint between the two.
+        began = stored_values("train_loss")
+        layouts = stored_values("epochs")
+        self.is_earlier = bool(began and not layouts)  # a job of a release that had no short steps
+        phase = next(_PHASES) if "FTHSDP_REPLICA" in os.environ else 0  # alone, each trainer is a job
+        self._layout = {"phase": phase, "round": self._round, "step": self._batch}
+        self.state = {} if self.is_earlier else {"epochs": self._layout}
+        self.is_stream = isinstance(loader.dataset, IterableDataset)
+        if self.is_stream:
+            self._lay_out_stream()
+        elif self.is_earlier:
+            self._lay_out_without_gaps()
+        else:
+            self._lay_out(layouts)
+        self.per_epoch = math.ceil(self._places / self._batch)
+        rounded = math.floor if self.is_earlier and args.dataloader_drop_last else math.ceil
+        by_epochs = rounded(args.num_train_epochs * (self._places / self._batch))
+        self.steps: int = args.max_steps if args.max_steps > 0 else by_epochs
+
+    def _lay_out_stream(self) -> None:
+        if self._args.max_steps <= 0:
+            raise ConfigError(f"max_steps is {self._args.max_steps}, and the data is a stream: set max_steps")
+        self._places = self._filled = self._args.max_steps * self._batch
+        self.differences.append("a stream that ends begins again within its step, without on_epoch_end")
+
+    def _lay_out_without_gaps(self) -> None:
+        self._places = self._filled = len(_sampler_of(self.loader))
+        self.differences.append("the job began with an earlier fthsdp, and keeps that order of samples")
+
+    def _lay_out(self, layouts: list[dict[str, str]]) -> None:
+        args = self._args
+        sampler = _sampler_of(self.loader)
+        self._layout["samples"] = len(sampler)
+        for layout in layouts:  # the ledger counts places, so the gaps cannot move when the batch changes
+            if all(layout.get(key) == repr(self._layout[key]) for key in ("phase", "samples")):
+                self._layout.update(round=int(layout["round"]), step=int(layout["step"]))
+        if (self._layout["round"], self._layout["step"]) != (self._round, self._batch):
+            self.differences.append(f"epochs are padded as for the job's first batch, {self._layout['step']}")
+        if isinstance(sampler, RandomSampler) and args.accelerator_config.use_seedable_sampler:
+            sampler = SeedableRandomSampler(
+                sampler.data_source, sampler.replacement, sampler.num_samples, data_seed=args.data_seed
+            )
+        batches = self.loader.batch_sampler
+        of_batches = not (batches is None or type(batches) is BatchSampler)
+        completes = job_size().data_ranks > 1 and args.accelerator_config.even_batches
+        end = "drop" if getattr(batches, "drop_last", False) else "complete" if completes else "keep"
+        padded = _Padded(
+            sampler, self._layout["round"], self._layout["step"], end, [] if of_batches else None
+        )
+        self._places = len(padded)
+        self._filled = padded.filled
+        if not self._places:
+            raise ConfigError(f"dataloader_drop_last leaves none of {len(sampler)} samples: lower the batch")
+        self.loader = copy.copy(self.loader)  # a subclass may have any constructor
+        if of_batches:
+            vars(self.loader).update(batch_sampler=padded)
+        elif batches is None:
+            vars(self.loader).update(sampler=padded)
+        else:
+            vars(self.loader).update(batch_sampler=BatchSampler(padded, batches.batch_size, False))
+
+    @property
+    def whole_epochs(self) -> int | None:
+        """The number of epochs with which the job ends, or None if it may end within one."""
+        args = self._args
+        if args.max_steps > 0 or args.num_train_epochs % 1 or (self.is_earlier and args.dataloader_drop_last):
+            return None
+        return int(args.num_train_epochs)
+
+    @property
+    def rounds(self) -> int:
+        """The rounds of an epoch, which is the length of a stock process's loader."""
+        return math.ceil(self._filled / self._round)
+
+    def epoch_at(self, step: int) -> float:
+        """Return transformers' ``state.epoch`` after so many steps."""
+        epoch, place = divmod(step * self._batch, self._places)
+        return epoch + min(place / self._filled, 1)
+
+    def rounds_in(self, step: int) -> int:
+        """Return how many rounds of ``step`` have samples."""
+        most = self._batch // self._round
+        if self.is_earlier or self._layout["step"] != self._batch:
+            return most
+        return min(most, math.ceil((self._filled - step * self._batch % self._places) / self._round))
+
+
+def _sampler_of(loader: Any) -> Any:
+    """Return what orders the samples or the batches of ``loader``, for the whole job."""
+    batches = loader.batch_sampler
+    sampler = loader.sampler if batches is None else batches
+    if type(sampler) is BatchSampler:
+        sampler = sampler.sampler
+    if type(sampler) is DistributedSampler:
+        return DistributedSampler(sampler.dataset, 1, 0, sampler.shuffle, sampler.seed)
+    return sampler
+
+
+class _Padded:
+    """Yields an epoch of ``sampler``, and then ``gap`` up to a multiple of ``step`` places.
+
+    end:     whether to ``drop``, ``complete`` or ``keep`` a last round that is short
+    filled:  the places of the rounds that have samples
+    """
+
+    def __init__(self, sampler: Any, per_round: int, step: int, end: str, gap: Any) -> None:
+        self.sampler = sampler  # the job calls its set_epoch
+        self._round = per_round
+        self._step = step
+        self._end = end
+        self._gap = gap
+        rounded = math.floor if end == "drop" else math.ceil
+        self.filled = rounded(len(sampler) / per_round) * per_round
+
+    def __len__(self) -> int:
+        return self.filled + -self.filled % self._step
+
+    def __iter__(self) -> Iterator[Any]:
+        items = list(self.sampler)
+        if self._end == "drop":
+            del items[len(items) - len(items) % self._round :]
+        elif self._end == "complete":
+            items += list(islice(cycle(items), -len(items) % self._round))
+        return iter(items + [self._gap] * (-len(items) % self._step))

@@ -1,0 +1,125 @@
+"""Gives each microbatch of a transformers Trainer the share of the update that it has in a stock run.
+
+There, a process adds up the losses of its microbatches, and processes are averaged. Each loss is told the
+number of labels in the whole step. A replica cannot know that number, so it passes the one that the step
+would have if all microbatches were like this one, and the job's weighted mean corrects it:
+
+    the loss                             its weight    against stock
+    -----------------------------------  ------------  -----------------------------------------------------
+    is not told the number, or ignores   1             equal
+    is a sum divided by the number       its labels    equal
+    has a part of either kind            its labels    equal if microbatches have equally many labels
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from enum import IntEnum
+from itertools import islice
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch
+
+from ftruntime.train import ConfigError, Step, job_size
+
+COUNTLESS: Final = 2**50  # so many labels that a sum vanishes when it is divided by them
+NOISE: Final = 0.01  # two passes of one loss differ by less than this share
+
+
+class Kind(IntEnum):
+    """Says how a loss depends on the number of labels. Where ranks disagree, the highest counts."""
+
+    UNKNOWN = 0
+    IGNORES = 1
+    DIVIDES = 2
+    MIXED = 3
+
+
+class Losses:
+    """Runs the ``training_step`` of ``trainer``. ``announce`` is told what differs from a stock run."""
+
+    def __init__(self, trainer: Any, announce: Callable[[str], None]) -> None:
+        self._trainer = trainer
+        self._announce = announce
+        self._processes = job_size().data_ranks
+        self._kind = Kind.UNKNOWN
+
+    @contextmanager
+    def as_whole_job(self) -> Iterator[None]:
+        """Let transformers count the processes of all replicas, since it scales by their number."""
+        with (
+            patch.object(type(self._trainer.accelerator), "num_processes", self._processes),
+            patch.object(type(self._trainer.args), "world_size", self._processes),
+        ):
+            yield
+
+    def examine(self, step: Step) -> None:
+        """Find the kind of the loss, unless that is known, by two forward passes of one microbatch."""
+        for index in range(len(step)):
+            if self._kind != Kind.UNKNOWN:
+                return
+            _, labels = self._counted(next(islice(step, index, None)))
+            if labels is None:
+                return
+            # Taking the microbatch again seeds it again, so that both passes have the same dropout.
+            whole, rest = (self._value(next(islice(step, index, None)), number) for number in (1, COUNTLESS))
+            kind = Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES
+            if abs(whole - rest) < abs(whole) * NOISE:
+                kind = Kind.IGNORES
+            own = torch.tensor([kind if labels else Kind.UNKNOWN], device=self._trainer.args.device)
+            self._kind = Kind(int(self._trainer.accelerator.gather(own).max()))
+            self._announce_kind()
+
+    def _announce_kind(self) -> None:
+        args = self._trainer.args
+        if self._kind == Kind.MIXED and self._processes * args.gradient_accumulation_steps > 1:
+            self._announce(
+                "a part of the loss, such as that of router_aux_loss_coef, is not divided by the number of "
+                "labels; it has its stock weight only where microbatches have equally many labels"
+            )
+        if self._kind >= Kind.DIVIDES and self._processes > 1 and not args.average_tokens_across_devices:
+            self._announce("all labels of a step weigh alike, although average_tokens_across_devices is off")
+
+    def _value(self, inputs: Any, number: int) -> float:
+        inputs, labels = self._counted(inputs)
+        losses: list[torch.Tensor] = []
+        self._run(copy.copy(inputs), labels * 0 + number, 1, lambda loss: losses.append(loss.detach()))
+        return float(sum(losses))
+
+    def train(self, step: Step, inputs: Any, rounds: int) -> None:
+        """Run the passes of one microbatch, in a step where a stock process would have ``rounds``."""
+        inputs, labels = self._counted(inputs)
+        weight = 1 if labels is None or self._kind == Kind.IGNORES else labels
+        if labels is not None:
+            processes = self._processes if self._trainer.args.average_tokens_across_devices else 1
+            labels = (labels + (labels == 0)) * rounds * processes
+        passes = 0
+
+        def backward(loss: torch.Tensor) -> None:
+            nonlocal passes
+            passes += 1
+            if passes > 1:
+                raise ConfigError("training_step calls backward twice: add the losses, and call it once")
+            step.backward(loss.float() * rounds, weight)  # the job averages what stock adds up
+
+        self._run(inputs, labels, rounds, backward)
+        if not passes:
+            raise ConfigError("training_step does not call self.accelerator.backward(loss): call it")
+
+    def _counted(self, inputs: Any) -> tuple[Any, Any]:
+        """Return a microbatch and the number of its labels, or None if the trainer does not count them."""
+        trainer = self._trainer
+        with patch.object(trainer.args, "average_tokens_across_devices", False):
+            (inputs,), labels = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
+        return inputs, labels
+
+    def _run(self, inputs: Any, labels: Any, rounds: int, backward: Callable[[torch.Tensor], None]) -> None:
+        trainer = self._trainer
+        trainer.current_gradient_accumulation_steps = rounds
+        # Without a number of labels, a loss can only scale what it has gathered in its replica.
+        scaled = nullcontext() if labels is None else self.as_whole_job()
+        with scaled, patch.object(trainer.accelerator, "backward", backward):
+            trainer.training_step(trainer.model_wrapped, inputs, labels)
