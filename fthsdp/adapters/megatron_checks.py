@@ -34,7 +34,6 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
         raise ConfigError("the model has no gradient buffers: wrap it in Megatron's DistributedDataParallel")
     if not hasattr(optimizer, "chained_optimizers"):
         raise ConfigError(f"the optimizer is a {type(optimizer).__name__}: use get_megatron_optimizer")
-    _check_names(chunks, optimizer)
     model = chunks[0].config
     configs = [model, chunks[0].ddp_config, *(one.config for one in optimizer.chained_optimizers)]
     for name, why in REFUSED.items():
@@ -57,6 +56,7 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
                 f"moe_router_load_balancing_type {kind} would see one replica's tokens: use aux_loss, "
                 "seq_aux_loss or moe_router_enable_expert_bias"
             )
+    _check_names(chunks, optimizer)
 
 
 def _check_names(chunks: list[Any], optimizer: Any) -> None:
