@@ -25,13 +25,14 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from ftruntime.checkpoints.catalogue import LAYOUT, METADATA
+from ftruntime.checkpoints.catalogue import LAYOUT, METADATA, Format
 from ftruntime.memory import Bytes
-from ftruntime.train.checkpoints.dcp_storage import write_checksums, writer_for
+from ftruntime.train.checkpoints.dcp_storage import write_sums
 from ftruntime.train.checkpoints.indexes import write_alone
 from ftruntime.train.checkpoints.restore import read_state
 from ftruntime.train.checkpoints.shard_search import Stage
 from ftruntime.train.checkpoints.state_dicts import Names, nested
+from ftruntime.train.checkpoints.tensor_files import TensorWriter
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.torch_internals import StridedShard
@@ -101,16 +102,17 @@ class Rank(Names):
 def write(folder: Path, mesh: Mesh, rank_at: Callable[[Mesh, int], Rank] = Rank) -> Path:
     """Write the checkpoint of all ranks of ``mesh``, each with an index of its own."""
     layout: dict[str, Stage] = {}
+    writers = [TensorWriter(folder, at, Format().index_of(at)) for at in range(mesh.ranks)]
     with mock.patch.object(os, "fsync"):
         for position in range(mesh.ranks):
             rank = rank_at(mesh, position)
             state = rank.state()
             content = nested(rank.parts(state), position)
             content["fthsdp"] = {"extras": {str(position): torch.from_numpy(state[-8:].copy())}}
-            stage, _ = write_alone(folder, writer_for(folder), content, position)
+            stage, _ = write_alone(writers[position], content, position)
             layout.setdefault(repr(stage.tensors), stage)
         for position in range(mesh.ranks):
-            assert not write_checksums(folder, position, mesh.ranks, list(layout.values()))
+            assert not write_sums(writers[position], position, "", mesh.ranks, list(layout.values()))
     return folder
 
 

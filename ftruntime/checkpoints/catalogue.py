@@ -1,16 +1,18 @@
-"""The layout of the checkpoint folder, and the functions that mark, find, verify and delete checkpoints.
+"""The layout of the checkpoint folder, and the functions that write, find and verify checkpoints.
 
-A checkpoint is valid once the head has listed it. Obsolete checkpoints are deleted.
+A checkpoint is valid once the head has listed it. It is then sealed, and deleted when it is obsolete
+(``rotation.py``).
 
     checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
-                                     recorded.json   added once the head lists the checkpoint
+                                     sums-RANK.json  the checkpoint's name, and checksums of a rank's files
                                      format.json     the number of the format; the first release wrote none
+                                     recorded.json   the seal, added once the head lists the checkpoint
                                      withdrawn       added if an operator gives the checkpoint up
                     step-50-9a8b7c6d-milestone/  never deleted
                     initial/                     the state with which the job began
                     settings-DIGEST.json, skips.json   see ``runs.py``
 
-``JOB`` is the beginning of the job's lineage root, so no two jobs share a folder.
+``JOB`` is the beginning of the job's lineage root, which covers its id, so no two jobs share a folder.
 
 An object store cannot rename a folder. There a replica uploads the files to ``step-40-1f2e3d4c.by-WRITER/``,
 where they stay. One small object, ``step-40-1f2e3d4c/files.json``, then names that upload, and so makes the
@@ -27,20 +29,22 @@ import math
 import os
 import re
 import secrets
-import shutil
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
+import xxhash
 
 from ftruntime.formats import refusal, refusal_of_json
-from ftruntime.protocol.head import MILESTONE, Checkpoint
 from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.protocol.ledger import SampleRange
 
-from .object_path import as_object
+from .object_path import Write, as_object
 
 RECORDED = "recorded.json"
+SEAL_FORMAT = 2  # 1 has only the manifest, without a checksum
 WITHDRAWN = "withdrawn"
 METADATA = ".metadata"
 PART = ".part-"  # in the name of a folder that is being written
@@ -53,12 +57,22 @@ NUMBER = "format.json"
 LAYOUT = "layout.json"
 # Version of the names and parts in a checkpoint. 2 adds the optional keys "state", "buffers" and "rank".
 # 3 adds the optimizers' own numbers to the plain values.
-# 4 has an index for each rank, and may lack the one for all. Other checkpoints are still written as 3.
+# 4 has an index for each rank, and may lack the one for all.
 # 5 adds the layout to 4, and renames the ranks' indexes. Under torch's names, ``dcp.load`` takes one of them
 # if that for all is missing, and then loads only a part of each tensor without an error (!).
-FORMAT = 5
-ONE_INDEX_FORMAT = 3
+# 6 has either kind of index, with a checksum for each block of a tensor, and ``Sums`` that name a checkpoint.
+FORMAT = 6
+FAST = "xxh3:"  # begins a checksum since format 6; earlier ones are BLAKE2b
 HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its readers compare the checksums
+READ_BYTES = 16 << 20  # read at once
+THREADS = 8  # that read or delete at once
+NAME = re.compile(r"step-(?P<step>\d+)-(?P<lineage>[0-9a-f]{1,8})(?P<kind>-milestone|-skipping)?")
+_OWN_FILE = re.compile(
+    r"((recorded|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata|__\d+_\d+\.distcp"
+    r"|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
+)
+_CHECKSUM_KEY = b',"checksum":"'
+T = TypeVar("T")
 
 
 class BadCheckpoint(ValueError):
@@ -72,6 +86,31 @@ class Manifest(msgspec.Struct, frozen=True):
     step: Step
     lineage: Lineage
     ledger: tuple[int, ...]
+
+
+class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
+    """The record that is written last, and that holds or covers all that a job reads to continue.
+
+    name:      under which the checkpoint was written, which tells it from a copy
+    job:       the id of the job that wrote it
+    files:     the checksum of rank 0's ``Sums``, to which those of the other ranks must fit
+    settings:  the description of its run (``runs.Run``), if there is one
+    skips:     the samples that the job had been told to skip
+    """
+
+    name: str = ""
+    job: str = ""
+    files: str = ""
+    settings: str = ""
+    skips: tuple[SampleRange, ...] = ()
+    format: int = 1
+
+
+class Sums(msgspec.Struct, frozen=True):
+    """The checksums of the ``files`` that one rank has written for ``checkpoint``, which is JOB/NAME."""
+
+    checkpoint: str
+    files: dict[str, str]
 
 
 class Pointer(msgspec.Struct, frozen=True):
@@ -147,33 +186,103 @@ def flush(folder: Path) -> None:
         os.close(descriptor)
 
 
-def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
-    """Mark the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
+def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
+    """Write a new file with what ``produce`` writes, and return its result once the file is durable. It may
+    be run a second time. Raises OSError."""
+    if (remote := as_object(path)) is not None:
+        return remote.upload(produce)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as file:
+        result = produce(file.write)
+        file.flush()
+        os.fsync(file.fileno())
+    return result
 
-    Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
-    protects the newest one and any that is still being written. Milestones are never deleted, and do not
-    count towards ``kept``. Raises OSError.
+
+def read_range(path: Path, start: int, end: int) -> bytearray:
+    """Return the bytes of a file from ``start`` up to ``end``, or up to its own end. Raises OSError."""
+    if (remote := as_object(path)) is not None:
+        return bytearray(remote.read_range(start, end))
+    content = bytearray(end - start)
+    with path.open("rb") as file:
+        file.seek(start)
+        count = file.readinto(content)
+    del content[count:]
+    return content
+
+
+def with_checksum(value: object) -> bytes:
+    """Return ``value`` as a JSON object whose last key holds the checksum of all that stands before it."""
+    content = msgspec.json.encode(value)[:-1]
+    return content + _CHECKSUM_KEY + checksum_of(content).encode() + b'"}'
+
+
+def checked(content: bytes, needed: bool = False) -> bytes:
+    """Return the JSON object that was given to ``with_checksum``, or raise ValueError. Unless a checksum is
+    ``needed``, an object of format 1 may lack it."""
+    body, key, rest = content.rstrip().rpartition(_CHECKSUM_KEY)
+    if key and rest == checksum_of(body).encode() + b'"}':
+        return body + b"}"
+    if key or needed or msgspec.json.decode(content, type=dict[str, Any]).get("format", 1) != 1:
+        raise ValueError("its checksum does not fit")
+    return content
+
+
+def draft_of(final: Path, writer: str) -> Path:
+    """Return the folder into which ``writer`` writes the files that are to become checkpoint ``final``."""
+    return final.with_name(f"{final.name}{PART if as_object(final) is None else UPLOAD}{writer}")
+
+
+def is_published(final: Path) -> bool:
+    """Whether some replica has written all of the checkpoint ``final``. Raises OSError, BadCheckpoint."""
+    if as_object(final) is None:
+        return final.exists()
+    # Some servers show the prefix of an object that was never stored.
+    return files_of(final) != final or (final / METADATA).exists()
+
+
+def publish(draft: Path, final: Path) -> None:
+    """Make the complete ``draft`` the checkpoint ``final``, or delete it if another replica's was first.
+
+    Raises OSError, after which it is not known whether an upload is in use. It must then stay (!).
     """
-    for c in listed:
-        if (folder / c.name).is_dir() and not (folder / c.name / RECORDED).exists():
-            durable(folder / c.name / RECORDED, msgspec.json.encode(Manifest(c.step, c.lineage, c.ledger)))
-    rotating = [c for c in listed if not c.milestone]
-    if len(rotating) >= kept:
-        oldest = min(c.step for c in rotating)
-        for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
-            milestone = MILESTONE in path.name and PART not in path.name
-            if not milestone and int(path.name.split("-")[1]) < oldest:
-                delete(path)
+    if as_object(final) is not None:
+        create_once(final / POINTER, msgspec.json.encode(Pointer(draft.name)))
+        if files_of(final) != draft:
+            delete(draft)
+        return
+    try:
+        flush(draft)
+        os.rename(draft, final)
+    except OSError:
+        delete(draft)
+        if not final.exists():
+            raise
+    flush(final.parent)
 
 
 def delete(path: Path) -> None:
-    """Delete a checkpoint. Its marker goes first, so that a half-deleted checkpoint is never taken as
-    valid."""
-    (path / RECORDED).unlink(missing_ok=True)
-    if (remote := as_object(path)) is not None:
-        remote.remove_all()
-    else:
-        shutil.rmtree(path, ignore_errors=True)
+    """Delete the files that a job writes into a checkpoint, and its folder unless that holds any others.
+
+    The seal goes first, so that a half-deleted checkpoint is never taken as valid. The file that shows whose
+    checkpoint it is goes last. Another replica may be deleting it too. Raises OSError.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        names = {file.name for file in path.iterdir()}
+        own = set(filter(_OWN_FILE.fullmatch, names))
+        for turn in ({RECORDED}, own - {RECORDED, sums_of(0)}, {sums_of(0)}):
+            _unlink_all([path / name for name in sorted(turn & own)])
+        if own == names:
+            path.rmdir()
+
+
+def _unlink_all(files: list[Path]) -> None:
+    try:
+        with ThreadPoolExecutor(THREADS) as threads:
+            list(threads.map(lambda file: file.unlink(missing_ok=True), files))
+    except RuntimeError:  # an interpreter that is exiting starts no pool
+        for file in files:
+            file.unlink(missing_ok=True)
 
 
 def files_of(path: Path) -> Path:
@@ -190,21 +299,14 @@ def files_of(path: Path) -> Path:
         raise BadCheckpoint(f"{path / POINTER} is damaged: {error}") from None
 
 
-def publish_upload(upload: Path, final: Path) -> bool:
-    """Make the complete ``upload`` the checkpoint ``final``. Returns False if another replica's was first.
-
-    Raises OSError, after which it is not known whether the upload is in use.
-    """
-    create_once(final / POINTER, msgspec.json.encode(Pointer(upload.name)))
-    return files_of(final) == upload
-
-
 def recorded(path: Path) -> list[Path]:
     """Return the checkpoint at ``path``, or the recorded ones up to two levels below it that no operator has
-    withdrawn. Raises OSError."""
+    withdrawn. Copies under other names count only if there are no others. Raises OSError."""
     if (path / RECORDED).exists():
         return [path]
-    return [one for one in below(path, 2) if holds(one, RECORDED) and not (one / WITHDRAWN).exists()]
+    sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
+    originals = [one for one in sealed if NAME.fullmatch(one.name)]
+    return [one for one in originals or sealed if not (one / WITHDRAWN).exists()]
 
 
 def below(folder: Path, levels: int) -> Iterator[Path]:
@@ -245,11 +347,26 @@ def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoin
     found = recorded(path)
     if not found:
         raise BadCheckpoint(f"{path} has no recorded checkpoint: give a folder in which a job has saved some")
-    found.sort(key=lambda one: (era(one), manifest(one).step, (one / RECORDED).stat().st_mtime), reverse=True)
+    found.sort(key=lambda one: (era(one), _step_of(one), (one / RECORDED).stat().st_mtime), reverse=True)
     for one in found:
         if whole(one):
             return one
     raise BadCheckpoint(f"{path} has {len(found)} recorded checkpoints, and all are damaged")
+
+
+def _step_of(checkpoint: Path) -> Step:
+    """A damaged checkpoint is no obstacle to choosing another, but one of a newer format is."""
+    check_format(checkpoint)
+    try:
+        return manifest(checkpoint).step
+    except BadCheckpoint:
+        return step_in(checkpoint)
+
+
+def step_in(checkpoint: Path) -> int:
+    """Return the step in the name of ``checkpoint``, or 0 if it has none."""
+    named = re.match(r"step-(\d+)", checkpoint.name)
+    return int(named[1]) if named else 0
 
 
 def whole(path: Path) -> bool:
@@ -290,25 +407,23 @@ def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> s
             return f"{folder / name} is missing"
     if of_ranks:
         read = of_ranks[: max(1, _fitting([sizes[data] for _, _, data in of_ranks], hashed_bytes))]
-        files = [names[0] for names in read]
+        ranks = list(range(len(read)))
         named = {name for names in read for name in names[1:]}
     else:
-        files = fnmatch.filter(sizes, "sums-*.json")
+        ranks = sorted(int(name[5:-5]) for name in sizes if re.fullmatch(r"sums-\d+\.json", name))
         found = re.findall(rb"__\d+_\d+\.distcp", (folder / METADATA).read_bytes())
         named = {METADATA, *(name.decode() for name in found), *fnmatch.filter(sizes, "*.distcp")}
-    sums: dict[str, str] = {}
-    for name in files:
-        try:
-            sums |= msgspec.json.decode((folder / name).read_bytes(), type=dict[str, str])
-        except ValueError as error:
-            return f"{folder / name} is damaged: {error}"
+    first = read_sums(folder, 0)
+    sums = dict(first.files)
+    for rank in ranks[1:]:
+        sums |= read_sums(folder, rank, first).files
     for name in sorted(named - sums.keys()):
         return f"{folder / name} has no checksum: a file sums-*.json is missing"
     for name, expected in sums.items():
         if name not in sizes:
             return f"{folder / name} is missing"
         hashed_bytes -= sizes[name]
-        if hashed_bytes >= 0 and checksum(folder / name) != expected:
+        if hashed_bytes >= 0 and checksum(folder / name, expected) != expected:
             return f"{folder / name} is damaged: its checksum does not fit"
     return ""
 
@@ -330,15 +445,8 @@ def read_shard(path: Path) -> bytes:
     return state
 
 
-def write_format(path: Path, indexes: int = 0) -> None:
-    """Write the format number into the checkpoint at ``path``. ``indexes`` is the number of its ranks if each
-    has an index of its own. Raises OSError."""
-    content = {"format": FORMAT, "indexes": indexes} if indexes else {"format": ONE_INDEX_FORMAT}
-    durable(path / NUMBER, msgspec.json.encode(content))
-
-
 def format_of(folder: Path) -> Format:
-    """Return what ``write_format`` has written into ``folder``. Raises OSError, BadCheckpoint."""
+    """Return the format of the checkpoint whose files are in ``folder``. Raises OSError, BadCheckpoint."""
     try:
         return msgspec.json.decode((folder / NUMBER).read_bytes(), type=Format)
     except FileNotFoundError:  # the first release wrote none
@@ -347,9 +455,9 @@ def format_of(folder: Path) -> Format:
         raise BadCheckpoint(f"{folder / NUMBER} is damaged: {error}") from None
 
 
-def data_of(rank: int) -> str:
-    """Return the name that torch gives the file with the tensors of ``rank``."""
-    return f"__{rank}_0.distcp"
+def data_of(rank: int, number: int = 0) -> str:
+    """Return the name of a file with tensors of ``rank``."""
+    return f"__{rank}_{number}.distcp"
 
 
 def check_format(path: Path) -> None:
@@ -364,21 +472,70 @@ def sums_of(rank: int) -> str:
     return f"sums-{rank:05d}.json"
 
 
-def checksum(file: Path) -> str:
-    """Return the BLAKE2b checksum of a file's content, in hexadecimal. Raises OSError."""
-    with file.open("rb") as content:
-        return hashlib.file_digest(content, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
+def read_sums(folder: Path, rank: int, first: Sums | None = None) -> Sums:
+    """Read the checksums that ``rank`` has written, which must be of the same checkpoint as the ``first``.
+    Raises OSError and BadCheckpoint."""
+    file = folder / sums_of(rank)
+    content = file.read_bytes()
+    try:
+        if b'"files"' in content or _CHECKSUM_KEY in content:
+            sums = msgspec.json.decode(checked(content, needed=True), type=Sums)
+        else:  # before format 6
+            sums = Sums("", msgspec.json.decode(content, type=dict[str, str]))
+    except ValueError as error:
+        raise BadCheckpoint(f"{file} is damaged: {error}") from None
+    if first is not None and sums.checkpoint != first.checkpoint:
+        raise BadCheckpoint(f"{file} is of checkpoint {sums.checkpoint}, not of {first.checkpoint}")
+    return sums
 
 
-def checksum_of(content: bytes) -> str:
+def _hasher(like: str) -> tuple[str, Any]:
+    return (FAST, xxhash.xxh3_128()) if like.startswith(FAST) else ("", hashlib.blake2b(digest_size=16))
+
+
+def checksum(file: Path, like: str = FAST) -> str:
+    """Return the checksum of a file's content, of the same kind as ``like``. Raises OSError."""
+    prefix, hasher = _hasher(like)
+    size = file.stat().st_size
+    for start in range(0, size, READ_BYTES):
+        hasher.update(read_range(file, start, min(start + READ_BYTES, size)))
+    return f"{prefix}{hasher.hexdigest()}"
+
+
+def checksum_of(content: bytes, like: str = FAST) -> str:
     """Return the ``checksum`` of a file that has ``content``."""
-    return hashlib.blake2b(content, digest_size=16).hexdigest()
+    prefix, hasher = _hasher(like)
+    hasher.update(content)
+    return f"{prefix}{hasher.hexdigest()}"
+
+
+def checksum_of_files(path: Path) -> str:
+    """Return ``Seal.files`` for the checkpoint at ``path``. Raises OSError and BadCheckpoint."""
+    try:
+        return checksum_of((files_of(path) / sums_of(0)).read_bytes())
+    except FileNotFoundError:  # raw states have their checksums in themselves
+        return ""
+
+
+def read_seal(path: Path) -> Seal:
+    """Read and verify the seal of the checkpoint at ``path``. Raises BadCheckpoint."""
+    file = path / RECORDED
+    try:
+        check_format(path)
+        content = file.read_bytes()
+        if why := refusal_of_json(content, SEAL_FORMAT):
+            raise BadCheckpoint(f"{file}: {why}")
+        seal = msgspec.json.decode(checked(content), type=Seal)
+        if seal.files and seal.files != checksum_of_files(path):
+            raise BadCheckpoint(f"{files_of(path) / sums_of(0)} is damaged, or not that of {file}")
+    except BadCheckpoint:
+        raise
+    except (OSError, ValueError) as error:
+        raise BadCheckpoint(f"{file} cannot be read: {error}") from None
+    return seal
 
 
 def manifest(path: Path) -> Manifest:
     """Read the manifest of the checkpoint at ``path``. Raises BadCheckpoint."""
-    check_format(path)
-    try:
-        return msgspec.json.decode((path / RECORDED).read_bytes(), type=Manifest)
-    except (OSError, msgspec.MsgspecError) as error:
-        raise BadCheckpoint(f"{path / RECORDED} cannot be read: {error}") from None
+    seal = read_seal(path)
+    return Manifest(seal.step, seal.lineage, seal.ledger)

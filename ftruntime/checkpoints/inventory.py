@@ -15,7 +15,8 @@ from ftruntime.protocol.ids import Step
 
 from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, files_of, sizes_in
 from .notes import read_note, write_note
-from .object_path import location
+from .object_path import is_url, location
+from .rotation import probe
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
@@ -53,7 +54,7 @@ def checkpoints_of(folder: Path) -> Path:
 def choose_checkpoints(folder: Path, given: str) -> Path:
     """Return where the run in ``folder`` is to keep its checkpoints: at ``given``, or else as before.
 
-    It writes a small file there first, so that wrong credentials stop the launch and not the first save.
+    It saves a tiny checkpoint there first, so that wrong credentials stop the launch and not the first save.
     Raises ConfigError and OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
@@ -62,7 +63,8 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
         return place.absolute()
     _claim_place(folder, place)
     try:
-        if given or place.exists():  # a volume that is not mounted must not get a folder
+        if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
+            probe(place)
             write_note(place / f"job-{job_id_of(folder)}.json", _home(folder))
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None

@@ -11,9 +11,9 @@ import msgspec
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
-from .catalogue import durable
+from .catalogue import checked, durable, with_checksum
 
-FORMAT: Final = 1
+FORMAT: Final = 2  # 1 has no checksum
 T = TypeVar("T")
 
 
@@ -22,8 +22,8 @@ class _Note(msgspec.Struct):
 
 
 def write_note(file: Path, value: object) -> None:
-    """Store ``value`` in ``file``, atomically. Raises OSError."""
-    durable(file, msgspec.json.encode({"format": FORMAT, "value": value}))
+    """Store ``value`` in ``file``, atomically and with a checksum. Raises OSError."""
+    durable(file, with_checksum({"format": FORMAT, "value": value}))
 
 
 def read_note(file: Path, kind: type[T]) -> T | None:
@@ -37,6 +37,6 @@ def read_note(file: Path, kind: type[T]) -> T | None:
     try:
         if kind is str and not content.lstrip().startswith(b"{"):  # a path without a number has format 1
             return msgspec.convert(content.decode().rstrip("\r\n"), kind)
-        return msgspec.json.decode(msgspec.json.decode(content, type=_Note).value, type=kind)
+        return msgspec.json.decode(msgspec.json.decode(checked(content), type=_Note).value, type=kind)
     except ValueError as error:
         raise ConfigError(f"{file} is damaged ({error}): restore it, or delete it") from None

@@ -2,26 +2,32 @@
 
 fsspec does the work. Its back ends raise errors of their own when a server is down, and these become OSError,
 so that an outage is handled as a failing disk is. Credentials and endpoints come from the back end's usual
-settings, such as the AWS_ variables.
+settings, such as the AWS_ variables. Every request has a deadline, and none concerns the bucket itself.
 """
 
 from __future__ import annotations
 
 import contextlib
-import datetime
 import fnmatch
+import functools
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from ftruntime.protocol.errors import ConfigError
 
+from .deadline import request
+
 # The package that serves each scheme. Other schemes of fsspec are read-only, or do not outlast the process.
 SCHEMES: Final = {"s3": "s3fs", "gs": "gcsfs", "az": "adlfs", "abfs": "adlfs"}
-OPTIONS: Final[dict[str, Any]] = {"use_listings_cache": False}  # other processes write too
+PART_BYTES: Final = 32 << 20  # of an upload; S3 allows 10,000 parts
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)(::|:/+)(.*)", re.DOTALL)  # a Path keeps one slash of two
+_clients: dict[tuple[str, int], Any] = {}  # by scheme and process id
+T = TypeVar("T")
+Write = Callable[[memoryview], object]
 
 
 class Stat(NamedTuple):
@@ -62,51 +68,74 @@ class ObjectPath:
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
         """Do nothing, because an object store has no folders to create."""
 
-    @contextlib.contextmanager
-    def _store(self) -> Iterator[Any]:
-        """Yield the file system, and turn any error into an OSError that names this address."""
+    def _with_client(self, act: Callable[[Any], T], retries: bool = True) -> T:
+        """Run ``act`` on the file system, and turn any error into an OSError that names this address.
+
+        A client keeps the credentials that it read when it was made. So one that fails is dropped, and if it
+        was an old one, a new one tries again.
+        """
         import fsspec
 
+        key = (self.url.partition(":")[0], os.getpid())
+        client = _clients.get(key)
+        retries = retries and client is not None
         try:
-            yield fsspec.filesystem(self.url.partition(":")[0], **OPTIONS)
+            if client is None:  # no listings are cached, because other processes write too
+                client = fsspec.filesystem(key[0], skip_instance_cache=True, use_listings_cache=False)
+                _clients[key] = client
+            return act(client)
         except (FileNotFoundError, FileExistsError):
             raise
         except Exception as error:
-            raise OSError(f"{self}: {str(error).partition(chr(10))[0] or type(error).__name__}") from None
+            _clients.pop(key, None)
+            if not retries or isinstance(error, TimeoutError):
+                line = str(error).partition("\n")[0] or type(error).__name__
+                raise OSError(f"{self}: {line}") from None
+        return self._with_client(act, retries=False)
+
+    def _call(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
+        return self._with_client(lambda client: request(lambda: act(client), size_bytes))
+
+    def _get(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
+        """Like ``_call``, for an object that may be missing. S3 answers "access denied" for a missing one
+        unless the user may list the whole bucket, so a listing of its prefix decides then."""
+
+        def get(client: Any) -> T:
+            try:
+                return act(client)
+            except PermissionError:
+                if self.name not in self.parent._listing(client):
+                    raise FileNotFoundError(self.url) from None
+                raise
+
+        return self._call(get, size_bytes)
+
+    def _listing(self, client: Any) -> dict[str, int]:
+        own = client._strip_protocol(self.url)
+        with contextlib.suppress(FileNotFoundError):
+            found = {entry["name"].rstrip("/"): entry["size"] for entry in client.ls(self.url, detail=True)}
+            return {key.rpartition("/")[2]: size or 0 for key, size in found.items() if key != own}
+        return {}
 
     def exists(self) -> bool:
         """Whether the object or prefix exists. Unlike fsspec's method, this raises OSError in an outage."""
         try:
-            self._info()
+            self._get(lambda client: client.info(self.url))
         except FileNotFoundError:
             return False
         return True
 
     is_dir = exists
 
-    def _info(self) -> dict[str, Any]:
-        with self._store() as store:
-            return dict(store.info(self.url))
-
     def stat(self) -> Stat:
-        with self._store() as store:
-            modified: datetime.datetime = store.modified(self.url)
-        return Stat(self._info()["size"], modified.timestamp())
-
-    def iterdir(self) -> list[ObjectPath]:
-        with contextlib.suppress(FileNotFoundError), self._store() as store:
-            own = store._strip_protocol(self.url)
-            keys = {key.rstrip("/") for key in store.ls(self.url, detail=False)} - {own}
-            return [self / key.rpartition("/")[2] for key in sorted(keys)]
-        return []
+        return self._get(lambda client: Stat(client.size(self.url), client.modified(self.url).timestamp()))
 
     def sizes(self) -> dict[str, int]:
         """Return the size of each object directly below this prefix by name, without a request for each."""
-        with contextlib.suppress(FileNotFoundError), self._store() as store:
-            own = store._strip_protocol(self.url)
-            found = {entry["name"].rstrip("/"): entry["size"] for entry in store.ls(self.url, detail=True)}
-            return {key.rpartition("/")[2]: size or 0 for key, size in found.items() if key != own}
-        return {}
+        return self._call(self._listing)
+
+    def iterdir(self) -> list[ObjectPath]:
+        return [self / name for name in sorted(self.sizes())]
 
     def glob(self, pattern: str) -> Iterator[ObjectPath]:
         """Match one level at a time, so that the files of all checkpoints need not be listed."""
@@ -118,14 +147,11 @@ class ObjectPath:
         for match in matches:
             yield from match.glob(rest) if rest else (match,)
 
-    @contextlib.contextmanager
-    def open(self, mode: str) -> Iterator[IO[bytes]]:
-        with self._store() as store, store.open(self.url, mode) as file:
-            yield file
+    def read_range(self, start: int, end: int) -> bytes:
+        return self._get(lambda client: bytes(client.cat_file(self.url, start=start, end=end)), end - start)
 
     def read_bytes(self) -> bytes:
-        with self._store() as store:
-            return bytes(store.cat_file(self.url))
+        return self._get(lambda client: bytes(client.cat_file(self.url)))
 
     def read_text(self) -> str:
         return self.read_bytes().decode()
@@ -133,22 +159,44 @@ class ObjectPath:
     def write_bytes(self, content: bytes, exclusive: bool = False) -> None:
         """Store the object, which appears whole or not at all. If ``exclusive``, raise FileExistsError
         instead of replacing one."""
+        mode = "create" if exclusive else "overwrite"
         try:
-            with self._store() as store:
-                store.pipe_file(self.url, content, mode="create" if exclusive else "overwrite")
+            self._call(lambda client: client.pipe_file(self.url, content, mode=mode), len(content))
         except OSError:
             if exclusive and self.exists():  # back ends differ in how they report that
                 raise FileExistsError(self.url) from None
             raise
 
-    def unlink(self, missing_ok: bool = True) -> None:
-        with contextlib.suppress(FileNotFoundError), self._store() as store:
-            store.rm_file(self.url)
+    def upload(self, produce: Callable[[Write], T]) -> T:
+        """Store what ``produce`` writes, in parts, and return its result. It may be run a second time."""
 
-    def remove_all(self) -> None:
-        """Delete all objects below this prefix."""
-        with contextlib.suppress(FileNotFoundError), self._store() as store:
-            store.rm(self.url, recursive=True)
+        def attempt(client: Any) -> T:
+            file = request(lambda: client.open(self.url, "wb", block_size=PART_BYTES))
+
+            def write(content: memoryview) -> None:
+                while content:
+                    room = PART_BYTES - file.tell() % PART_BYTES
+                    if len(content) < room:  # it is only buffered
+                        file.write(content)
+                    else:
+                        request(functools.partial(file.write, content[:room]), PART_BYTES)
+                    content = content[room:]
+
+            try:
+                result = produce(write)
+                request(file.close, file.tell() % PART_BYTES)
+                return result
+            finally:
+                file.closed = True  # or the garbage collector would complete a failed upload
+
+        return self._with_client(attempt)
+
+    def unlink(self, missing_ok: bool = True) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._call(lambda client: client.rm_file(self.url))
+
+    def rmdir(self) -> None:
+        """Do nothing, because a prefix ends with its last object."""
 
 
 def as_object(path: object) -> ObjectPath | None:

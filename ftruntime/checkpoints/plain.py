@@ -11,7 +11,8 @@ import numpy as np
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.protocol.ids import Position
 
-from .catalogue import SHARD, SHARD_FORMAT, BadCheckpoint, read_shard, settle, write_shard
+from .catalogue import SHARD, SHARD_FORMAT, BadCheckpoint, read_shard, write_shard
+from .rotation import settle
 from .shelf import NO_COPY, Bytes
 
 MAGIC = SHARD + b"%d" % SHARD_FORMAT  # begins every file

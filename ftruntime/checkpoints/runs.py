@@ -15,6 +15,7 @@ can hold several descriptions, and the head says which one is in force.
 from __future__ import annotations
 
 import codecs
+import contextlib
 import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -30,11 +31,20 @@ from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.skips import ahead, merged
 
-from .catalogue import BadCheckpoint, durable, manifest, recorded
+from .catalogue import (
+    BadCheckpoint,
+    Seal,
+    checked,
+    durable,
+    read_seal,
+    recorded,
+    step_in,
+    with_checksum,
+)
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends
 
-FORMAT: Final = 1
+FORMAT: Final = 2  # 1 has no checksum
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 
@@ -67,7 +77,7 @@ class Run(msgspec.Struct, frozen=True):
 def write_run(folder: Path, digest: str, run: Run) -> None:
     """Store ``run`` in its ``folder``, unless it is there already. Raises OSError."""
     file = folder / f"settings-{digest}.json"
-    content = msgspec.json.encode(run)
+    content = with_checksum(msgspec.structs.replace(run, format=FORMAT))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
 
@@ -84,21 +94,33 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
         if why := refusal_of_json(content, FORMAT):
             raise ConfigError(f"{file}: {why}")
-        run = msgspec.json.decode(content, type=Run)
+        run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
         if named and named[1] not in run.config.digests():
             raise msgspec.ValidationError("its settings do not have the digest in its name")
         return run
-    except (OSError, msgspec.MsgspecError) as error:
+    except ConfigError:
+        raise
+    except (OSError, ValueError) as error:
         raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
+
+
+def run_of(checkpoint: Path) -> Run | None:
+    """Return the description of the run that wrote ``checkpoint``: that in its seal, or else that in its
+    folder. Raises BadCheckpoint and ConfigError."""
+    with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
+        if settings := read_seal(checkpoint).settings:
+            return msgspec.json.decode(settings, type=Run)
+    return read_run(checkpoint.parent)
 
 
 def write_skips(folder: Path, skips: Iterable[SampleRange]) -> None:
     """Add ``skips`` to those in a run's ``folder``. Raises OSError and ConfigError."""
-    write_note(folder / SKIPS, merged((*_read_skips(folder), *skips)))
+    write_note(folder / SKIPS, merged((*read_skips(folder), *skips)))
 
 
-def _read_skips(folder: Path) -> tuple[SampleRange, ...]:
+def read_skips(folder: Path) -> tuple[SampleRange, ...]:
+    """Return the skips in a run's ``folder``. Raises OSError and ConfigError."""
     return read_note(folder / SKIPS, tuple[SampleRange, ...]) or ()
 
 
@@ -110,10 +132,17 @@ def origin_at(step: int, ledger: Ledger, skips: Iterable[SampleRange]) -> Origin
 def origin_of(checkpoint: Path) -> Origin:
     """Return the origin of a run that continues from a recorded checkpoint or from a run's initial state.
     Raises BadCheckpoint and ConfigError."""
-    run = read_run(checkpoint.parent)
-    start = beginning(run.config) if checkpoint.name == INITIAL and run is not None else manifest(checkpoint)
+    run = run_of(checkpoint)
+    if checkpoint.name == INITIAL and run is not None:
+        start = Seal(*msgspec.structs.astuple(beginning(run.config)))
+    else:
+        start = read_seal(checkpoint)
     try:
-        skips = (*(() if run is None else run.config.origin.skips), *_read_skips(checkpoint.parent))
+        skips = (
+            *start.skips,
+            *(() if run is None else run.config.origin.skips),
+            *read_skips(checkpoint.parent),
+        )
     except OSError as error:
         raise BadCheckpoint(f"{checkpoint.parent / SKIPS} cannot be read: {error}") from None
     if not all(0 <= skip.stream < len(start.ledger) for skip in skips):
@@ -135,7 +164,7 @@ def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
 
 def job_of(checkpoint: Path) -> str:
     """Return the id of the job that wrote ``checkpoint``, or "" if it had none. Raises BadCheckpoint."""
-    run = read_run(checkpoint.parent)
+    run = run_of(checkpoint)
     return "" if run is None else run.job_id
 
 
@@ -146,7 +175,7 @@ def _has_origin(folder: Path) -> bool:
 
 def era(checkpoint: Path) -> tuple[int, int]:
     """Return the phase and the run of ``checkpoint``. A later one may have lower steps."""
-    run = read_run(checkpoint.parent)
+    run = run_of(checkpoint)
     return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
 
 
@@ -154,9 +183,3 @@ def _age(checkpoint: Path) -> tuple[int, int, int]:
     """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
     that a damaged file in an old checkpoint is no obstacle."""
     return *era(checkpoint), step_in(checkpoint)
-
-
-def step_in(checkpoint: Path) -> int:
-    """Return the step in the name of ``checkpoint``, or 0 if it has none."""
-    named = re.match(r"step-(\d+)", checkpoint.name)
-    return int(named[1]) if named else 0

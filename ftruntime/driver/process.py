@@ -135,7 +135,7 @@ class Driver:
         if shelf is None and settings.checkpoints is not None:
             shelf = PlainShelf(folder_of(settings.checkpoints, begins.lineage), settings.position)
         self.checkpoint_writer = CheckpointWriter(
-            self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept
+            self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept, self._storage_alert
         )
         self.journal = EventJournal(settings, self.device, self.rank)
         disconnect_libraries_in_children()
@@ -485,6 +485,10 @@ class Driver:
         """Signal the end of training to the training thread, which ends the process."""
         self.journal.over(effect.step, effect.lineage)
         self.worker.put(None)
+
+    def _storage_alert(self, problem: str) -> None:
+        if self.rank.leader is not None:  # a save is collective, so the leader's is overdue if any is
+            self._carry_out([f.Note("unsaved", 0, problem)])
 
     def note(self, effect: f.Note) -> None:
         """Record a note, and print those about non-fatal problems."""

@@ -28,7 +28,7 @@ from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim
-from ftruntime.stores.query import Connect, kept_token
+from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
@@ -371,11 +371,20 @@ class Job:
         self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
         ended = head.finished and (self._succeeded() or unsaved)
         line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"
-        if self.loses_steps and not head.finished:
+        if self.loses_steps and (cause := self._failed_save()):
+            line += f"; the last attempt to save has failed: {cause}"
+        elif self.loses_steps and not head.finished:
             line += f"; a step and a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
         elif unsaved and self._succeeded() and not head.finished:
             line += "; the script has left its loop, which saves nothing: end the job with job.stop()"
         return [line]
+
+    def _failed_save(self) -> str:
+        """Return why a save has failed since the newest checkpoint, or "" if no leader has reported that."""
+        try:
+            return str(look(Connect(self._spec.store, self._options.job, self._token))["unsaved"])
+        except (Unreachable, KeyError):  # or the store has no head
+            return ""
 
 
 def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:

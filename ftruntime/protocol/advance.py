@@ -315,7 +315,7 @@ def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) 
 def _maybe_being_saved(config: JobConfig, head: Head) -> list[Commit]:
     """The commits whose regular checkpoint may still be listed: only a state on the chain can be (!)."""
     every = config.checkpoint_every
-    rotating = [c.step for c in head.checkpoints if not c.milestone]
+    rotating = [c.step for c in head.checkpoints if c.rotates]
     after = rotating[0] if len(rotating) >= config.checkpoints_kept else 0
     return [c for c in head.chain if every and c.step % every == 0 and c.step > after]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .effects import Effect, Note
-from .head import Head
+from .head import SKIPPING, Head
 from .ids import Round, Step
 
 SOURCES = {"live": "the state that a replica still holds", "initial": "its initial state"}
@@ -65,6 +65,19 @@ def describe_rollback(head: Head) -> str:
 def saved_step(head: Head) -> Step:
     """Return the step at which the job would continue if all of its processes ended now."""
     return max([head.chain[0].step, *(checkpoint.step for checkpoint in head.checkpoints)])
+
+
+def describe_skipping(head: Head) -> str:
+    """Say why a job that ends with ``head`` has failed because it skips its updates, or return "". One
+    skipped update is no failure: a scale that grows overflows from time to time."""
+    if head.skipped < 2:
+        return ""
+    good = [checkpoint.name for checkpoint in head.checkpoints if not checkpoint.name.endswith(SKIPPING)]
+    last_good = good[-1] if good else "the initial one"
+    return (
+        f"the gradients of the last {head.skipped} steps were not finite, so no update has been made since "
+        f"step {head.end.step - head.skipped}; the last good state is {last_good}"
+    )
 
 
 def describe_saved(head: Head) -> str:

@@ -15,6 +15,7 @@ from .plan import Plan
 
 TRAIL = 64  # number of ancestors in a head's trail
 MILESTONE = "-milestone"  # ends the name of a checkpoint that is never deleted
+SKIPPING = "-skipping"  # ends the name of one that was made while updates were being skipped
 RELEASED_FIELDS = 18  # the fields that a head had in the first release
 
 
@@ -52,6 +53,11 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     @property
     def milestone(self) -> bool:
         return self.name.endswith(MILESTONE)
+
+    @property
+    def rotates(self) -> bool:
+        """Whether it is one of the ``checkpoints_kept``, and so displaces the oldest of them."""
+        return not self.name.endswith((MILESTONE, SKIPPING))
 
 
 Quarrel: TypeAlias = tuple[Replica, Replica]  # two replicas that could not talk, the lower one first

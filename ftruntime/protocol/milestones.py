@@ -3,6 +3,9 @@
 A milestone is a checkpoint that is never deleted. Its name says so, which lets the head and the storage
 recognise it without further records. The head lists only the newest milestones, to stay small; older ones
 remain in the storage, where a new job can begin with them.
+
+A state whose update was skipped may have weights that are not finite. Its checkpoint saves the position in
+the data, but displaces no other (!), and is listed only until there is a newer one.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from .config import JobConfig
-from .head import MILESTONE, Checkpoint, Head
+from .head import MILESTONE, SKIPPING, Checkpoint, Head
 from .record import Held
 
 MILESTONES_LISTED: Final = 16
@@ -19,19 +22,25 @@ MILESTONES_LISTED: Final = 16
 
 def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoint:
     """Return the entry for a checkpoint of the state ``held`` that is written now."""
-    suffix = MILESTONE if head is not None and _milestone_is_due(config, head, held) else ""
+    suffix = ""
+    if head is not None:
+        is_skipping = head.skipped > head.end.step - held.step >= 0 and config.revision > 1
+        if _milestone_is_due(config, head, held, is_skipping):
+            suffix = MILESTONE
+        elif is_skipping:
+            suffix = SKIPPING
     return Checkpoint(f"step-{held.step}-{held.lineage[:8]}{suffix}", held.step, held.lineage, held.ledger)
 
 
 def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
     """Return those of ``checkpoints`` that the head keeps, by step. Milestones are counted separately."""
     ordered = sorted(checkpoints, key=lambda c: c.step)
-    rotating = [c for c in ordered if not c.milestone][-config.checkpoints_kept :]
+    rotating = [c for c in ordered if c.rotates][-config.checkpoints_kept :]
     milestones = [c for c in ordered if c.milestone][-MILESTONES_LISTED:]
-    return tuple(c for c in ordered if c in rotating or c in milestones)
+    return tuple(c for c in ordered if c in rotating or c in milestones or c is ordered[-1])
 
 
-def _milestone_is_due(config: JobConfig, head: Head, held: Held) -> bool:
+def _milestone_is_due(config: JobConfig, head: Head, held: Held, is_skipping: bool) -> bool:
     """Whether an operator or ``milestone_every`` has asked for a milestone that the head does not list yet.
 
     If the checkpoint of a multiple of ``milestone_every`` fails, the next one therefore takes its place.
@@ -40,5 +49,5 @@ def _milestone_is_due(config: JobConfig, head: Head, held: Held) -> bool:
     request = head.steering.save
     if request is not None and request.keep and newest < request.step <= held.step:
         return True
-    every = config.milestone_every
+    every = 0 if is_skipping else config.milestone_every
     return every > 0 and held.step - held.step % every > max(newest, head.chain[0].step)

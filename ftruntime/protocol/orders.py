@@ -17,7 +17,7 @@ from .catch_up_path import CatchUpPath
 from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .errors import ErrorClass, ErrorReport
-from .head import Checkpoint, Fate, Head, SaveRequest, Status
+from .head import SKIPPING, Checkpoint, Fate, Head, SaveRequest, Status
 from .ids import Lineage, Replica, Round
 from .ledger import SampleRange
 from .milestones import checkpoint_of
@@ -429,7 +429,8 @@ class Orders:
                 self._save()
 
     def _unrecorded(self, head: Head, saved: Checkpoint) -> bool:
-        if any(c.name == saved.name for c in head.checkpoints) or not head.on_chain(saved.lineage):
+        is_outdated = saved.name.endswith(SKIPPING) and any(c.step > saved.step for c in head.checkpoints)
+        if is_outdated or saved in head.checkpoints or not head.on_chain(saved.lineage):
             self._saved = None
             return False
         return True

@@ -27,7 +27,7 @@ from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
-from ftruntime.protocol.going_back import describe_saved, saved_step
+from ftruntime.protocol.going_back import describe_saved, describe_skipping, saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import beginning
@@ -347,18 +347,19 @@ class RankProcess:
     def stop(self) -> None:
         """Shut the drivers down after the last step, and say which step is saved.
 
-        If the last one could not be saved, the script may still export its model, so only its exit status
-        changes.
+        If the last one could not be saved, or updates are being skipped, the script may still export its
+        model, so only its exit status changes.
         """
         for driver in self.drivers:
             driver.stop()
         head = self.head
-        if head is None or (self._script.standalone and self._me.checkpoints is None):
+        if head is None:
             return
-        if self.config.save_last and saved_step(head) < head.end.step:
-            say(f"replica {self._me.replica}: {describe_saved(head)}; the script goes on, and then fails")
+        is_unsaved = self.config.save_last and saved_step(head) < head.end.step
+        if failure := describe_saved(head) if is_unsaved else describe_skipping(head):
+            say(f"replica {self._me.replica}: {failure}; the script goes on, and then fails")
             atexit.register(exit_at_once, FOR_GOOD)
-        elif RankProcess.is_main(self):
+        elif RankProcess.is_main(self) and not (self._script.standalone and self._me.checkpoints is None):
             say(f"replica {self._me.replica}: the training has ended, and {describe_saved(head)}")
 
     @property

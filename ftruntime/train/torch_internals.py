@@ -34,7 +34,7 @@ NAMES: Final = {
     "torch.amp.grad_scaler:GradScaler": "_scale",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
-    "torch.distributed.checkpoint._fsspec_filesystem": "FileSystem FsspecWriter",
+    "torch.distributed.checkpoint.filesystem": "_StorageInfo",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh",
     "torch.distributed.distributed_c10d": "_get_object_coll_device",
     "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
@@ -100,10 +100,9 @@ def _has(owner: Any, name: str) -> bool:
 
 check_torch()
 
-from torch.distributed.checkpoint._fsspec_filesystem import FileSystem as FsspecFileSystem  # noqa: E402
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter  # noqa: E402
+from torch.distributed.checkpoint.filesystem import _StorageInfo as StorageInfo  # noqa: E402
 from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState  # noqa: E402
 from torch.distributed.tensor.placement_types import _StridedShard as StridedShard  # noqa: E402
 from torch.utils._pytree import tree_leaves, tree_map  # noqa: E402
 
-__all__ = ["FsspecFileSystem", "FsspecWriter", "StridedShard", "TrainingState", "tree_leaves", "tree_map"]
+__all__ = ["StorageInfo", "StridedShard", "TrainingState", "tree_leaves", "tree_map"]

@@ -21,6 +21,7 @@ LOOPBACK = "127.0.0.1"
 PARTS = ("master", "volume", "filer", "s3")
 BUCKET = "training"
 KEY, SECRET = "dummy-key", "dummy-secret"
+TEAM_KEY = "team-key"  # may use only the prefix team/
 WEED = shutil.which("weed") or shutil.which("weed", path=Path(sys.prefix, "seaweedfs", "bin"))
 needs_s3 = pytest.mark.skipif(
     WEED is None or importlib.util.find_spec("s3fs") is None,
@@ -76,10 +77,12 @@ class Relay:
 class S3Server:
     """Serves ``BUCKET`` from ``folder``. ``variables`` point a client at ``relay``, and at nothing else."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, volume_mb=64):
         identity = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
         config = folder / "s3.json"
-        config.write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}]}))
+        confined = {"name": "team", "credentials": [{"accessKey": TEAM_KEY, "secretKey": SECRET}]}
+        confined["actions"] = [f"{action}:{BUCKET}/team/*" for action in ("Read", "Write", "List")]
+        config.write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}, confined]}))
         ports = {f"{part}.port{kind}": free_port() for part in PARTS for kind in ("", ".grpc")}
         command = [WEED, "server", "-s3", f"-dir={folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}"]
         command += [
@@ -88,12 +91,12 @@ class S3Server:
             "-s3.port.iceberg=0",
             f"-s3.config={config}",
         ]
-        command += ["-master.volumeSizeLimitMB=64", "-volume.max=32", "-volume.minFreeSpace=1MiB"]
+        command += [f"-master.volumeSizeLimitMB={volume_mb}", "-volume.max=32", "-volume.minFreeSpace=1MiB"]
         command += [f"-{part}.localSocket={folder / part}.sock" for part in ("filer", "s3")]
         command += [f"-{name}={port}" for name, port in ports.items()]
         with (folder / "weed.log").open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder)
-        self._direct = f"http://{LOOPBACK}:{ports['s3.port']}"
+        self.direct = f"http://{LOOPBACK}:{ports['s3.port']}"
         self.relay = Relay(ports["s3.port"])
         self.variables = {
             "AWS_ENDPOINT_URL": f"http://{LOOPBACK}:{self.relay.port}",
@@ -104,7 +107,6 @@ class S3Server:
             "AWS_EC2_METADATA_DISABLED": "true",
             "AWS_CONFIG_FILE": str(folder / "no-config"),
             "AWS_SHARED_CREDENTIALS_FILE": str(folder / "no-credentials"),
-            "AWS_MAX_ATTEMPTS": "1",
             "NO_PROXY": LOOPBACK,
         }
 
@@ -112,7 +114,7 @@ class S3Server:
         """Wait until the server stores objects. Call it with ``variables`` in the environment."""
         import s3fs
 
-        store = s3fs.S3FileSystem(key=KEY, secret=SECRET, endpoint_url=self._direct, skip_instance_cache=True)
+        store = s3fs.S3FileSystem(key=KEY, secret=SECRET, endpoint_url=self.direct, skip_instance_cache=True)
         store.retries = 1
         deadline = time.monotonic() + seconds
         while True:

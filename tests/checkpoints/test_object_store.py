@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from emulator.workers.ports import free_port
 from fthsdp.commands.checkpoints import checkpoints
-from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints import BadCheckpoint, deadline, newest, object_path
 from ftruntime.checkpoints.catalogue import POINTER, damage, files_of
 from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
 from ftruntime.checkpoints.object_path import location
@@ -26,15 +26,13 @@ from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from tests.driver.launched import Launched
 from tests.train.test_shelf import flat, trained
 
-from .s3 import BUCKET, S3Server, needs_s3
+from .s3 import BUCKET, SECRET, TEAM_KEY, S3Server, needs_s3
 
 pytestmark = [pytest.mark.slow, needs_s3]
 
 
 @pytest.fixture(scope="module")
 def server():
-    import s3fs
-
     # The folder holds Unix sockets, whose paths must be short.
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         made = S3Server(Path(folder))
@@ -43,18 +41,23 @@ def server():
                 patch.delenv(name)
             for name, value in made.variables.items():
                 patch.setenv(name, value)
-            patch.setattr(s3fs.S3FileSystem, "retries", 1)
             made.make_bucket()
             yield made
         finally:
             made.close()
-            s3fs.S3FileSystem.clear_instance_cache()
+            object_path._clients.clear()
 
 
 @pytest.fixture
 def place(server, tmp_path):
     yield location(f"s3://{BUCKET}/{tmp_path.name}")
     server.relay.restore()
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """The client keeps its default retries, which outlast this deadline."""
+    monkeypatch.setattr(deadline, "CALL_S", 2.0)
 
 
 def storage(place, replica=0):
@@ -81,6 +84,8 @@ def test_checkpoints_are_read_back_rotated_and_milestones_stay(place):
     assert np.array_equal(store.read(names[0], len(state)), state)
 
 
+@pytest.mark.real_time
+@pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("cut_at", ["__0_0.distcp", ".metadata", "sums-00000.json", POINTER])
 def test_an_outage_in_mid_save_leaves_no_checkpoint_and_harms_no_other(server, place, cut_at):
     store, state = storage(place)
@@ -98,6 +103,8 @@ def test_an_outage_in_mid_save_leaves_no_checkpoint_and_harms_no_other(server, p
     assert not damage(place / "job" / "step-1-a") and not damage(place / "job" / "step-2-a")
 
 
+@pytest.mark.real_time
+@pytest.mark.usefixtures("impatient")
 def test_an_upload_is_kept_when_only_the_answer_to_its_publication_is_lost(server, place):
     store, state = storage(place)
     server.relay.cut_at(POINTER, deliver=True)
@@ -138,6 +145,32 @@ def test_the_command_finds_a_damaged_object(place):
     assert answer.exit_code == 1 and "__0_0.distcp is damaged" in json.loads(answer.output)["damage"]
 
 
+def test_a_renewed_key_for_one_prefix_is_enough(server, tmp_path, monkeypatch):
+    def use(key):
+        keys = f"[default]\naws_access_key_id={key}\naws_secret_access_key={SECRET}\n"
+        (tmp_path / "keys").write_text(keys)
+
+    monkeypatch.setattr(object_path, "_clients", {})
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
+    use("an-expired-key")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    place = location(f"s3://{BUCKET}/team/llama")
+    store, state = storage(place)
+    with pytest.raises(OSError, match=r"(?i)access key"):
+        store.write("step-1-a", state)
+    use(TEAM_KEY)
+    with pytest.raises(ConfigError, match="cannot be written"):
+        choose_checkpoints(tmp_path / "other", f"s3://{BUCKET}/other/llama")
+    assert choose_checkpoints(tmp_path / "run", str(place)) == place
+    for name in ("step-1-a", "step-2-a"):
+        store.write(name, state)
+        store.settle(listing(name), 1)
+    assert [entry.step for entry in inventory(place)] == [2]
+    assert np.array_equal(store.read("step-2-a", len(state)), state)
+
+
+@pytest.mark.usefixtures("impatient")
 def test_a_launch_is_refused_while_the_store_cannot_be_written(server, place, tmp_path):
     server.relay.down = True
     with pytest.raises(ConfigError, match="cannot be written"):

@@ -232,7 +232,7 @@ def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path
     [
         (b"", BadCheckpoint, "cannot be read"),
         (b"[1]", BadCheckpoint, "delete it"),
-        (b'{"format": 2}', ConfigError, "newer"),
+        (b'{"format": 9}', ConfigError, "newer"),
     ],
 )
 def test_a_damaged_or_newer_description_is_refused_by_name(tmp_path, content, error, words):

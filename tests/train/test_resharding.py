@@ -13,11 +13,21 @@ import torch
 import torch.distributed.checkpoint as dcp
 from click.testing import CliRunner
 
-from benchmarks.scale.reshard_costs import Mesh, Rank, changes, opened_in, restore, whole, worst, write
+from benchmarks.scale.reshard_costs import (
+    TENSORS,
+    Mesh,
+    Rank,
+    changes,
+    opened_in,
+    restore,
+    whole,
+    worst,
+    write,
+)
 from fthsdp.commands.checkpoints import checkpoints
 from ftruntime.checkpoints import BadCheckpoint, catalogue
 from ftruntime.train.checkpoints import restore as restoring
-from ftruntime.train.checkpoints import state_dicts
+from ftruntime.train.checkpoints import state_dicts, tensor_files
 from ftruntime.train.model.boxes import Box
 
 SMALL = Mesh(1, 4, 2)
@@ -75,11 +85,31 @@ def test_a_checkpoint_of_format_4_is_searched_without_a_layout(small):
     assert not refusals(small, Mesh(1, 2, 4))
 
 
+def test_a_rank_of_twice_as_many_reads_only_its_rows(tmp_path, monkeypatch):
+    monkeypatch.setitem(TENSORS, "columns", ((2048, 1024), 0))
+    write(tmp_path, Mesh(1, 2, 1))
+    sizes = []
+    read = tensor_files.read_range
+    monkeypatch.setattr(tensor_files, "read_range", lambda *at: sizes.append(at[2] - at[1]) or read(*at))
+    restore(tmp_path, Mesh(1, 4, 1), 1)
+    assert 1 <= sum(sizes) / len(Rank(Mesh(1, 4, 1), 1).state()) <= 1.2
+    assert not refusals(tmp_path, Mesh(1, 1, 3))
+
+
+def test_the_files_of_a_rank_from_another_checkpoint_are_refused(small):
+    files = catalogue.read_sums(small, 5).files
+    (small / "sums-00005.json").write_bytes(catalogue.with_checksum(catalogue.Sums("job/step-2-b", files)))
+    assert all(
+        "is of checkpoint job/step-2-b" in line
+        for line in (refusals(small, SMALL)[0], catalogue.damage(small))
+    )
+
+
 def test_a_wrong_layout_costs_only_time(small):
     (stage,) = json.loads((small / "layout.json").read_text())
     stage[1] = {key: [shape, []] for key, (shape, _) in stage[1].items()}
     (small / "layout.json").write_text(json.dumps([stage]))
-    sign(small, 0, json.loads((small / "sums-00000.json").read_text()))
+    sign(small, 0, catalogue.read_sums(small, 0).files)
     assert not refusals(small, Mesh(1, 3, 1))
 
 

@@ -6,11 +6,13 @@ delivered on the control thread.
 
 from __future__ import annotations
 
+import queue
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, Shelf
+from ftruntime.checkpoints.deadline import CALL_S, SLOWEST_BPS
 from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.memory import Bytes
 from ftruntime.protocol.head import Checkpoint, Head
@@ -20,21 +22,31 @@ TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being writt
 NO_FOLDER: Final = "this process has no folder of checkpoints: set FTHSDP_CHECKPOINTS"
 WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when the disk is slow
 LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as recorded
+OVERDUE_S: Final = 60.0  # a save that takes longer, plus the time of its bytes at USUAL_BPS, is an alert
+USUAL_BPS: Final = 50e6
+GIVE_UP_S: Final = 300.0  # a save or restore has failed after this, plus the time of its bytes at SLOWEST_BPS
 
 
 class CheckpointWriter:
     """Saves the rank's state to checkpoint storage and restores it. ``shelf`` is None if this process has no
-    storage.
+    storage. ``alert`` gets the problems that are not the result of a save or restore.
 
     Called on the control thread, and calls back there.
     """
 
-    def __init__(self, loop: Loop, snapshots: Snapshots, shelf: Shelf | None, kept: int) -> None:
+    def __init__(
+        self, loop: Loop, snapshots: Snapshots, shelf: Shelf | None, kept: int, alert: Callable[[str], object]
+    ) -> None:
         self._loop = loop
         self._snapshots = snapshots
         self._shelf = shelf
         self._kept = kept
-        self._disk = ThreadPoolExecutor(1, "ft-disk")
+        self._alert = alert
+        self._tasks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        # A daemon, because a call to a dead mount never returns and would keep the process from ending.
+        self._disk = threading.Thread(target=self._work, name="ft-disk", daemon=True)
+        if shelf is not None:
+            self._disk.start()
         self._waiting = 0
         self._recorded: tuple[Checkpoint, ...] = ()
         self._unmarked = False  # whether a recorded checkpoint may lack its mark
@@ -51,19 +63,31 @@ class CheckpointWriter:
             self._loop.soon(lambda: done(NO_FOLDER))
             return
 
+        size = self._snapshots.state_bytes
+        end = self._once_in_time(done)
+        is_written = False
+
         def written(reason: str) -> None:
+            nonlocal is_written
+            is_written = True
             self._waiting -= 1
             self._last = self._last if reason else name
-            done(reason)
+            end(reason)
 
         def write(state: Bytes | None, why: str) -> None:
             reason = _failure(lambda: shelf.write(name, state, why))
             self._loop.call(lambda: written(reason))
 
+        def alert_if_overdue() -> None:
+            if not is_written:
+                self._alert(f"checkpoint {name} is overdue: it is not written after {overdue_s:.0f} s")
+
+        overdue_s = OVERDUE_S + size / USUAL_BPS
+        self._loop.after(overdue_s, alert_if_overdue)
         self._waiting += 1
         why = "" if self._waiting <= WAITING else TOO_SLOW
         self._snapshots.copy_for_checkpoint(
-            lambda state, reason: self._disk.submit(write, state, reason), why
+            lambda state, reason: self._tasks.put(lambda: write(state, reason)), why
         )
 
     def restore(self, name: str, done: Callable[[Bytes | None, str], object]) -> None:
@@ -73,13 +97,31 @@ class CheckpointWriter:
         if shelf is None:
             self._loop.soon(lambda: done(None, NO_FOLDER))
             return
+        found: list[Bytes] = []
+        end = self._once_in_time(lambda reason: done(None if reason else found.pop(), reason))
 
         def read() -> None:
-            found: list[Bytes] = []
             reason = _failure(lambda: found.append(shelf.read(name, size)))
-            self._loop.call(lambda: done(found[0] if found else None, reason))
+            self._loop.call(lambda: end(reason))
 
-        self._disk.submit(read)
+        self._tasks.put(read)
+
+    def _once_in_time(self, done: Callable[[str], object]) -> Callable[[str], None]:
+        """Return a function that passes its reason on to ``done``, unless the deadline has done so first."""
+        waiting = [done]
+
+        def end(reason: str) -> None:
+            if waiting:
+                waiting.pop()(reason)
+
+        seconds = GIVE_UP_S + self._snapshots.state_bytes / SLOWEST_BPS
+        self._loop.after(seconds, lambda: end(f"the storage has not answered within {seconds:.0f} s"))
+        return end
+
+    def _work(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            task()
+            del task  # it holds a copy of the state
 
     def seen(self, head: Head) -> None:
         """Mark the checkpoints that ``head`` newly records, and delete old ones. The rank that wrote a
@@ -100,18 +142,33 @@ class CheckpointWriter:
         found = self._recorded
         unmarked = self._unmarked
         self._unmarked = False
+
+        def settle() -> None:
+            assert shelf is not None
+            if reason := _failure(lambda: shelf.settle(found, self._kept)):
+                self._loop.call(lambda: self._unsettled(reason))
+
         if shelf is not None and unmarked:
-            self._disk.submit(lambda: _failure(lambda: shelf.settle(found, self._kept)))
+            self._tasks.put(settle)
+
+    def _unsettled(self, reason: str) -> None:
+        self._unmarked = True
+        self._alert(f"checkpoints cannot be sealed or deleted: {reason}")
 
     def flush(self, seconds: float) -> None:
-        """Mark recorded checkpoints before a sudden exit, so that another job can start from them."""
+        """Mark recorded checkpoints before an exit, so that another job can start from them."""
         self._settle()
-        wait([self._disk.submit(lambda: None)], seconds)
+        is_idle = threading.Event()
+        self._tasks.put(is_idle.set)
+        if self._disk.is_alive():
+            is_idle.wait(seconds)
 
     def close(self) -> None:
-        """Stop taking work. Queued disk work still completes before the process ends."""
+        """Stop taking work. The process waits a bounded time for the queued work before it ends."""
         self._settle()
-        self._disk.shutdown(wait=False)
+        self._tasks.put(None)
+        if self._disk.is_alive():
+            threading.Thread(target=self._disk.join, args=(2 * CALL_S,), daemon=False).start()
 
 
 def _failure(act: Callable[[], None]) -> str:

@@ -1,14 +1,13 @@
 """Writes and reads checkpoints with torch.distributed.checkpoint, atomically (docs/driver.md).
 
-All ranks of a replica write one checkpoint together, into a temporary folder that is renamed once everything
-is on disk. Each rank adds a file with the checksums of the files that it wrote. ``dcp.load`` and torch's
-other tools ignore those. In a large replica each rank also writes an index of its own (``indexes.py``).
+All ranks of a replica write one checkpoint together, into a draft that is published once everything is
+stored. Each rank adds a file with the checksums of the files that it wrote. ``dcp.load`` and torch's other
+tools ignore those. In a large replica each rank also writes an index of its own (``indexes.py``).
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,31 +19,26 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
-from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
     LAYOUT,
-    METADATA,
     NUMBER,
     PART,
-    POINTER,
-    UPLOAD,
     Format,
+    Sums,
     check_format,
-    checksum,
     checksum_of,
-    data_of,
     delete,
-    durable,
-    flush,
+    draft_of,
     holds,
-    publish_upload,
-    settle,
+    is_published,
+    publish,
     sums_of,
-    write_format,
+    with_checksum,
 )
-from ftruntime.checkpoints.object_path import OPTIONS, ObjectPath, as_object
+from ftruntime.checkpoints.object_path import ObjectPath
+from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
@@ -52,13 +46,12 @@ from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
-from ftruntime.train.torch_internals import FsspecWriter
 
 from .indexes import write_alone, write_index
-from .reader import first_line
 from .restore import read_state, whole_index
 from .shard_search import Stage
 from .state_dicts import Names
+from .tensor_files import TensorWriter
 
 EXISTS = "exists"  # status of a checkpoint that needs no writing
 ONE_INDEX_RANKS = 16  # more ranks write an index each
@@ -96,12 +89,9 @@ class TorchShelf:
         self._indexes = indexes_for(ranks)
         self._names = Names(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
-        if position == 0:
+        if position == 0 and inspects:
             with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
-                if inspects:
-                    _refuse_newer(folder)
-                for left in () if self._uploads else folder.glob(f"*{PART}{writer.split('-')[0]}-*"):
-                    delete(left)  # left unfinished by an earlier life
+                _refuse_newer(folder)
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
@@ -112,33 +102,16 @@ class TorchShelf:
         if status == EXISTS if self._group is None else largest(status == EXISTS, self._group):
             return  # equal names are equal states, whoever wrote them
         assert state is not None, "a rank without a copy refuses"
-        if self._uploads:
-            self._upload(final, state)
-            return
-        part = self.folder / f"{name}{PART}{self._writer}"
+        draft = draft_of(final, self._writer)
         try:
-            self._save(part, state)
-            if self._position == 0:
-                _publish(part, final)
-        finally:
-            if self._position == 0:  # every rank has finished with it, successfully or not
-                delete(part)
-
-    def _upload(self, final: Path, state: Bytes) -> None:
-        """Write ``final`` to an object store. An upload that may have been published is never deleted (!).
-
-        What an outage leaves behind is deleted with the checkpoints of its time.
-        """
-        upload = final.with_name(f"{final.name}{UPLOAD}{self._writer}")
-        unused = True
-        try:
-            self._save(upload, state)
-            unused = False
-            unused = self._position == 0 and not publish_upload(upload, final)
-        finally:
-            if unused and self._position == 0:
-                with contextlib.suppress(OSError):
-                    delete(upload)
+            self._save(draft, state, f"{self.folder.name}/{name}")
+        except OSError:
+            if self._position == 0:  # every rank has finished with it
+                with contextlib.suppress(OSError):  # it is then deleted with the checkpoints of its time
+                    delete(draft)
+            raise
+        if self._position == 0:
+            publish(draft, final)
 
     def _status(self, final: Path, state: Bytes | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
@@ -146,12 +119,8 @@ class TorchShelf:
         It never raises, whatever the disk does, because the other ranks wait for this rank's status (!).
         """
         try:
-            if self._uploads:  # some servers show the prefix of an object that was never stored
-                exists = self._position == 0 and ((final / POINTER).exists() or (final / METADATA).exists())
-            else:
-                exists = final.exists()
-            return EXISTS if exists else self._refusal(state, why)
-        except OSError as error:
+            return EXISTS if self._position == 0 and is_published(final) else self._refusal(state, why)
+        except (OSError, BadCheckpoint) as error:
             return str(error)
 
     def _refusal(self, state: Bytes | None, why: str) -> str:
@@ -162,9 +131,11 @@ class TorchShelf:
         if not (self._creates or self.folder.exists()):
             return f"{self.folder} is missing on this host: mount its volume, or create the folder"
         self.folder.mkdir(parents=True, exist_ok=True)
+        for left in self.folder.glob(f"*{PART}{self._writer.split('-')[0]}-*") if self._position == 0 else ():
+            delete(left)  # left unfinished by an earlier life
         needed = len(state) * self._ranks
         free = shutil.disk_usage(self.folder).free
-        if free < needed:
+        if free < needed and self._position == 0:  # only that rank knows that the space has been freed
             return f"{self.folder} has {free >> 20} MiB left, and a checkpoint takes {needed >> 20}"
         return ""
 
@@ -182,31 +153,35 @@ class TorchShelf:
         """Return the content of each position for which this process writes a file and an index."""
         return {self._position: self._content(state)}
 
-    def _save(self, folder: Path, state: Bytes) -> None:
+    def _save(self, folder: Path, state: Bytes, name: str) -> None:
+        """Write the files of checkpoint ``name`` into ``folder``."""
         if self._indexes:
-            self._save_alone(folder, self._contents(state))
+            self._save_alone(folder, self._contents(state), name)
             return
+        writer = TensorWriter(folder, self._position)
         try:
             dcp.save(
                 self._content(state),
-                storage_writer=writer_for(folder),
+                storage_writer=writer,
                 process_group=self._group,
                 no_dist=self._group is None,
             )
         except CheckpointException as error:
-            raise OSError(first_line(error)) from None
-        self._agree(write_checksums(folder, self._position))
+            rank, (cause, _) = min(error.failures.items())
+            raise OSError(f"rank {rank}: {_line(cause)}" if rank else _line(cause)) from None
+        self._agree(write_sums(writer, self._position, name))
 
-    def _save_alone(self, folder: Path, contents: dict[int, dict[str, Any]]) -> None:
-        """Write a file and an index for each of ``contents``, and with all ranks the layout."""
+    def _save_alone(self, folder: Path, contents: dict[int, dict[str, Any]], name: str) -> None:
+        """Write files and an index for each of ``contents``, and with all ranks the layout."""
+        writers = {at: TensorWriter(folder, at, Format().index_of(at)) for at in contents}
         failure = ""
         try:
-            written = [write_alone(folder, writer_for(folder), one, at) for at, one in contents.items()]
+            written = [write_alone(writers[at], one, at) for at, one in contents.items()]
         except Exception as error:
-            failure = str(error).partition("\n")[0] or type(error).__name__
+            failure = _line(error)
         self._agree(failure)
         layout = self._layout([stage for stage, _ in written])
-        failures = (write_checksums(folder, position, self._indexes, layout) for position in contents)
+        failures = (write_sums(writer, at, name, self._indexes, layout) for at, writer in writers.items())
         self._agree(next(filter(None, failures), ""))
         if self._position == 0 and written[0][1] * self._indexes <= JOINED_ENTRIES:
             try:
@@ -242,31 +217,27 @@ def indexes_for(ranks: int) -> int:
     return ranks if ranks > ONE_INDEX_RANKS else 0
 
 
-def writer_for(folder: Path) -> FileSystemWriter:
-    """Return torch's writer for a checkpoint in ``folder``."""
-    # The tensors are on the host. Copying ahead would create a context on GPU 0.
-    if as_object(folder) is not None:
-        return FsspecWriter(str(folder), sync_files=False, per_thread_copy_ahead=0, **OPTIONS)
-    return FileSystemWriter(folder, per_thread_copy_ahead=0)
-
-
-def write_checksums(folder: Path, position: int, indexes: int = 0, layout: Sequence[Stage] = ()) -> str:
-    """Write the checksums of the files of ``position``, and for position 0 the format and the ``layout``.
+def write_sums(
+    writer: TensorWriter, position: int, name: str, indexes: int = 0, layout: Sequence[Stage] = ()
+) -> str:
+    """Write the checksums of the files of ``position`` in checkpoint ``name``, and for position 0 the format
+    and the ``layout``.
 
     ``indexes`` is the number of ranks if each has an index of its own. Returns why it has failed, or "".
     """
     try:
-        names = [data_of(position), *([Format().index_of(position)] if indexes else [])]
         if position == 0:
-            write_format(folder, indexes)
-            if indexes:
-                durable(folder / LAYOUT, msgspec.json.encode(layout))
-            names += [LAYOUT if indexes else METADATA, NUMBER]
-        sums = {name: checksum(folder / name) for name in names}
-        durable(folder / sums_of(position), msgspec.json.encode(sums))
+            writer.add(NUMBER, msgspec.json.encode(Format(indexes=indexes)))
+        if position == 0 and indexes:
+            writer.add(LAYOUT, msgspec.json.encode(layout))
+        writer.add(sums_of(position), with_checksum(Sums(name, writer.sums)))
     except OSError as error:
         return str(error)
     return ""
+
+
+def _line(error: BaseException) -> str:
+    return str(error).partition("\n")[0] or type(error).__name__
 
 
 def content_of(names: Names, state: Bytes, position: int) -> dict[str, Any]:
@@ -287,15 +258,3 @@ def _refuse_newer(folder: Path) -> None:
                 check_format(path)
     except BadCheckpoint as error:
         raise ConfigError(str(error)) from None
-
-
-def _publish(part: Path, final: Path) -> None:
-    """Rename the complete folder ``part`` to ``final``, unless another replica has already written the same
-    checkpoint."""
-    flush(part)
-    try:
-        os.rename(part, final)
-    except OSError:
-        if not final.exists():
-            raise
-    flush(final.parent)

@@ -13,33 +13,27 @@ from pathlib import Path
 from typing import Any
 
 from torch.distributed.checkpoint import DefaultSavePlanner
-from torch.distributed.checkpoint.filesystem import CURRENT_DCP_VERSION, FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
 
-from ftruntime.checkpoints.catalogue import METADATA, Format, durable
+from ftruntime.checkpoints.catalogue import METADATA, durable
 
 from .reader import is_of_one_rank
 from .shard_search import Stage, shardings_in
+from .tensor_files import TensorWriter
 
 
-def write_alone(
-    folder: Path, writer: FileSystemWriter, content: dict[str, Any], position: int
-) -> tuple[Stage, int]:
-    """Write the file and the index of the rank at ``position``. Returns its part of the layout, and the
+def write_alone(writer: TensorWriter, content: dict[str, Any], position: int) -> tuple[Stage, int]:
+    """Write the files and the index of the rank at ``position``. Returns its part of the layout, and the
     number of entries in its index.
 
     These are the steps of ``dcp.save(use_collectives=False)``, which would leave the other ranks waiting if
     it failed. It raises whatever torch does.
     """
     planner = DefaultSavePlanner()
-    planner.set_up_planner(content, writer.storage_meta())
-    writer.set_up_storage_writer(False, rank=position, use_collectives=False)
-    (plan,), index = planner.create_global_plan([writer.prepare_local_plan(planner.create_local_plan())])
+    planner.set_up_planner(content)
+    (plan,), index = planner.create_global_plan([planner.create_local_plan()])
     written = writer.write_data(planner.finish_plan(plan), planner).wait()
-    index.storage_data = {result.index: result.storage_data for result in written}
-    index.storage_meta = writer.storage_meta()
-    index.version = CURRENT_DCP_VERSION
-    durable(folder / Format().index_of(position), pickle.dumps(index))
+    writer.finish(index, [written])
     common = {key: value for key, value in planner.state_dict.items() if not is_of_one_rank(key)}
     return Stage(position, shardings_in(common)), len(written)
 

@@ -13,6 +13,7 @@ states.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -78,7 +79,10 @@ def adopt_initial_state(
             shelf.write(INITIAL, copy_of(trainee))
             content = at_first_rank(me.position, lambda: _claim(file, own))
             if new and me.position == 0 and _decoded(file, content).folder != own.folder:
-                delete(shelf.folder)
+                for unused in shelf.folder.glob(f"{INITIAL}*"):
+                    delete(unused)
+                with contextlib.suppress(OSError):  # another replica with the same state may be using it
+                    shelf.folder.rmdir()
     except OSError as error:
         say(f"replica {me.replica} cannot share its initial state, so all replicas need one seed: {error}")
         return False

@@ -21,6 +21,7 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.phase_ends import PhaseEnd, earlier_ends, own_end, write_earlier_ends, write_end
 from ftruntime.driver.process import AGAIN
@@ -56,6 +57,7 @@ class Phase:
         self.end: PhaseEnd | None = None
         self.is_new = False
         self.is_main = False
+        self._joins = False
         self._has_just_ended = False  # the next phase has not begun
 
     @property
@@ -63,12 +65,21 @@ class Phase:
         """The number of the phase, counted from 1."""
         return len(self.earlier) + 1
 
-    def locate(self, folder: Path | None, last: str | None) -> None:
+    def locate(self, folder: Path | None, last: str | None, joins: bool = False) -> None:
         """Find out where the job is, whose run is in ``folder`` and at the checkpoint ``last``.
 
-        ``last`` is "" if the newest state is not saved, and None if the store does not say.
+        ``last`` is "" if the newest state is not saved, and None if the store does not say. A replica that
+        ``joins`` others in its own phase does not wait for a storage that is down.
         """
-        ends = at_first_rank(self._me.position, lambda: _ends(folder, last))
+
+        def read() -> tuple[PhaseEnd, ...]:
+            try:
+                return within(JOIN_S, lambda: _ends(folder, last)) if joins else _ends(folder, last)
+            except OSError:  # such a host can still join, and the run's settings refuse another phase
+                return self.earlier if joins else ()
+
+        self._joins = joins
+        ends = at_first_rank(self._me.position, read)
         if len(ends) < len(self.earlier):
             say(f"replica {self._me.replica} restarts, because the job is back in an earlier phase")
             raise SystemExit(AGAIN)
@@ -85,7 +96,7 @@ class Phase:
             if earlier_ends(folder) != self.earlier:
                 write_earlier_ends(folder, self.earlier)
 
-        if self.earlier:
+        if self.earlier and not self._joins:
             self._write(write)
 
     def pass_over(self, trainee: TorchTrainee) -> None:
@@ -188,11 +199,8 @@ def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
     """Return the ends of all phases that the job is past. An end that it has gone back from is none."""
     if folder is None:
         return ()
-    try:
-        own = own_end(folder)
-        return (*earlier_ends(folder), *([own] if own and last in (None, own.checkpoint) else []))
-    except OSError:  # such a host can still join a first phase, and the run's settings refuse any other
-        return ()
+    own = own_end(folder)
+    return (*earlier_ends(folder), *([own] if own and last in (None, own.checkpoint) else []))
 
 
 @contextlib.contextmanager

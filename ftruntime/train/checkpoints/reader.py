@@ -1,4 +1,4 @@
-"""Reads tensors from a checkpoint of torch.distributed.checkpoint, and verifies each file before its use."""
+"""Reads tensors from a checkpoint of torch.distributed.checkpoint, and verifies each byte before its use."""
 
 from __future__ import annotations
 
@@ -7,14 +7,10 @@ import pickle
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import msgspec
 from torch import Tensor
-from torch.distributed.checkpoint.api import CheckpointException
-from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata
-from torch.distributed.checkpoint.state_dict_loader import load
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
@@ -26,41 +22,39 @@ from ftruntime.checkpoints.catalogue import (
     checksum_of,
     files_of,
     format_of,
-    sums_of,
+    read_sums,
 )
-from ftruntime.checkpoints.object_path import OPTIONS, is_url
 from ftruntime.train.state.state_tensor import PER_RANK
-from ftruntime.train.torch_internals import FsspecFileSystem
 
 from .shard_search import ShardSearch, Stage
+from .tensor_files import has_block_sums, pieces_of, read_pieces
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
-# Reading or training without a process group is intended here.
+# Saving or training without a process group is intended here.
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
 
 
-class CheckpointReader(FileSystemReader):
+class CheckpointReader:
     """Reads the checkpoint at ``path``, which ``ranks`` ranks have written. Its methods raise BadCheckpoint.
 
-    It holds one stored index at a time, and needs no other rank.
+    It holds one stored index at a time, and needs no other rank. If the head lists the checkpoint
+    (``is_listed``), its files must have been written under that name.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_listed: bool = False) -> None:
         self.name = str(path)
         self._verified: set[str] = set()
-        self._sums: tuple[int, dict[str, str]] = (-1, {})
         self._last: tuple[str, Metadata] = ("", Metadata({}))
-        self._selected = Metadata({})
         with _reading(path):
             self._folder = files_of(path)
             check_format(self._folder)
-            if NUMBER in self._sums_by(0):  # the first release wrote none
+            self._first = read_sums(self._folder, 0)
+            if NUMBER in self._first.files:  # the first release wrote none
                 self._content(NUMBER, 0)
             self._format = format_of(self._folder)
-        super().__init__(str(self._folder))
-        if is_url(path):
-            self.fs = FsspecFileSystem()  # type: ignore[assignment]
-            self.path = self.fs.init_path(str(self._folder), **OPTIONS)
+        written_as = self._first.checkpoint.partition("/")[2]
+        if is_listed and written_as not in ("", path.name):
+            raise BadCheckpoint(f"{path} holds the files of checkpoint {written_as}")
         self.ranks = self._format.indexes or sum(
             key.startswith(EXTRA) for key in self.index(0).state_dict_metadata
         )
@@ -93,11 +87,18 @@ class CheckpointReader(FileSystemReader):
                 raise BadCheckpoint(f"{self.name}: it has no tensor {key}")
             if parts := search.missing.get(key):
                 raise BadCheckpoint(f"{self.name}: it lacks a part of {key}, at {list(parts[0].starts)}")
-        self._selected = search.found
-        try:
-            load(dict(tensors), storage_reader=self, no_dist=True)
-        except CheckpointException as error:
-            raise BadCheckpoint(f"{self.path}: {first_line(error)}") from None
+            if (stored := search.shape(key)) != tensors[key].shape:
+                raise BadCheckpoint(
+                    f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}"
+                )
+        pieces = [piece for overlap in search.overlaps() for piece in pieces_of(*overlap)]
+        with _reading(self._folder):
+            whole = {piece.entry.relative_path for piece in pieces if not has_block_sums(piece.entry)}
+            for name in sorted(whole - self._verified):  # its name contains the rank that wrote it
+                expected = self._expected(name, int(name.split("_")[2]))
+                self._compare(name, expected, checksum(self._folder / name, expected))
+                self._verified.add(name)
+            read_pieces(self._folder, pieces)
 
     def _likely(self, search: ShardSearch, near: int) -> Iterator[int]:
         """Yield ranks while ``search`` misses something: those that the layout names, and then all, the
@@ -110,39 +111,20 @@ class CheckpointReader(FileSystemReader):
                     return
                 yield rank
 
-    def _sums_by(self, rank: int) -> dict[str, str]:
-        if self._sums[0] != rank:
-            file = self._folder / sums_of(rank)
-            with _reading(file):
-                content = file.read_bytes()
-            try:
-                self._sums = (rank, msgspec.json.decode(content, type=dict[str, str]))
-            except ValueError as error:
-                raise BadCheckpoint(f"{file} is damaged: {error}") from None
-        return self._sums[1]
+    def _expected(self, name: str, writer: int) -> str:
+        sums = read_sums(self._folder, writer, self._first) if writer else self._first
+        return sums.files.get(name, "")
 
-    def _compare(self, name: str, writer: int, found: str) -> None:
-        if self._sums_by(writer).get(name) != found:
+    def _compare(self, name: str, expected: str, found: str) -> None:
+        if expected != found:
             raise BadCheckpoint(f"{self._folder / name} is damaged: its checksum does not fit")
 
     def _content(self, name: str, writer: int) -> bytes:
         with _reading(self._folder / name):
+            expected = self._expected(name, writer)
             content = (self._folder / name).read_bytes()
-        self._compare(name, writer, checksum_of(content))
+        self._compare(name, expected, checksum_of(content, expected))
         return content
-
-    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        return self._selected
-
-    def read_data(self, plan: Any, planner: Any) -> Any:
-        """Verify and read the files that ``plan`` needs. The name of each file contains the rank that wrote
-        it."""
-        names = {self.storage_data[item.storage_index].relative_path for item in plan.items}
-        for name in sorted(names - self._verified):
-            with _reading(self._folder / name):
-                self._compare(name, int(name.split("_")[2]), checksum(self._folder / name))
-            self._verified.add(name)
-        return super().read_data(plan, planner)
 
 
 def is_of_one_rank(key: str) -> bool:
@@ -156,10 +138,3 @@ def _reading(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise BadCheckpoint(f"{error.filename or path} cannot be read: {error.strerror or error}") from None
-
-
-def first_line(error: CheckpointException) -> str:
-    """Return the first line of the error of the lowest rank that failed."""
-    rank, (cause, _) = min(error.failures.items())
-    line = next(iter(str(cause).splitlines()), "") or type(cause).__name__
-    return f"rank {rank}: {line}" if rank else line

@@ -129,7 +129,7 @@ def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int
     The checkpoint may have been written by any number of ranks. If that is another, the state is valid only
     if this succeeds at all ranks. Tensors under the key ``skip`` are left as they are. Raises BadCheckpoint.
     """
-    _fill(CheckpointReader(path), names, state, position, ranks, skip)
+    _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, skip)
     return state
 
 

@@ -29,7 +29,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
-from ftruntime.checkpoints.catalogue import RECORDED, recorded
+from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
+from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.runs import (
     INITIAL,
     Run,
@@ -38,7 +39,7 @@ from ftruntime.checkpoints.runs import (
     origin_at,
     origin_of,
     read_run,
-    step_in,
+    run_of,
     write_run,
 )
 from ftruntime.launch.preflight import leaders_answer
@@ -206,7 +207,9 @@ class Resumption:
         run = self._found.run
         path = self._me.begin_with
         if head is not None:
-            self._phase.locate(self._folder_of(head), head.stored(head.end.lineage))
+            phase = None if run is None or run.script is None else run.script.get("the phase")
+            joins = self._found.running and phase == self._script.values.get("the phase")
+            self._phase.locate(self._folder_of(head), head.stored(head.end.lineage), joins)
         elif run is not None:
             self._phase.locate(self._folder(run.config), None)
         elif path is not None and self._is_own(path):
@@ -251,7 +254,9 @@ class Resumption:
 
     def _has_stored_state(self, head: Head) -> bool:
         try:
-            return bool(head.checkpoints) or (self._folder_of(head) / INITIAL).exists()
+            return bool(head.checkpoints) or within(JOIN_S, (self._folder_of(head) / INITIAL).exists)
+        except TimeoutError:
+            return True  # the others have the state, and reading the initial one would only time out too
         except OSError:
             return False
 
@@ -296,7 +301,7 @@ class Resumption:
                 # A life that starts later might find another one to be the newest.
                 other = at_first_rank(me.position, lambda: str(newest(path, era)))
                 raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
-            self._continue_from(path, origin_of(path), read_run(path.parent))
+            self._continue_from(path, origin_of(path), run_of(path))
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
@@ -534,7 +539,7 @@ class Resumption:
 
 def _has_runs(checkpoints: Path) -> bool:
     try:
-        return any(checkpoints.glob("*/settings-*.json"))
+        return within(JOIN_S, lambda: any(checkpoints.glob("*/settings-*.json")))
     except OSError:
         return True
 

@@ -2,7 +2,7 @@
 
 A checkpoint with an index for each rank also has a layout, which says how each tensor was cut, and does not
 grow with the ranks. It only says where to look first. What counts is that the shards which were really found
-cover those of the rank, because torch would leave the rest as it is without a word (!).
+cover those of the rank, because the rest would stay as it is without a word (!).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class ShardSearch:
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         self.found = Metadata({}, storage_data={})
         self.missing = {key: _boxes(tensor) for key, tensor in tensors.items()}
-        self._shapes = {key: tensor.shape for key, tensor in tensors.items()}
+        self._tensors = tensors
         self._seen_at: dict[str, int] = {}
 
     def take(self, index: Metadata, rank: int) -> None:
@@ -89,14 +89,33 @@ class ShardSearch:
 
     def _entry(self, key: str, shape: Size) -> TensorStorageMetadata:
         """Return the entry of ``key`` in ``found``. The search for it ends if it needs no data, or if the
-        stored ``shape`` is another, which torch reports."""
+        stored ``shape`` is another, which the reader reports."""
         entries = self.found.state_dict_metadata
         entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
         assert isinstance(entry, TensorStorageMetadata)
-        if shape != self._shapes[key] or not self.missing[key]:
+        if shape != self._tensors[key].shape or not self.missing[key]:
             entry.size = shape
             del self.missing[key]
         return entry
+
+    def shape(self, key: str) -> Size:
+        """Return the stored shape of a tensor that was found."""
+        entry = self.found.state_dict_metadata[key]
+        assert isinstance(entry, TensorStorageMetadata)
+        return entry.size
+
+    def overlaps(self) -> Iterator[tuple[Any, Box, Box, Tensor]]:
+        """Yield each stored shard that overlaps a local one: its entry in the index, its box, the box of the
+        overlap, and the local elements that are to get it."""
+        for key, tensor in self._tensors.items():
+            chunks = getattr(self.found.state_dict_metadata[key], "chunks", ())
+            for box in _boxes(tensor):
+                shard_at = getattr(tensor, "__get_tensor_shard__", None)
+                shard = tensor if shard_at is None else shard_at(MetadataIndex(key, box.starts))
+                for chunk in chunks:
+                    if (overlap := box.overlap(_box(chunk))).numel:
+                        entry = self.found.storage_data[MetadataIndex(key, chunk.offsets)]
+                        yield entry, _box(chunk), overlap, shard.detach()[overlap.within(box)]
 
     def holders(self, layout: Sequence[Stage]) -> Iterator[int]:
         """Yield ranks that hold something that is still missing, according to ``layout``. Keys that it lacks

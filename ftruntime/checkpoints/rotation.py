@@ -1,0 +1,126 @@
+"""Seals the checkpoints that the head lists, and deletes the job's obsolete ones and nothing else."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import secrets
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.protocol.head import MILESTONE, SKIPPING, Checkpoint
+
+from .catalogue import (
+    NAME,
+    PART,
+    POINTER,
+    RECORDED,
+    SEAL_FORMAT,
+    BadCheckpoint,
+    Seal,
+    checksum_of_files,
+    data_of,
+    delete,
+    draft_of,
+    durable,
+    files_of,
+    publish,
+    read_range,
+    read_sums,
+    sizes_in,
+    sums_of,
+    with_checksum,
+    write_stream,
+)
+from .runs import read_run, read_skips
+
+_NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(?P<draft>\.(part|by)-\d+-\d+)?")
+
+
+def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
+    """Seal the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
+
+    Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
+    protects the newest one and any that is still being written. Milestones are never deleted, and one that
+    was made while updates were skipped stays until there is any newer one. Neither counts towards ``kept``.
+    Raises OSError.
+    """
+    # Without its store a job continues from a sealed checkpoint, so nothing is deleted if this fails (!).
+    _do_all([partial(_seal, folder / checkpoint.name, checkpoint) for checkpoint in listed])
+    rotating = [checkpoint.step for checkpoint in listed if checkpoint.rotates]
+    oldest = min(rotating, default=0) if len(rotating) >= kept else 0
+    newest = max((checkpoint.step for checkpoint in listed), default=0)
+    obsolete = []
+    for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
+        if named := _NAME_OR_DRAFT.fullmatch(path.name):
+            stays = named["kind"] == MILESTONE and PART not in path.name
+            if not stays and int(named["step"]) < (newest if named["kind"] == SKIPPING else oldest):
+                obsolete.append(partial(_delete_if_own, path, named))
+    _do_all(obsolete)
+
+
+def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
+    """Run all ``tasks``, and then raise the first of their errors as an OSError."""
+    errors = []
+    for task in tasks:
+        try:
+            task()
+        except (OSError, ValueError) as error:
+            errors.append(error)
+    if errors:
+        raise OSError(str(errors[0]))
+
+
+def _seal(path: Path, listed: Checkpoint) -> None:
+    if (path / RECORDED).exists() or not path.is_dir():
+        return
+    run = read_run(path.parent)
+    seal = Seal(
+        listed.step,
+        listed.lineage,
+        listed.ledger,
+        name=listed.name,
+        job="" if run is None else run.job_id,
+        files=checksum_of_files(path),
+        settings="" if run is None else msgspec.json.encode(run).decode(),
+        skips=read_skips(path.parent),
+        format=SEAL_FORMAT,
+    )
+    durable(path / RECORDED, with_checksum(seal))
+
+
+def _delete_if_own(path: Path, named: re.Match[str]) -> None:
+    """Delete ``path`` if a job has written it under that name. ``step-10-bf16`` may be a user's export."""
+    try:
+        names = sizes_in(path)
+        is_own = bool(named["draft"]) or any(name == POINTER or name.endswith(".shard") for name in names)
+        if not is_own and sums_of(0) in names:
+            written_as = read_sums(path, 0).checkpoint
+            is_own = written_as.endswith(f"/{path.name}") if written_as else len(named["lineage"]) == 8
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except BadCheckpoint:
+        is_own = len(named["lineage"]) == 8
+    if is_own:
+        delete(path)
+
+
+def probe(place: Path) -> None:
+    """Save, publish, list, read and delete a tiny checkpoint in ``place``, with the calls of a real one.
+    Raises OSError."""
+    final = place / f"probe-{secrets.token_hex(8)}"
+    draft = draft_of(final, "0-0")
+    content = secrets.token_bytes(16)
+    write_stream(draft / data_of(0), lambda write: write(memoryview(content)))
+    durable(draft / sums_of(0))
+    publish(draft, final)
+    folder = files_of(final)
+    if data_of(0) not in sizes_in(folder) or read_range(folder / data_of(0), 8, 16) != content[8:]:
+        raise OSError(f"{folder} does not hold what was just written there")
+    with contextlib.suppress(OSError):  # such a job can save, and reports what it cannot delete
+        delete(final)
+        delete(draft)

@@ -1,0 +1,282 @@
+"""Writes and reads the files of tensors of a checkpoint, so that each byte moves once.
+
+The files are those of torch.distributed.checkpoint: one item after another, each as ``torch.save`` writes it.
+The index entry of an item also has a checksum for each of its blocks, and the place of its elements. A rank
+can therefore read and verify just the rows that it needs. ``dcp.load`` ignores these additions.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import math
+import pickle
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import torch
+import xxhash
+from torch import Tensor
+from torch.distributed.checkpoint import SavePlan, SavePlanner, StorageWriter
+from torch.distributed.checkpoint.filesystem import CURRENT_DCP_VERSION
+from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
+from torch.distributed.checkpoint.planner import WriteItem
+from torch.distributed.checkpoint.storage import WriteResult
+from torch.futures import Future
+
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.catalogue import (
+    FAST,
+    METADATA,
+    READ_BYTES,
+    THREADS,
+    checksum_of,
+    data_of,
+    durable,
+    read_range,
+    write_stream,
+)
+from ftruntime.checkpoints.object_path import Write
+from ftruntime.train.model.boxes import Box
+from ftruntime.train.torch_internals import StorageInfo
+
+BLOCK_BYTES: Final = 64 << 10
+SUM_BYTES: Final = 8
+STREAM_BYTES: Final = 1 << 30  # a rank writes one file for each so many bytes, all at the same time
+MAX_STREAMS: Final = 8
+
+
+class Blocks(NamedTuple):
+    """What the index adds to torch's entry for an item. It is stored as a plain tuple, so that loading the
+    index does not need this package.
+
+    sums:      the checksums of the item's blocks, one after another
+    elements:  the offset in the item at which the tensor's elements lie in order; 0 if that is not known
+    is_last:   whether the file ends with the item
+    """
+
+    sums: bytes
+    elements: int
+    dtype: torch.dtype
+    is_last: bool
+
+
+class _HashedItem:
+    """The stream into which one item is saved. It passes the bytes on to ``write``, and hashes them."""
+
+    def __init__(self, write: Write, whole_file: xxhash.xxh3_128, tensor_bytes: int) -> None:
+        self._write = write
+        self._whole_file = whole_file
+        self._tensor_bytes = tensor_bytes
+        self._block = xxhash.xxh3_64()
+        self._sums: list[bytes] = []
+        self._error: Exception | None = None
+        self.length = 0
+        self.elements = 0
+
+    def write(self, content: Any) -> None:
+        view = memoryview(content).cast("B")
+        try:
+            if self._error is None:
+                self._write(view)
+        except Exception as error:  # torch would replace it by an error about its archive
+            self._error = error
+        self._whole_file.update(view)
+        if len(view) == self._tensor_bytes >= BLOCK_BYTES:  # no other part of the archive is so large
+            self.elements = self.length
+        while view:
+            part = view[: BLOCK_BYTES - self.length % BLOCK_BYTES]
+            self._block.update(part)
+            self.length += len(part)
+            view = view[len(part) :]
+            if self.length % BLOCK_BYTES == 0:
+                self._sums.append(self._block.digest())
+                self._block.reset()
+
+    def flush(self) -> None:
+        """torch needs this method; the file is flushed at its end."""
+
+    def sums(self) -> bytes:
+        """Return ``Blocks.sums``, or raise the error with which a write has failed."""
+        if self._error is not None:
+            raise self._error
+        return b"".join(self._sums) + (self._block.digest() if self.length % BLOCK_BYTES else b"")
+
+
+class TensorWriter(StorageWriter):
+    """Writes the files of the rank at ``position`` into ``folder``, on a disk or in an object store.
+    ``sums`` gets the checksum of each. If this rank is the coordinator, it writes the file ``index`` too."""
+
+    def __init__(self, folder: Path, position: int, index: str = METADATA) -> None:
+        self._folder = folder
+        self._position = position
+        self._index = index
+        self.sums: dict[str, str] = {}
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
+        """Write the items of ``plan``. The small ones stand together, so that other ranks get the replicated
+        ones with one request."""
+        items = sorted(plan.items, key=_size_bytes)
+        count = min(MAX_STREAMS, 1 + sum(map(_size_bytes, items)) // STREAM_BYTES)
+
+        def write_file(number: int) -> list[WriteResult]:
+            name = data_of(self._position, number)
+            return write_stream(self._folder / name, partial(self._save, name, items[number::count], planner))
+
+        with ThreadPoolExecutor(count) as threads:
+            files = list(threads.map(write_file, range(count))) if count > 1 else [write_file(0)]
+        written: Future[list[WriteResult]] = Future()
+        written.set_result(list(itertools.chain(*files)))
+        return written
+
+    def _save(
+        self, name: str, items: list[WriteItem], planner: SavePlanner, write: Write
+    ) -> list[WriteResult]:
+        whole_file = xxhash.xxh3_128()
+        results = []
+        offset = 0
+        for item in items:
+            data = planner.resolve_data(item)
+            if isinstance(data, Tensor):
+                data = data.detach().cpu()
+                if data.untyped_storage().nbytes() != data.nbytes:  # torch saves the whole storage
+                    data = data.clone()
+                stream: Any = _HashedItem(write, whole_file, data.nbytes if data.is_contiguous() else 0)
+                torch.save(data, stream)
+            else:
+                stream = _HashedItem(write, whole_file, 0)
+                stream.write(data.getbuffer())
+            entry: Any = StorageInfo(name, offset, stream.length)
+            dtype = getattr(data, "dtype", torch.uint8)
+            entry.blocks = tuple(Blocks(stream.sums(), stream.elements, dtype, item is items[-1]))
+            results.append(WriteResult(item.index, stream.length, entry))
+            offset += stream.length
+        self.sums[name] = FAST + whole_file.hexdigest()
+        return results
+
+    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        metadata.storage_data = {result.index: result.storage_data for result in itertools.chain(*results)}
+        metadata.storage_meta = StorageMeta(checkpoint_id=str(self._folder))
+        metadata.version = CURRENT_DCP_VERSION
+        self.add(self._index, pickle.dumps(metadata))
+
+    def add(self, name: str, content: bytes) -> None:
+        """Write one more file of this rank. Raises OSError."""
+        durable(self._folder / name, content)
+        self.sums[name] = checksum_of(content)
+
+    # The rest of torch's interface has nothing to do.
+
+    def reset(self, checkpoint_id: Any = None) -> None: ...
+
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None: ...
+
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        return plan
+
+    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        return plans
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
+        return True
+
+
+def _size_bytes(item: WriteItem) -> int:
+    data = item.tensor_data
+    return 0 if data is None else math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
+
+
+class Piece(NamedTuple):
+    """The bytes from ``start`` up to ``end`` of a file, which belong to the item with the index ``entry``.
+    They hold the box ``stored`` of a tensor, whose box ``wanted`` is to be copied into ``target``.
+
+    elements:  the offset of that box in the file; 0 if the piece is a whole item that torch must unpack
+    """
+
+    start: int
+    end: int
+    entry: Any
+    elements: int
+    stored: Box
+    wanted: Box
+    target: Tensor
+
+
+def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[Piece]:
+    """Yield what must be read to fill ``target`` with the box ``wanted`` of the item ``entry``, which holds
+    the box ``stored``. Of a large item, that is only the blocks with the wanted rows."""
+    blocks = _blocks(entry)
+    if blocks is None or not blocks.elements:
+        yield Piece(entry.offset, entry.offset + entry.length, entry, 0, stored, wanted, target)
+        return
+    row_bytes = math.prod(stored.shape[1:]) * blocks.dtype.itemsize
+    count = max(1, READ_BYTES // row_bytes)
+    for first in range(wanted.starts[0], wanted.ends[0], count):
+        rows = Box((first, *stored.starts[1:]), (min(first + count, wanted.ends[0]), *stored.ends[1:]))
+        at = blocks.elements + (first - stored.starts[0]) * row_bytes
+        start = at - at % BLOCK_BYTES
+        end = min(math.ceil((at + rows.shape[0] * row_bytes) / BLOCK_BYTES) * BLOCK_BYTES, entry.length)
+        part = wanted.overlap(rows)
+        places = (entry.offset + start, entry.offset + end, entry, entry.offset + at)
+        yield Piece(*places, rows, part, target[part.within(wanted)])
+
+
+def read_pieces(folder: Path, pieces: Iterable[Piece]) -> None:
+    """Read ``pieces`` from the files in ``folder``, in sorted ranges and in parallel, and fill their targets
+    with what has been verified. Raises OSError and BadCheckpoint."""
+    ranges: list[list[Piece]] = []
+    for piece in sorted(pieces, key=lambda piece: (piece.entry.relative_path, piece.start, piece.end)):
+        if ranges and _continues(ranges[-1], piece):
+            ranges[-1].append(piece)
+        else:
+            ranges.append([piece])
+    with ThreadPoolExecutor(THREADS) as threads:
+        list(threads.map(partial(_read_range, folder), ranges))
+
+
+def _continues(pieces: Sequence[Piece], piece: Piece) -> bool:
+    last = pieces[-1]
+    adjoins = last.entry.relative_path == piece.entry.relative_path and piece.start <= last.end <= piece.end
+    return adjoins and piece.end - pieces[0].start <= READ_BYTES
+
+
+def _read_range(folder: Path, pieces: Sequence[Piece]) -> None:
+    first, last = pieces[0], pieces[-1]
+    file = folder / first.entry.relative_path
+    blocks = _blocks(last.entry)
+    ends_file = blocks is not None and blocks.is_last and last.end == last.entry.offset + last.entry.length
+    content = read_range(file, first.start, last.end + 1 if ends_file else last.end)
+    if len(content) != last.end - first.start:
+        raise BadCheckpoint(f"{file} is damaged: it does not have the length that was written")
+    for piece in pieces:
+        view = memoryview(content)[piece.start - first.start : piece.end - first.start]
+        blocks = _blocks(piece.entry)
+        if blocks is not None and not _fits(view, blocks, (piece.start - piece.entry.offset) // BLOCK_BYTES):
+            raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
+        if blocks is not None and piece.elements:
+            offset = piece.elements - piece.start
+            flat = torch.frombuffer(view, dtype=blocks.dtype, count=piece.stored.numel, offset=offset)
+            found = flat.view(piece.stored.shape)
+        else:
+            found = torch.load(io.BytesIO(view), map_location="cpu", weights_only=True)
+        piece.target.copy_(found[piece.wanted.within(piece.stored)])
+
+
+def _fits(content: memoryview, blocks: Blocks, first: int) -> bool:
+    starts = range(0, len(content), BLOCK_BYTES)
+    found = b"".join(xxhash.xxh3_64_digest(content[at : at + BLOCK_BYTES]) for at in starts)
+    return blocks.sums.startswith(found, first * SUM_BYTES)
+
+
+def has_block_sums(entry: Any) -> bool:
+    """Whether the item ``entry`` can be verified without its whole file, as it can since format 6."""
+    return _blocks(entry) is not None
+
+
+def _blocks(entry: Any) -> Blocks | None:
+    stored = getattr(entry, "blocks", None)
+    return None if stored is None else Blocks(*stored)

@@ -1,0 +1,160 @@
+"""A checkpoint is one sealed thing, and a job deletes only what it wrote."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import torch.distributed.checkpoint as dcp  # noqa: E402
+
+from ftruntime.checkpoints import BadCheckpoint, newest  # noqa: E402
+from ftruntime.checkpoints.catalogue import WITHDRAWN, damage  # noqa: E402
+from ftruntime.checkpoints.runs import Run, last_saved, origin_of, run_of, write_run, write_skips  # noqa: E402
+from ftruntime.protocol.config import JobConfig  # noqa: E402
+from ftruntime.protocol.errors import ConfigError  # noqa: E402
+from ftruntime.protocol.head import Checkpoint  # noqa: E402
+from ftruntime.protocol.ledger import SampleRange  # noqa: E402
+from ftruntime.train.checkpoints import tensor_files  # noqa: E402
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
+from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
+from tests.train.test_shelf import flat, trained  # noqa: E402
+
+
+class Saving:
+    """A job that saves in ``place``, and keeps two checkpoints."""
+
+    def __init__(self, place, trainee=None):
+        trainee = trainee or trained()
+        self.folder = place / "root"
+        self.state = flat(trainee)
+        self.shelf = TorchShelf(self.folder, trainee, 0, 1, "0-0")
+        self.listed = []
+        write_run(self.folder, JobConfig().digest(), Run(JobConfig(), {"lr": "0.1"}, job_id="mine"))
+        write_skips(self.folder, [SampleRange(0, 70, 4)])
+
+    def save(self, step, kind=""):
+        name = f"step-{step}-0123abcd{kind}"
+        self.shelf.write(name, self.state)
+        self.listed = [
+            *[one for one in self.listed if one.rotates][-2 if kind else -1 :],
+            Checkpoint(name, step, "a", (step,)),
+        ]
+        self.shelf.settle(self.listed, 2)
+        return self.folder / name
+
+    def resumed(self):
+        """What a job gets that has only the folder of checkpoints."""
+        path = last_saved(self.folder.parent)
+        return origin_of(path), run_of(path), self.shelf.read(path.name, len(self.state)).tobytes()
+
+    def steps(self):
+        return sorted(int(path.name.split("-")[1]) for path in self.folder.glob("step-*"))
+
+
+@pytest.fixture
+def job(tmp_path):
+    return Saving(tmp_path)
+
+
+def test_no_flipped_bit_in_any_file_makes_a_job_resume_wrongly(job):
+    path = job.save(40)
+    right = job.resumed()
+    files = [file for file in job.folder.rglob("*") if file.is_file()]
+    assert len(files) == 7
+    for file in files:
+        content = file.read_bytes()
+        for at in range(0, len(content), 1 + len(content) // 40):
+            file.write_bytes(content[:at] + bytes([content[at] ^ 1 << at % 3]) + content[at + 1 :])
+            with contextlib.suppress(BadCheckpoint, ConfigError):
+                assert job.resumed() == right, f"byte {at} of {file.name}"
+            assert file.parent != path or damage(path), f"byte {at} of {file.name}"
+        file.write_bytes(content)
+    assert not damage(path)
+
+
+def test_a_checkpoint_alone_has_its_settings_and_skips(job, tmp_path):
+    path = job.save(40)
+    alone = shutil.copytree(path, tmp_path / "elsewhere" / "best")
+    assert (origin_of(alone), run_of(alone)) == job.resumed()[:2]
+    assert origin_of(alone).skips and run_of(alone).job_id == "mine"
+
+
+def test_the_files_of_another_step_are_refused(job):
+    older, newer = job.save(10), job.save(20)
+    shutil.copytree(older, newer, dirs_exist_ok=True, ignore=shutil.ignore_patterns("recorded.json"))
+    assert "not that of" in damage(newer) and newest(job.folder) == older
+    with pytest.raises(BadCheckpoint, match="holds the files of checkpoint step-10"):
+        job.shelf.read(newer.name, len(job.state))
+
+
+def test_a_copy_of_a_withdrawn_checkpoint_is_not_continued(job):
+    older, newer = job.save(10), job.save(20)
+    shutil.copytree(newer, newer.with_name("step-20.backup"))
+    (newer / WITHDRAWN).touch()
+    assert last_saved(job.folder.parent) == older
+
+
+def test_rotation_leaves_everything_that_the_job_did_not_write(job):
+    first = job.save(1)
+    for name in ("step-1-hf", "step-1.backup", "step-1-deadbeef", f"{first.name}.by-me"):
+        shutil.copytree(first, job.folder / name)
+    dcp.save({"weight": torch.ones(2)}, checkpoint_id=job.folder / "step-1-bf16", no_dist=True)
+    (job.folder / "step-1-abc").write_text("a file")
+    theirs = {file for file in job.folder.glob("step-*/*") if file.parent != first}
+    (first / "notes.txt").write_text("the best so far")
+    second, *_ = (job.save(step) for step in (2, 3, 4))
+    assert all(file.exists() for file in theirs) and (job.folder / "step-1-abc").exists()
+    assert [file.name for file in first.iterdir()] == ["notes.txt"] and not second.exists()
+
+
+def test_a_checkpoint_that_cannot_be_deleted_is_an_error_and_keeps_no_other(job, monkeypatch):
+    def unlink(file, missing_ok=False, original=Path.unlink):
+        if file.parent.name.startswith("step-1-"):
+            raise PermissionError(f"{file} is immutable")
+        original(file, missing_ok)
+
+    job.save(1), job.save(2)
+    monkeypatch.setattr(Path, "unlink", unlink)
+    for step in (3, 4):
+        with pytest.raises(OSError, match="is immutable"):
+            job.save(step)
+    assert job.steps() == [1, 3, 4]
+
+
+def test_of_the_checkpoints_with_skipped_updates_only_the_newest_stays(job):
+    for step, kind in ((1, ""), (2, ""), (3, "-skipping"), (4, "-skipping")):
+        job.save(step, kind)
+    assert job.steps() == [1, 2, 4]
+    job.save(5)
+    assert job.steps() == [2, 5]
+
+
+def test_large_tensors_in_several_files_move_once_and_torch_reads_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(tensor_files, "STREAM_BYTES", 4 << 20)
+    monkeypatch.setattr(tensor_files, "READ_BYTES", 1 << 20)
+    model = torch.nn.Sequential(*(torch.nn.Linear(700, 700 + size) for size in range(5)))
+    model.append(torch.nn.Conv2d(64, 64, 3).to(memory_format=torch.channels_last))
+    job = Saving(tmp_path, TorchTrainee(model, torch.optim.SGD(model.parameters())))
+    job.save(1)  # which imports modules
+    counts = [psutil.Process().io_counters().read_chars]
+    path = job.save(2)
+    counts.append(psutil.Process().io_counters().read_chars)
+    assert np.array_equal(job.shelf.read(path.name, len(job.state)), job.state)
+    counts.append(psutil.Process().io_counters().read_chars)
+    saving, restoring = np.diff(counts) / len(job.state)
+    assert saving < 0.01 and restoring < 1.2 and len(list(path.glob("*.distcp"))) == 3
+    found = {"model": {name: torch.zeros_like(value) for name, value in model.state_dict().items()}}
+    dcp.load(found, checkpoint_id=path)
+    assert all(torch.equal(found["model"][name], value) for name, value in model.state_dict().items())
+    content = bytearray((path / "__0_1.distcp").read_bytes())
+    content[len(content) // 2] ^= 1
+    (path / "__0_1.distcp").write_bytes(content)
+    with pytest.raises(BadCheckpoint, match=r"__0_1\.distcp is damaged"):
+        job.shelf.read(path.name, len(job.state))
