@@ -15,6 +15,7 @@ from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
 from .job import Job, Options
+from .local_ranks import StartRank
 from .node import Node
 from .signals import on_notice
 
@@ -103,10 +104,10 @@ def launch(**options: Any) -> int:
     return run_job(Options(**options))
 
 
-def run_job(options: Options) -> int:
+def run_job(options: Options, start_rank: StartRank | None = None) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
     try:
-        job = Job(options)
+        job = Job(options, start_rank)
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         say(f"the job does not start: {error}")

@@ -37,7 +37,7 @@ from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .gpu_loss import GpuLoss, LocalGpus
 from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
-from .local_ranks import JobSpec, LocalRanks, check_script, job_variables
+from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
 from .meeting import MeetingPoint
 from .node_pool import NodePool
 from .parent_death import bound
@@ -74,12 +74,12 @@ class Options:
 
 
 class Job:
-    """A job that this process launches and supervises.
+    """A job that this process launches and supervises. ``start_rank`` replaces the warm process.
 
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         external = where(options.store) if options.store else None
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
@@ -104,7 +104,7 @@ class Job:
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
-        self._warm = WarmRanks(self._loop, options.command)
+        self._warm = WarmRanks(self._loop, options.command, start_rank)
         self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, self._warm.start)
         self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)

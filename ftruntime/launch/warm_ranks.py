@@ -50,13 +50,16 @@ class Origin(Protocol):
 
 
 class WarmRanks:
-    """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` in its callback."""
+    """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` in its callback.
+
+    instead:  starts the ranks in some other way, which needs no preparation
+    """
 
     origin: ClassVar[Origin | None] = None  # without one, each warm process is a new interpreter
 
-    def __init__(self, loop: Loop, command: Sequence[str], start_new: StartRank | None = None) -> None:
+    def __init__(self, loop: Loop, command: Sequence[str], instead: StartRank | None = None) -> None:
         self._loop = loop
-        self._start_new = start_new or start_python
+        self._instead = instead
         self._flags = [word for word in command[:1] if word == "-u"]
         self._command = list(command[len(self._flags) :])
         named = os.environ.get(VARIABLE, "")
@@ -74,6 +77,9 @@ class WarmRanks:
     def prepare(self, variables: dict[str, str], ranks: int, then: Callable[[], object]) -> None:
         """Call ``then`` on the loop once ranks can start. ``variables`` are those that all ranks of the job
         have, and a replica has ``ranks``."""
+        if self._instead is not None:
+            then()
+            return
         self._waiting.append(then)
         self._meets = ranks > 1
         if len(self._waiting) == 1:
@@ -91,7 +97,7 @@ class WarmRanks:
                 )
             except OSError:
                 self._end_server()
-        return self._start_new(command, environment, stderr)
+        return (self._instead or start_python)(command, environment, stderr)
 
     def close(self) -> None:
         """End the warm process. The ranks are not its children, so they run on."""
