@@ -21,7 +21,7 @@ from .descendants import MARKS
 KILL_S: Final = 10.0  # a killed process is gone sooner, unless it hangs in the kernel
 GRACE_S: Final = 0.2  # for the helpers that free a dead process's shared memory; they ignore SIGTERM
 POLL_S: Final = 0.02
-WORKING_SHARE: Final = 0.05  # of one core; processes that only wait use less
+WORKING_SHARE: Final = 0.02  # of one core; processes that only wait use less
 
 
 class Families:

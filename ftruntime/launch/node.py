@@ -181,6 +181,8 @@ class Node:
             return
         self._next_meeting = self._next_meeting or MeetingPoint(self._loop, self._address, self._key)
         pids = {position: process.pid for position, process in self._alive.items()}
+        # The check and the warm process come before the ranks, and have time limits of their own.
+        is_preparing = self._order is not None and self._order.assignment != self._assignment
         report = NodeReport(
             self.name,
             self._next_meeting.endpoint,
@@ -188,7 +190,7 @@ class Node:
             pids,
             tuple(self._exits),
             self._leaving,
-            computes=self._computes or self._check.is_running,
+            computes=self._computes or is_preparing,
             place=self._place,
             unfit=self._check.problem,
         )
@@ -227,6 +229,7 @@ class Node:
             return
         self._assignment = work
         self._exits = []
+        self._computes = True
         if work is None:
             self._check.run(self._report)  # the last life may have ended because of this host
         elif self._check.problem or order.action != "run":
