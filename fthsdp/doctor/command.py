@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fthsdp.cli import UserError, to_write
+from ftruntime.checkpoints.object_path import location
 from ftruntime.launch.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Endpoint, checked_token, local_address
@@ -26,6 +27,7 @@ from ftruntime.wire.ends import family
 from ftruntime.wire.interface import resolve
 
 from .findings import KILL, MEETING, STOPPED, Begun, Finding, Report, Request
+from .trial import trial
 
 START_S: Final = 300.0  # for importing torch from a shared file system
 EXAMPLES: Final = """\b
@@ -40,7 +42,8 @@ Examples:
 @click.argument("meeting", metavar="[HOST:PORT]", required=False)
 @click.option("--listen", is_flag=True, help="This is the first of two hosts, and HOST is its name.")
 @click.option("--interface", default="", help="Interface, network or address, as for fthsdp launch.")
-@click.option("--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU to check.")
+@click.option("--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU that sums.")
+@click.option("--checkpoints", default="", help="The job's folder or URL for checkpoints, to be tried.")
 @click.option(
     "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="Gradients of a round."
 )
@@ -60,17 +63,27 @@ Examples:
     help="The file for the findings.",
 )
 def doctor(
-    meeting: str | None, listen: bool, interface: str, gpu: int, mib: int, seconds: int, out: Path
+    meeting: str | None,
+    listen: bool,
+    interface: str,
+    gpu: int,
+    checkpoints: str,
+    mib: int,
+    seconds: int,
+    out: Path,
 ) -> None:
     """Check one or two hosts before a job, and write the findings to one file.
 
-    It checks versions, the compiler, limits and the transport. Two processes then sum gradients with FTAR:
-    it compares their bits under load, measures GB/s beside NCCL, and kills one of them.
+    It checks versions, each GPU, limits, the network and the storage. Two processes then sum gradients with
+    FTAR: it compares their bits under load, measures GB/s beside NCCL, and kills one of them. Last, a small
+    FSDP job goes through a kill and a hang, and must end like its undisturbed twin.
 
     Exit status: 0 no check failed; 1 one did; 2 bad input.
     """
     try:
         endpoint, token = _meeting_point(meeting, listen, interface)
+        if checkpoints:
+            location(checkpoints)
     except ConfigError as error:
         raise UserError(str(error)) from None
     request = Request(
@@ -82,6 +95,7 @@ def doctor(
         gpu=gpu,
         size_bytes=mib << 20,
         seconds=seconds,
+        checkpoints=checkpoints,
     )
     sys.exit(_examine(request, token, out))
 
@@ -115,15 +129,24 @@ def _examine(request: Request, token: str, out: Path) -> int:
         report = Report(complete=complete, request=request, findings=findings)
         out.write_bytes(msgspec.json.format(msgspec.json.encode(report)) + b"\n")
 
+    def show(finding: Finding) -> None:
+        findings.append(finding)
+        save(complete=False)
+        where = f"host {finding.member + 1}: " if request.remote else ""
+        click.echo(f"{finding.status:8}{where}{finding.check}: {finding.text}{_ratio(findings)}")
+
     with contextlib.ExitStack() as stack:
         process, pipe = stack.enter_context(_member(request, token))
         if not request.remote:
             stack.enter_context(_member(replace(request, index=1, gpu=request.gpu + 1), token))
         for finding in _findings(request, process, pipe):
-            findings.append(finding)
-            save(complete=False)
-            where = f"host {finding.member + 1}: " if request.remote else ""
-            click.echo(f"{finding.status:8}{where}{finding.check}: {finding.text}{_ratio(findings)}")
+            show(finding)
+    gpus = [
+        found.facts.get("count", 0) for found in findings if found.check == "GPU" and found.status != "failed"
+    ]
+    if gpus and request.index == 0:
+        click.echo("running a small job twice, which takes a minute or two", err=True)
+        show(trial(gpus[0]))
     save(complete=True)
     failed = sum(finding.status == "failed" for finding in findings)
     warned = sum(finding.status == "warning" for finding in findings)

@@ -19,6 +19,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     remote:   whether the other member is on another host
     gpu:      the number of the member's GPU; it wraps around if the host has fewer
     seconds:  how long sums are compared under load
+    checkpoints:  the folder or URL that is tried as their storage, or ""
     """
 
     index: int
@@ -29,6 +30,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     gpu: int
     size_bytes: int
     seconds: float
+    checkpoints: str = ""
 
 
 class Finding(msgspec.Struct, frozen=True, tag=True):

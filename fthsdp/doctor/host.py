@@ -18,11 +18,13 @@ from ftruntime.ftar import backends
 from ftruntime.ftar.device.cuda_driver import RDMA_DEVICES
 from ftruntime.ftar.transport import ucx
 from ftruntime.ftar.transport.nixl_wire import ucx_library
+from ftruntime.ftar.waiting import first_line
 from ftruntime.wire.nccl_settings import nccl_settings
 
 from .findings import Finding
 
 PACKAGES: Final = ("fthsdp", "torch", "triton", "nixl")
+MATRIX: Final = 1024
 LEAST_FILES: Final = 4096
 LEAST_SHARED_BYTES: Final = 1 << 30  # NCCL and data loaders fail in a container's default of 64 MiB
 SHARED_MEMORY: Final = Path("/dev/shm")
@@ -60,6 +62,24 @@ def gpu(device: str) -> Finding:
     }
     flush = "; RDMA writes are flushed" if flushes else ""
     return Finding("GPU", "ok", f"{device} of {facts['count']} is a {properties.name}{flush}", facts)
+
+
+def every_gpu(device: str) -> Finding:
+    """Multiply matrices of small integers on each GPU. Every order of additions gives the CPU's result."""
+    devices = [f"cuda:{index}" for index in range(torch.cuda.device_count())] if device != "cpu" else [device]
+    factors = torch.randint(-3, 4, (2, MATRIX, MATRIX), generator=torch.Generator().manual_seed(0)).float()
+    expected = factors[0] @ factors[1]
+    problems = {}
+    for one in devices:
+        try:
+            left, right = factors.to(one)
+            if wrong := int(((left @ right).cpu() != expected).sum()):
+                problems[one] = f"{wrong} WRONG values"
+        except RuntimeError as error:
+            problems[one] = first_line(error)
+    if problems:
+        return Finding("", "failed", "; ".join(f"{one}: {text}" for one, text in problems.items()), problems)
+    return Finding("", "ok", f"a matrix product is right on {', '.join(devices)}")
 
 
 def compiler(device: str) -> Finding:
@@ -111,6 +131,7 @@ def _read(file: Path) -> str:
 CHECKS: Final[dict[str, Callable[[str], Finding]]] = {
     "versions": versions,
     "GPU": gpu,
+    "every GPU": every_gpu,
     "compiler": compiler,
     "limits": limits,
     "transport": transport,

@@ -23,7 +23,7 @@ from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import confine_libraries, resolve
 
-from . import host, ring
+from . import host, ring, state_paths
 from .findings import KILL, MEETING, STOPPED, Begun, Finding, Request
 
 CHECK_S: Final = 180.0  # includes compiling the loop or the kernel
@@ -61,6 +61,8 @@ class Member:
         for finding in theirs if request.remote else ():
             self._tell(finding)
         site = ring.Site(request, self._device, self._address, self._swap)
+        self._together("link for the state", partial(state_paths.link, site))
+        self._together("storage", partial(state_paths.storage, site))
         has_ftar = all(finding.status != "failed" for finding in (*own, *theirs))
         if has_ftar:
             self._check_ftar(site)

@@ -45,7 +45,8 @@ def beside_the_kernel(device: str) -> Finding:
     waiting = [name for name, took_s in seconds.items() if took_s > DEADLINE_S / 2]
     text = f"these wait for it: {', '.join(waiting)}" if waiting else "nothing that was tried waits for it"
     if ORDINARY in waiting:
-        return Finding("", "failed", f"{text}; raise CUDA_DEVICE_MAX_CONNECTIONS", {"seconds": seconds})
+        remedy = "raise CUDA_DEVICE_MAX_CONNECTIONS or, if Megatron-LM needs it at 1, set FTHSDP_SUMS=nccl"
+        return Finding("", "failed", f"{text}; {remedy}", {"seconds": seconds})
     return Finding("", "ok", text, {"seconds": seconds})
 
 

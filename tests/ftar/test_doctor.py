@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
-from fthsdp.doctor import command, ring
+from fthsdp.doctor import command, ring, trial
 from fthsdp.doctor.findings import KILL, Begun, Request
 from ftruntime.ftar import backends
 
@@ -25,7 +25,8 @@ def test_two_doctors_meet_and_each_saves_the_findings_of_both(tmp_path):
     pytest.importorskip("nixl")
     with socket.create_server(("127.0.0.1", 0)) as free:
         meeting = f"127.0.0.1:{free.getsockname()[1]}"
-    words = [sys.executable, "-m", "fthsdp", "doctor", meeting, "--mib", "1", "--seconds", "0", "--out"]
+    words = [sys.executable, "-m", "fthsdp", "doctor", meeting, "--mib", "1", "--seconds", "0"]
+    words += ["--checkpoints", "shared", "--out"]
     environment = {**os.environ, "FTHSDP_TOKEN": "a secret of this test", "TRITON_INTERPRET": "0"}
     options = {"cwd": tmp_path, "env": environment, "stdout": subprocess.PIPE, "text": True}
     doctors = [subprocess.Popen([*words, *own], **options) for own in (["0.json", "--listen"], ["1.json"])]
@@ -33,7 +34,9 @@ def test_two_doctors_meet_and_each_saves_the_findings_of_both(tmp_path):
     assert [doctor.returncode for doctor in doctors] == [0, 0], outputs
     assert "all sums are right under load" in outputs[1] and "ftar has" in outputs[1]
     first, second = (json.loads((tmp_path / f"{index}.json").read_text()) for index in range(2))
-    assert first["complete"] and first["findings"][-1]["check"] == KILL and "secret" not in str(first)
+    assert first["complete"] and first["findings"][-2]["check"] == KILL and "secret" not in str(first)
+    assert "through a kill and a hang" in outputs[0] and "one reader has" in outputs[1]
+    assert not list((tmp_path / "shared").iterdir())
     assert {found["member"] for found in second["findings"] if found["check"] == "transport"} == {0, 1}
 
 
@@ -54,6 +57,16 @@ def test_a_back_end_that_repeats_its_first_sums_fails_the_check_of_bits(monkeypa
         made.sum()
         wrong.append(made.wrong_values())
     assert wrong == [0, sum(made.sizes) // 4]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "life", "text"),
+    [(1.0, 1.000001, 2, "DIFFERENT"), (1.001, 1.001, 2, "by 0.001"), (1.0, 1.0, 3, "needed 1 and 4 lives")],
+)
+def test_the_trial_fails_if_weights_differ_or_a_replica_restarts_without_a_fault(first, second, life, text):
+    disturbed = [[trial.RankResult(9, 0, [first])], [trial.RankResult(9, life, [second])]]
+    finding = trial.judge(disturbed, [[trial.RankResult(9, 0, [1.0])]] * 2)
+    assert finding.status == "failed" and text in finding.text
 
 
 @pytest.mark.parametrize(("dies", "text"), [(False, "not ended in 0.01 s"), (True, "ended with status -11")])
