@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -102,6 +103,7 @@ def main(layout: str, hangs: list[str]) -> None:
     global armed
     life = int(os.environ["FTHSDP_LIFE"])
     kind, _, culprit = hangs[life].partition(":") if life < len(hangs) else ("", "", "")
+    Path(f"host-{life}-{os.environ['RANK']}").write_text(os.environ["HANGING_HOST"])
     torch.manual_seed(0)
     mesh = replica_mesh(**MESHES[layout])
     model, schedule = build(mesh)
