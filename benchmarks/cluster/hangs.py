@@ -100,7 +100,7 @@ def evidence(hang: Hang) -> str:
     if "silent" in hang.cause:
         return "silence"
     places = re.findall(r"(?:in|from) (\w+) \(", hang.cause)
-    reason = re.search(r"it has (not reached|called|gone on to) gloo:(\w+)", hang.cause)
+    reason = re.search(r"it has (not reached|called|gone astray in) gloo:(\w+)", hang.cause)
     parts = [f"in `{place}`" for place in places[-1:]]
     if reason is not None:
         parts.append(f"has {reason[1]} `{reason[2]}`")

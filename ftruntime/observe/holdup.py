@@ -10,7 +10,7 @@ pipeline stages differ anyway. So the numbers of collectives decide. The first r
     not reached
     it waits in a collective, and a peer has finished a later one         has a stuck device
     it alone has called another operation where two or more others wait   has skipped a collective
-    all others wait in one collective, and it waits where none has been   has skipped a collective
+    all others wait in one collective, and it alone waits in another      has skipped a collective
     only ranks of its host, at one line, are busy and wait for nobody     hangs between two messages
 
 A ``Survey`` describes a subtree of ranks in bounded size. It keeps the likeliest suspects, and the counts of
@@ -180,10 +180,11 @@ def _astray(survey: Survey, ranks: int) -> Iterable[tuple[Activity, str]]:
     crowded = [collective for collective, count in survey.waits.items() if count == ranks - 1 > 1]
     for rank in survey.oldest if crowded else ():
         assert rank.collective is not None
-        (kind, _), number, operation = rank.collective
-        is_usual = any(group[0] == kind and last >= number for group, last in survey.finished.items())
+        own, number, operation = rank.collective
+        twins = [last for group, last in survey.finished.items() if group[0] == own[0] and group != own]
+        is_usual = any(last >= number for last in twins)
         if rank.collective != crowded[0] and not is_usual:
-            yield rank, f"it has gone on to {operation}, while all others wait in {crowded[0][2]}"
+            yield rank, f"it has gone astray in {operation} number {number}, and all others wait elsewhere"
 
 
 def _naming(found: list[tuple[Activity, str]]) -> Holdup:

@@ -90,6 +90,12 @@ def test_a_lone_waiter_is_named_only_if_no_group_of_its_kind_has_been_there(fini
     )
 
 
+def test_a_rank_that_is_left_in_a_collective_which_all_others_have_finished_is_named():
+    """gloo ends so when a rank skips an all-reduce, and its next one is larger."""
+    others = [entry(WORLD, 5, done=True), entry(WORLD, 6, at=1)]
+    assert culprits(rank(0, *others), rank(1, entry(WORLD, 5)), rank(2, *others)) == (1,)
+
+
 def test_nobody_is_named_if_all_wait_in_one_collective_or_all_are_busy_or_two_hosts_are():
     assert culprits(*(rank(p, entry(WORLD, 3)) for p in range(4))) == ()
     assert culprits(*(rank(p, host="one") for p in range(4))) == ()
