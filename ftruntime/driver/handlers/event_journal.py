@@ -140,7 +140,7 @@ class EventJournal:
             after = (self._state.step, self._state.lineage, self._state.digest)
             self._parts()
             self._write("applied", plan.round, contributing, *base, lists, *numbers, *after)
-            self._resources()
+            self._resources(plan.round)
 
         return written
 
@@ -154,8 +154,10 @@ class EventJournal:
     def over(self, step: Step, lineage: Lineage) -> None:
         self._write("over", step, lineage)
 
-    def _resources(self) -> None:
-        counters = {**self._device.resources(), "shares": len(self._rank.member.shares)}
+    def _resources(self, round: Round) -> None:
+        # Whether the next round has begun by now, or this one is still served, is a matter of timing.
+        left_over = [share for share in self._rank.member.shares if share < round]
+        counters = {**self._device.resources(), "shares": len(left_over)}
         self._write("resources", self._state.step, 1, counters)
 
     def shard(self, name: str, step: Step, lineage: Lineage) -> Callable[[], None]:
