@@ -4,8 +4,8 @@ All replicas on one machine:
 
     fthsdp launch --replicas 3 --ranks 2 -- examples/train_lm.py --steps 200
 
-Kill any of its processes with ``kill -9``: the others train on, and the replica comes back. docs/tutorial.md
-walks through this. The lines that make the script fault tolerant are marked with (ft).
+Kill any of its processes with ``kill -9``: the others train on, and the replica comes back. The lines that
+make the script fault tolerant are marked with (ft).
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ import torch.nn.functional as F
 from faker import Faker
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
 from fthsdp import Trainer, local_device, replica_mesh  # (ft)
-from ftruntime.protocol.config import Timeouts
 
 LENGTH = 64  # bytes of a document that are trained
 
@@ -161,13 +161,17 @@ def main():
         for documents in step:  # (ft)
             step.backward(loss_of(model, documents, device))  # (ft)
     if arguments.save and job.me.position == 0:
-        torch.save([p.detach() for p in job.trainee.tensors], f"{arguments.save}.{job.me.replica}")
+        torch.save([p.detach() for p in local_parameters(model)], f"{arguments.save}.{job.me.replica}")
+
+
+def local_parameters(model):
+    return [param.to_local() if isinstance(param, DTensor) else param for param in model.parameters()]
 
 
 def timeouts(text):
     """Parse the value of --timeouts."""
     pairs = [part.split("=") for part in text.split(",")] if text else []
-    return Timeouts(**{name: float(value) for name, value in pairs})
+    return {name: float(value) for name, value in pairs}
 
 
 if __name__ == "__main__":

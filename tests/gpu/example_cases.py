@@ -21,6 +21,7 @@ RUNS = {
     "lora": ("--ranks 1", "--steps 2 --batch 1 --length 8"),
     "resnet": ("--ranks 1", "--epochs 1 --images 8 --batch 4"),
     "shrink": ("", "--steps 1 --mesh tp=-1"),
+    "tutorial": ("--ranks 1", "--steps 2"),
     "train_lm": ("--ranks 1", "--steps 2 --width 16 --depth 1 --samples 2"),
 }
 # command_cases.py runs the first, the second is no script, and the others have tests of their own.
