@@ -1,0 +1,27 @@
+"""A hook of MkDocs that gives the site the layout of the repository, so that the same links work in both.
+
+The pages lie in several folders, and link to examples and to source files, which are copied beside them.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
+ROOT = Path(__file__).resolve().parent.parent
+LINK = re.compile(r"\]\(([^)#\s:]+)[^):]*\)")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Keep the theme's files, and add whatever can be reached from the README."""
+    site = Files(file for file in files if file.src_dir != config.docs_dir)
+    reached = [ROOT / "README.md"]
+    for path in reached:  # it grows meanwhile
+        site.append(File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls))
+        if path.suffix == ".md":
+            targets = {(path.parent / link).resolve() for link in LINK.findall(path.read_text("utf-8"))}
+            reached += sorted(target for target in targets if target.is_file() and target not in reached)
+    return site

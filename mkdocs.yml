@@ -1,0 +1,105 @@
+# The manual as a site: "mkdocs serve" shows it, and "tox -e lint" builds it in strict mode.
+site_name: fthsdp
+site_dir: build/site
+strict: true
+use_directory_urls: false # the pages also open from a folder
+hooks: [docs/site_files.py]
+watch: [README.md, benchmarks]
+
+theme:
+  name: material
+  font: false
+  features: [navigation.tabs, navigation.sections, content.code.copy, search.highlight]
+
+markdown_extensions:
+  - tables
+  - toc: { permalink: true }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - { name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format }
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Start: README.md
+  - Tutorial: docs/tutorial.md
+  - Guides:
+      - Train:
+          - docs/train.md
+          - docs/data.md
+          - docs/frameworks.md
+          - docs/adapters.md
+          - docs/layouts.md
+          - docs/batch.md
+          - docs/shrink.md
+          - examples/README.md
+      - Operate:
+          - docs/launch.md
+          - docs/doctor.md
+          - docs/operate.md
+          - docs/steer.md
+          - docs/resume.md
+          - docs/checkpoints.md
+      - Try before a run:
+          - docs/rehearse.md
+          - docs/rehearse-hosts.md
+          - docs/step-time.md
+          - docs/crashtest.md
+          - docs/validate.md
+          - docs/plan-a-run.md
+          - docs/failure-logs.md
+          - docs/emulate.md
+  - Reference:
+      - docs/api.md
+      - docs/commands.md
+      - docs/variables.md
+      - docs/timeouts.md
+      - docs/job-file.md
+      - docs/schedules.md
+      - docs/guarantees.md
+      - docs/backends.md
+      - CHANGELOG.md
+      - Measurements:
+          - docs/results.md
+          - benchmarks/README.md
+          - benchmarks/cluster/clocks.md
+          - benchmarks/cluster/hangs.md
+          - benchmarks/cluster/soak.md
+          - benchmarks/comparison/time_to_return.md
+          - benchmarks/comparison/vs_stores.md
+          - benchmarks/comparison/vs_torchft.md
+          - benchmarks/crashtest/README.md
+          - benchmarks/forecasts/gpu_loss.md
+          - benchmarks/ftar/README.md
+          - benchmarks/rehearsal/README.md
+          - benchmarks/rehearsal/public_programs.md
+          - benchmarks/rehearsal/published.md
+          - benchmarks/scale/peers.md
+          - benchmarks/scale/rank_costs.md
+          - benchmarks/scale/virtual_day.md
+          - benchmarks/suites/README.md
+          - benchmarks/suites/mutants.md
+          - benchmarks/training/plain_loop.md
+          - benchmarks/training/shrink.md
+  - Internals:
+      - docs/design.md
+      - docs/driver.md
+      - docs/ftar.md
+      - Protocol:
+          - docs/protocol/consensus.md
+          - docs/protocol/session.md
+          - docs/protocol/step.md
+          - docs/protocol/ftar.md
+          - docs/protocol/catch-up.md
+          - docs/protocol/data.md
+          - docs/protocol/comparison.md
+          - docs/protocol/ending.md
+      - Test fthsdp itself:
+          - CONTRIBUTING.md
+          - docs/test.md
+          - faultinject/museum/README.md
+          - emulator/museum/README.md
