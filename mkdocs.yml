@@ -83,6 +83,7 @@ nav:
           - benchmarks/scale/virtual_day.md
           - benchmarks/suites/README.md
           - benchmarks/suites/mutants.md
+          - benchmarks/training/checkpoints.md
           - benchmarks/training/plain_loop.md
           - benchmarks/training/shrink.md
   - Internals:
