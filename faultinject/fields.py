@@ -87,6 +87,7 @@ FIELDS: dict[str, Field] = {
     "probability": Field("a number above 0 and at most 1, as 0.1", _share),
     "damage": Field("torn, truncated or missing", _any),
     "folder": Field("same, moved, checkpoints_only, begin_with, unmounted or url", _any),
+    "operation": Field("the number of a file operation, an integer, 0 or more", _from_zero),
     "order": Field("save, leave, go_back, stop or skip", _any),
     "duration": _SECONDS,
     "delay": _SECONDS,

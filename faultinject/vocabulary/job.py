@@ -27,9 +27,12 @@ class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
         ``checkpoints_only``, or a new one that is to ``begin_with`` the old one's checkpoints. The old
         one is then deleted at the next fault. With ``unmounted`` the volume of the checkpoints appears only
         after the job has started. With ``url`` a URL is first given as the folder, which must be refused
+    operation: at the point ``checkpoint.save``, the file operation of the step before which the job is
+        killed, counted from 1 in each process. By default it is the first that writes a checkpoint
     """
 
     folder: Literal["same", "moved", "checkpoints_only", "begin_with", "unmounted", "url"] = "same"
+    operation: int = 0
 
 
 class Notice(Fault, frozen=True, kw_only=True, tag="notice"):

@@ -3,13 +3,14 @@
 The files, in the order in which a test passes through them (docs/crashtest.md):
 
     session      runs the job undisturbed, then each case, and shrinks the failures
-    faults       draws cases from the points that the undisturbed job has reached
+    faults       sweeps and draws cases from the points that the undisturbed job has reached
     scheduler    submits the job in a scratch folder until it ends, and injects faults of the whole job
     operator     looks at a launched job and steers it, with the shipped commands
     submission   starts the command, as a fork of a process that has imported torch where it can
     probe/       runs inside the job: writes ``records``, and injects faults at named points
     history      turns the records of a run into the steps that its final state contains
-    judge        compares those steps with the undisturbed job's, through ``compare``
+    judge        compares those steps with the undisturbed job's, through ``compare``; ``restores`` compares
+                 restored states with their sources, and ``noise`` says what differs without any fault
 
 This file imports nothing, because every Python process of a tested job imports it.
 """

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from faultinject.vocabulary import CheckpointDamaged
 from ftruntime.checkpoints.catalogue import RECORDED
 
-from .records import AnyRecord, Struck, Wrote
+from .records import Operation, Record, Rested, Update, Wrote
 
 
 class Save(NamedTuple):
@@ -20,11 +20,13 @@ class Save(NamedTuple):
 
     update:      the ``start`` and ``index`` of that update's record
     finished_at: the index of the first record that shows all writers to have gone on; None if none does
+    step:        the updates that it contains
     """
 
     paths: list[Path]
     update: tuple[str, int]
     finished_at: int | None
+    step: int = 0
 
     def files(self, run: Path) -> list[Path]:
         """Return the files that are still in the folder ``run``, the largest first. A link may lead to a
@@ -39,36 +41,53 @@ def kind_of_file(path: Path | str) -> str:
     return re.sub(r"\d+", "#", str(path))
 
 
-def saves_optimizer(records: Sequence[AnyRecord]) -> bool:
+def saves_optimizer(records: Sequence[Record]) -> bool:
     """Return whether a job was seen to save an optimizer. Its other saves are then no checkpoints."""
     return any(isinstance(record, Wrote) and record.has_optimizer for record in records)
 
 
-def saves(records: Sequence[AnyRecord], with_optimizer: bool) -> list[Save]:
+def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
     """Return the saves that followed an update, oldest first. With ``with_optimizer``, leave out those that
     hold none, such as the best weights so far."""
     whole = {(each.start, each.index) for each in records if isinstance(each, Wrote) and each.has_optimizer}
-    paths: dict[tuple[str, int], list[Path]] = {}
-    writing: dict[tuple[str, int], set[int]] = {}  # the processes that have not gone on since
-    finished: dict[tuple[str, int], int] = {}
+    found: dict[tuple[str, int], Save] = {}
+    writing: dict[tuple[str, int], set[tuple[int, int]]] = {}  # the processes and threads that are at it
     for place, record in enumerate(records):
         if isinstance(record, Wrote):
             if record.index >= 0:
                 key = (record.start, record.index)
-                paths.setdefault(key, []).append(Path(record.path))
-                writing.setdefault(key, set()).add(-1 if record.in_background else record.pid)
-                finished.pop(key, None)
-        elif not getattr(record, "point", "").startswith("checkpoint.") or not isinstance(record, Struck):
-            for key in [key for key, writers in writing.items() if record.pid in writers]:
-                writing[key].remove(record.pid)
+                earlier = found[key].paths if key in found else []
+                # A later save may use the temporary name again.
+                paths = [
+                    path for path in earlier if not record.source or not path.is_relative_to(record.source)
+                ]
+                found[key] = Save([*paths, Path(record.path)], key, None, record.step)
+                writing.setdefault(key, set()).add((record.pid, record.thread))
+        elif not (isinstance(record, Operation) or getattr(record, "point", "").startswith("checkpoint.")):
+            writer = (record.pid, record.thread if isinstance(record, Rested) else 0)
+            for key in [key for key, writers in writing.items() if writer in writers]:
+                writing[key].remove(writer)
                 if not writing[key]:
-                    finished[key] = place
+                    found[key] = found[key]._replace(finished_at=place)
                     del writing[key]
-    return [
-        Save(files, key, finished.get(key))
-        for key, files in paths.items()
-        if key in whole or not with_optimizer
-    ]
+    return [save for key, save in found.items() if key in whole or not with_optimizer]
+
+
+def step_in_name(file: Path, updates: int) -> int:
+    """Return the script's own number for a checkpoint of so many ``updates``. Some name their last update."""
+    numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
+    return updates - 1 if updates - 1 in numbers - {0} and updates not in numbers else updates
+
+
+def exports(records: Sequence[Record], folder: Path) -> set[Path]:
+    """Return the files that the script has left after its last update, relative to ``folder``."""
+    last = max((place for place, record in enumerate(records) if isinstance(record, Update)), default=0)
+    paths = [Path(record.path) for record in records[last:] if isinstance(record, Wrote)]
+    return {path.relative_to(folder) for path in paths if path.is_relative_to(folder) and has_content(path)}
+
+
+def has_content(path: Path) -> bool:
+    return path.exists() and path.stat().st_size > 0
 
 
 def recorded_checkpoints(job_folder: Path) -> list[Path]:

@@ -4,32 +4,41 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 import click
-from hypothesis.configuration import set_hypothesis_home_dir
 
 from emulator.gpu.models import parse_gpus
 from faultinject import ScheduleError
-from ftruntime.native import cache_folder
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError
 from .faults import check_kinds, read_case
 from .job import PATIENCE_S, STEPS, Job, words
+from .report import Report
+from .report_files import as_json, as_junit
 from .servers import Servers
 from .session import CASES, CrashTest
 
+NOTHING_TESTED: Final = 3
+REPORT_FILES: Final = {"json": as_json, "junit": as_junit}
+FILE: Final = click.Path(dir_okay=False, path_type=Path)
+
 
 @click.command("crashtest", context_settings={"allow_interspersed_args": False, "show_default": True})
-@click.option("--cases", type=click.IntRange(0, 100_000), default=CASES, help="Runs under drawn faults.")
+@click.option(
+    "--cases",
+    type=click.IntRange(0, 100_000),
+    help=f"Runs under faults; the sweep gets up to half.  [default: the whole sweep, and {CASES} drawn]",
+)
 @click.option("--seed", default=0, help="Seed of the drawn faults.")
 @click.option("--steps", type=click.IntRange(2), default=STEPS, help="Stop a longer job after so many steps.")
 @click.option(
     "--resume",
     default="",
     metavar="ARGUMENTS",
-    help="Added to the command once it has a checkpoint. {file} and {folder} name the newest.",
+    help="Added to the command once it has a checkpoint. {file}, {folder} and {step} name the newest.",
 )
 @click.option(
     "--reference",
@@ -45,7 +54,7 @@ from .session import CASES, CrashTest
 @click.option(
     "--tolerance",
     type=click.FloatRange(0, 1),
-    help="Relative difference of tensors that counts as rounding.  [default: by layout and precision]",
+    help="Relative difference of tensors that counts as rounding.  [default: from the undisturbed runs]",
 )
 @click.option(
     "--patience",
@@ -57,15 +66,23 @@ from .session import CASES, CrashTest
 @click.option(
     "--jobs", type=click.IntRange(1, 256), help="Cases at a time.  [default: 2 for fthsdp launch, or 1]"
 )
+@click.option(
+    "--allow",
+    metavar="NAME",
+    multiple=True,
+    help="A known difference that is no failure: a line of the report, or a part of a name. Repeatable.",
+)
+@click.option("--json", type=FILE, help="Also write the report to this file, as JSON.")
+@click.option("--junit", type=FILE, help="Also write the report to this file, as JUnit XML.")
 @click.argument("command", nargs=-1, metavar="-- COMMAND")
 def crashtest(**options: Any) -> int:
     """Break an unchanged training job in many ways, and check that it still trains the same.
 
     COMMAND is a script, torchrun, fthsdp launch, or anything else that trains with PyTorch. It runs in a
     scratch copy of this folder, twice undisturbed and then under faults. After each failure it is submitted
-    again. Samples, rates, gradients, weights and optimizer state are compared at every step.
+    again. Its restored state is compared, and then samples, rates, gradients and state at every step.
 
-    Exit status: 0 all that was exercised held; 1 something failed, or nothing was exercised; 2 bad input.
+    Exit status: 0 all that was exercised held; 1 something failed; 2 bad input; 3 nothing was tested.
 
     \b
     Examples:
@@ -96,8 +113,11 @@ def _test(options: dict[str, Any]) -> int:
         tolerance=options["tolerance"],
         patience_s=options["patience"],
         mock_gpu=options["mock_gpu"],
+        allow=options["allow"],
     )
-    set_hypothesis_home_dir(cache_folder() / "hypothesis")  # instead of the user's folder
+    _write_files(
+        options, Report(), "the test has not ended"
+    )  # a bad path fails now, and no old verdict stays
     with (
         contextlib.closing(Servers()) as servers,
         contextlib.closing(CrashTest(job, servers, lambda line: click.echo(line, err=True))) as test,
@@ -106,6 +126,25 @@ def _test(options: dict[str, Any]) -> int:
             report = test.run(cases, options["seed"], only, without, options["jobs"] or 0)
         except KeyboardInterrupt:
             click.echo(f"\n{test.report}" if test.report.cases else "")
+            _write_files(options, test.report, "the test was interrupted")
+            raise
+        except (ConfigError, ScheduleError) as error:
+            _write_files(options, test.report, str(error))
             raise
     click.echo(str(report))
-    return OK if report.ok else WRONG
+    _write_files(options, report)
+    if report.failures:
+        return WRONG
+    return NOTHING_TESTED if report.is_vacuous else OK
+
+
+def _write_files(options: dict[str, Any], report: Report, error: str = "") -> None:
+    for name, text_of in REPORT_FILES.items():
+        if (file := options[name]) is not None:
+            try:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_text(text_of(report, error), encoding="utf-8")
+            except OSError as failure:
+                raise ConfigError(
+                    f"--{name} {file}: {failure.strerror}; name a file that can be written"
+                ) from None

@@ -1,131 +1,163 @@
-"""Compares two histories step by step, and describes the first step at which they differ."""
+"""Compares two histories step by step, and describes each aspect where it first differs."""
 
 from __future__ import annotations
 
-import enum
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from .averages import moving_averages
+from .findings import PARTS, Aspect, Difference, Finding, Leeway, describe, unmatched
 from .history import ZERO, Step, View, Whole
+from .restores import SUBJECTS
 
 SAME_ORDER: Final = 1e-5  # the relative tolerance where both runs add their numbers in one order
 OTHER_ORDER: Final = 1e-3  # where they do not
 OTHER_ORDER_COARSE: Final = 0.1  # and compute in 16 bits
 FLOOR: Final = 1e-2  # a tensor is measured against at least this share of a larger quantity
 NOISE: Final = 1e-5  # a gradient below this share of the whole is rounding noise, which Adam magnifies
+DROWNED: Final = 0.5  # with a tolerance above this, a tensor counts as not compared
 RATES: Final = 1e-6  # the relative tolerance of rates; some schedulers compute in float32
 
-
-class Aspect(enum.StrEnum):
-    """What a crash test judges."""
-
-    END = "the job finishes"
-    LOSS = "nothing saved is lost"
-    WEIGHTS = "weights"
-    OPTIMIZER = "optimizer state"
-    AVERAGES = "averaged weights"
-    OTHER = "other state"
-    SAMPLES = "samples"
-    RATES = "rates"
-    GRADIENTS = "gradients"
-    REPLICAS = "replicas are equal"
-    OPERATOR = "status and orders"
-
-
-PARTS: Final = {
-    Aspect.WEIGHTS: "weights",
-    Aspect.OPTIMIZER: "optimizer",
-    Aspect.OTHER: "other",
-    Aspect.GRADIENTS: "gradients",
-}
-
-
-class Finding(NamedTuple):
-    """Something that went wrong. ``step`` counts from 0, and is None for the run as a whole."""
-
-    aspect: Aspect
-    step: int | None
-    text: str
-
-    def __str__(self) -> str:
-        return self.text if self.step is None else f"step {self.step}: {self.text}"
+# Once one of these has differed, the job trains another model. Only ``INDEPENDENT`` aspects then still tell.
+DIVERGING: Final = {Aspect.WEIGHTS, Aspect.OPTIMIZER, Aspect.SAMPLES, Aspect.RATES, Aspect.GRADIENTS}
+INDEPENDENT: Final = {Aspect.SAMPLES, Aspect.RATES, Aspect.GENERATORS}
+Outcomes = dict[Aspect, list[Difference]]  # of the aspects that both steps show
 
 
 class Comparison:
     """Compares steps with those of ``expected``, the history of ``name``.
 
     other_script: the two come from different scripts, which may name and keep their state differently
-    compared:     counts the steps at which each aspect was observed in both and found equal
+    held:         for each aspect, the steps at which it was observed in both and found equal
+    averages:     the result of ``moving_averages``, if it is not that for ``expected``
+    measured:     the relative differences that are not zero, by part and name, and by step
     """
 
     def __init__(
-        self, expected: Sequence[Step], name: str, tolerance: float, other_script: bool = False
+        self,
+        expected: Sequence[Step],
+        name: str,
+        tolerance: float,
+        other_script: bool = False,
+        leeway: Leeway | None = None,
+        averages: dict[str, str] | None = None,
     ) -> None:
         self._expected = expected
         self._name = name
         self._tolerance = tolerance
+        self._steps_apart = 0  # since both histories had one state
         self._other_script = other_script
+        self._leeway = leeway or Leeway()
         self._renamed: dict[str, str] = {}
         self._noisy: set[str] = set()
-        self._averages = {} if other_script else moving_averages(expected)
-        self.compared: Counter[Aspect] = Counter()
+        if averages is None:
+            averages = {} if other_script else moving_averages(expected)
+        self._averages = averages
+        self._has_same_shares = True
+        self._differed: set[Aspect] = set()
+        self._reported: set[tuple[Aspect, str]] = set()
+        self.held: dict[Aspect, set[Step]] = defaultdict(set)
+        self.measured: dict[tuple[str, str], dict[int, float]] = defaultdict(dict)
 
-    def first_difference(self, steps: Sequence[Step], counted: Sequence[Step] | None = None) -> list[Finding]:
-        """Return all that differs at the first step that does. Only ``counted`` steps add to ``compared``."""
+    def differences(self, steps: Sequence[Step]) -> list[Finding]:
+        """Return all that differs, each thing at its first step, unless it follows from another."""
+        findings = []
         for step in steps:
             expected = self._expected[min(step.number, len(self._expected) - 1)]
             if expected.number != step.number or not (step.view.is_complete and expected.view.is_complete):
                 continue
             if self._other_script and step.number == 0:
                 self._match_names(expected.view, step.view)
-            outcomes = dict(self._outcomes(expected, step, steps))
-            if counted is None or step in counted:
-                # An average that is not saved survives every fault until a process restarts or goes back.
-                resumed = any(view.first.index != step.number for view in step.views.values())
-                equal = (aspect for aspect, text in outcomes.items() if not text)
-                self.compared.update(aspect for aspect in equal if resumed or aspect is not Aspect.AVERAGES)
-            if findings := self._findings(outcomes, expected, step):
-                return findings
+            self._steps_apart = step.number - steps[0].number
+            self._has_same_shares &= expected.view.first.shares == step.view.first.shares
+            outcomes = self._outcomes(expected, step, steps)
+            # An average that is not saved survives every fault until a process restarts or goes back.
+            resumed = any(view.first.index != step.number for view in step.views.values())
+            for aspect, differences in outcomes.items():
+                if not differences and (resumed or aspect is not Aspect.AVERAGES):
+                    self.held[aspect].add(step)
+            findings += self._findings(outcomes, step.number)
             self._note_noise(expected.view.tensors("gradients"))
-        return []
+        return findings
 
-    def _outcomes(self, expected: Step, step: Step, steps: Sequence[Step]) -> Iterator[tuple[Aspect, str]]:
-        """Yield each aspect that both steps show, with its difference or ""."""
-        for aspect, part in PARTS.items():
-            theirs = expected.view.tensors(part)
-            mine = {self._translated(name): whole for name, whole in step.view.tensors(part).items()}
-            if aspect is Aspect.OTHER or (aspect is Aspect.OPTIMIZER and self._other_script):
-                theirs = {name: whole for name, whole in theirs.items() if name in mine}
-                mine = {name: mine[name] for name in theirs}
+    def _outcomes(self, expected: Step, step: Step, steps: Sequence[Step]) -> Outcomes:
+        outcomes: Outcomes = {}
+        for part, aspect in PARTS.items():
+            theirs, mine = self._comparable(part, expected.view, step.view)
+            if drowned := {name for name in theirs if self._is_drowned(part, name)}:
+                theirs = {name: whole for name, whole in theirs.items() if name not in drowned}
+                mine = {name: whole for name, whole in mine.items() if name not in drowned}
             if (theirs or mine) and (step.number or aspect is not Aspect.OPTIMIZER):
-                yield aspect, self._tensors_differ(aspect, theirs, mine)
-        if texts := list(self._averages_differ(expected, step)):
-            wrong = [text for text in texts if text]
-            more = f"; {len(wrong) - 1} more of {len(texts)} tensors differ" if wrong[1:] else ""
-            yield Aspect.AVERAGES, "".join(wrong[:1]) + more
+                outcomes.setdefault(aspect, []).extend(self._tensors_differ(part, step.number, theirs, mine))
+        if averages := list(self._averages_differ(expected, step)):
+            outcomes[Aspect.AVERAGES] = [each for each in averages if each]
         if expected.batches and step.batches:
-            yield Aspect.SAMPLES, self._samples_differ(expected, step, steps)
+            outcomes[Aspect.SAMPLES] = self._samples_differ(expected, step, steps)
         if expected.view.rates and step.view.rates:
-            yield Aspect.RATES, self._rates_differ(expected.view, step.view)
+            outcomes[Aspect.RATES] = self._rates_differ(expected.view, step.view)
+        return outcomes
 
-    def _findings(self, outcomes: dict[Aspect, str], expected: Step, step: Step) -> list[Finding]:
-        """Leave out what only follows from another difference."""
-        found = {aspect: outcomes[aspect] for aspect in Aspect if outcomes.get(aspect)}
-        if self._other_script and Aspect.GRADIENTS not in found:
-            found.pop(Aspect.SAMPLES, None)  # the scripts only shape their inputs differently
-        if found.keys() & {Aspect.WEIGHTS, Aspect.SAMPLES}:
-            found.pop(Aspect.GRADIENTS, None)
-        if Aspect.WEIGHTS in found:
-            found.pop(Aspect.AVERAGES, None)
-        if expected.view.first.random != step.view.first.random and not step.view.first.shares:
-            for aspect in found.keys() & {Aspect.SAMPLES, Aspect.GRADIENTS}:
-                found[aspect] += "; torch's random generator is in another state"
-        elif list(found) == [Aspect.GRADIENTS] and Aspect.SAMPLES in outcomes:
-            found[Aspect.GRADIENTS] += ", although weights and inputs are equal"
-        return [Finding(aspect, step.number, text) for aspect, text in found.items()]
+    def _tolerance_of(self, part: str, name: str) -> float:
+        noise = self._leeway.noise
+        by_step = noise.get((part, name)) or noise.get((part, "")) or [0.0]
+        return max(self._tolerance, by_step[min(self._steps_apart, len(by_step) - 1)])
+
+    def _is_drowned(self, part: str, name: str) -> bool:
+        """Return whether rounding may have changed a tensor so much that a comparison shows nothing."""
+        return self._tolerance_of(part, name) > max(DROWNED, self._tolerance)
+
+    def _comparable(self, part: str, expected: View, view: View) -> tuple[dict[str, Whole], dict[str, Whole]]:
+        """Return their tensors of a part and mine, without those that may rightly differ."""
+        theirs = expected.tensors(part)
+        mine = {self._translated(name): whole for name, whole in view.tensors(part).items()}
+        if part in ("weights", "gradients") or (part == "optimizer" and not self._other_script):
+            return theirs, mine
+        if self._other_script and part != "optimizer":
+            return {}, {}
+        theirs = {name: whole for name, whole in theirs.items() if not self._leeway.skips(name)}
+        if not self._has_same_shares and part != "optimizer":
+            # Statistics and counts depend on how a constant batch was shared out.
+            theirs = {name: each for name, each in theirs.items() if part == "other" and not any(each.shown)}
+        if part in ("objects", "generators"):
+            return theirs, mine if theirs else {}
+        both = [name for name in theirs if name in mine]
+        return {name: theirs[name] for name in both}, {name: mine[name] for name in both}
+
+    def _findings(self, outcomes: Outcomes, number: int) -> list[Finding]:
+        differing = [aspect for aspect in Aspect if outcomes.get(aspect)]
+        if self._other_script and Aspect.GRADIENTS not in differing and Aspect.SAMPLES in differing:
+            differing.remove(Aspect.SAMPLES)  # the scripts only shape their inputs differently
+        findings = []
+        for aspect in differing:
+            new = [each for each in outcomes[aspect] if (aspect, each.name) not in self._reported]
+            if new and not self._follows(aspect, outcomes):
+                self._reported |= {(aspect, each.name) for each in new}
+                is_state = aspect in (Aspect.WEIGHTS, Aspect.OPTIMIZER, Aspect.OTHER)
+                prefix = f"{aspect} before the update: " if is_state else ""
+                if differing == [Aspect.GRADIENTS] and Aspect.SAMPLES in outcomes:
+                    prefix = "although weights and inputs are equal, "
+                findings += self._leeway.findings(aspect, number, prefix, new)
+        self._differed.update(differing)
+        return findings
+
+    def _follows(self, aspect: Aspect, outcomes: Outcomes) -> bool:
+        """Return whether a difference in ``aspect`` is only the effect of another one."""
+        if aspect in INDEPENDENT:
+            return False
+        if self._differed & DIVERGING:
+            return True
+        if aspect is Aspect.AVERAGES:
+            return bool(outcomes.get(Aspect.WEIGHTS))
+        if aspect is not Aspect.GRADIENTS:
+            return False
+        inputs = (
+            (each, name) for each in (Aspect.GENERATORS, Aspect.OTHER) for name, *_ in outcomes.get(each, ())
+        )
+        if any(self._leeway.allows(*each) for each in inputs):
+            return True
+        return bool(outcomes.get(Aspect.WEIGHTS) or outcomes.get(Aspect.SAMPLES))
 
     # -- tensors -------------------------------------------------------------------------------
 
@@ -144,43 +176,42 @@ class Comparison:
         if self._tolerance > SAME_ORDER:
             self._noisy |= {name for name, whole in gradients.items() if 0 < whole.norm < NOISE * total}
 
-    def _tensors_differ(self, aspect: Aspect, theirs: dict[str, Whole], mine: dict[str, Whole]) -> str:
-        scales = self._scales(aspect, theirs)
-        names = [name for name in theirs | mine if aspect is not Aspect.WEIGHTS or name not in self._noisy]
-        distances = {name: theirs.get(name, ZERO).distance(mine.get(name, ZERO)) for name in names}
-        wrong = [name for name in names if distances[name] > self._tolerance * scales.get(name, 0.0)]
-        if not wrong:
-            return ""
-        name = wrong[0]
-        subject = {Aspect.WEIGHTS: "parameter ", Aspect.GRADIENTS: "the gradient of "}.get(aspect, "") + name
-        if name not in mine:
-            text = f"{subject} is missing"
-        elif name not in theirs:
-            text = f"{subject} is missing in {self._name}"
-        else:
-            norms = f"norm about {mine[name].norm:.3g}, not {theirs[name].norm:.3g}"
-            text = f"{subject} differs from {self._name} by {distances[name]:.2g} ({norms})"
-        more = f"; {len(wrong) - 1} more of {len(names)} tensors differ" if wrong[1:] else ""
-        before = "" if aspect is Aspect.GRADIENTS else f"{aspect} before the update: "
-        return before + text + more
+    def _tensors_differ(
+        self, part: str, number: int, theirs: dict[str, Whole], mine: dict[str, Whole]
+    ) -> Iterator[Difference]:
+        scales = self._scales(PARTS[part], theirs)
 
-    def _averages_differ(self, expected: Step, step: Step) -> Iterator[str]:
-        """Yield the difference, or "", of each average at each replica. It may be under another path now."""
+        def is_close(name: str, one: Whole, other: Whole) -> bool:
+            distance = one.distance(other)
+            scale = scales.get(name, 0.0)
+            if 0 < distance < math.inf and scale and other is mine.get(name):
+                self.measured[part, name][number] = distance / scale
+            return distance <= self._tolerance_of(part, name) * scale
+
+        if part in ("objects", "generators"):
+            for name, own in unmatched(theirs, mine, is_close):
+                yield describe(name, own, theirs[name], self._name)
+            return
+        for name in theirs | mine:
+            is_noise = part == "weights" and name in self._noisy
+            if not (is_noise or is_close(name, theirs.get(name, ZERO), mine.get(name, ZERO))):
+                subject = SUBJECTS.get(part, "") + name
+                yield describe(name, mine.get(name), theirs.get(name), self._name, subject)
+
+    def _averages_differ(self, expected: Step, step: Step) -> Iterator[Difference | None]:
+        """Yield the difference, or None, of each average at each replica. It may be under another path."""
         scales = self._scales(Aspect.WEIGHTS, expected.view.tensors("weights")) if self._averages else {}
         for view in (view for view in step.views.values() if view.is_complete):
             mine = view.tensors("copies")
             for path, whole in expected.view_of(view.first.replica).tensors("copies").items():
                 name = self._averages.get(path, "")
-                if name not in scales or name in self._noisy:
+                if name not in scales or name in self._noisy or self._is_drowned("weights", name):
                     continue
-                limit = self._tolerance * scales[name]
-                subject = f"the average of {name} ({path})"
+                limit = self._tolerance_of("weights", name) * scales[name]
                 if any(whole.distance(one) <= limit for one in (mine.get(path, ZERO), *mine.values())):
-                    yield ""
-                elif path in mine:
-                    yield f"{subject} differs from {self._name} by {whole.distance(mine[path]):.2g}"
+                    yield None
                 else:
-                    yield f"{subject} is missing"
+                    yield describe(path, mine.get(path), whole, self._name, f"the average of {name} ({path})")
 
     def _scales(self, aspect: Aspect, theirs: dict[str, Whole]) -> dict[str, float]:
         """Return the quantity against which each tensor's difference is measured.
@@ -202,26 +233,35 @@ class Comparison:
 
     # -- rates and samples ---------------------------------------------------------------------
 
-    def _rates_differ(self, theirs: View, mine: View) -> str:
+    def _rates_differ(self, theirs: View, mine: View) -> list[Difference]:
         expected = theirs.rates
+        found: dict[str, Difference] = {}
         for name, rates in mine.rates.items():
             for key, value in rates.items():
                 wanted = expected.get(self._translated(name), {}).get(key, value)
                 # Besides the rate, some optimizers keep statistics in their groups.
-                if not math.isclose(value, wanted, rel_tol=RATES if key == "lr" else self._tolerance):
-                    return f"{key} of {name} is {value:.7g}, and {wanted:.7g} in {self._name}"
-        return ""
+                tolerance = RATES if key == "lr" else self._tolerance_of("gradients", "")
+                if not math.isclose(value, wanted, rel_tol=tolerance):
+                    text = f"{key} of {name} is {value:.7g}, and {wanted:.7g} in {self._name}"
+                    found.setdefault(key, Difference(key, text, is_value=True))
+        return list(found.values())
 
-    def _samples_differ(self, expected: Step, step: Step, steps: Sequence[Step]) -> str:
+    def _samples_differ(self, expected: Step, step: Step, steps: Sequence[Step]) -> list[Difference]:
         mine = step.samples
         theirs = expected.samples
         if mine == theirs or (self._other_script and mine.keys() == theirs.keys()):
-            return ""
+            return []
+        is_known = (Aspect.SAMPLES, "") in self._reported  # and the text takes time
+        return [Difference("", "" if is_known else self._describe_samples(mine, theirs, step, steps))]
+
+    def _describe_samples(
+        self, mine: Counter[int], theirs: Counter[int], step: Step, steps: Sequence[Step]
+    ) -> str:
         text = f"{(theirs - mine).total()} of the {theirs.total()} samples of {self._name} are not trained"
         if others := mine - theirs:
             text += f", and {others.total()} others are: {whereabouts(others, self._expected, step.number)}"
         last = min(steps[-1].number + 1, len(self._expected))
-        trained = sum((each.samples for each in steps if each.number < last), Counter[int]())
+        trained = sum((each.samples for each in steps[-1].path() if each.number < last), Counter[int]())
         wanted = sum((each.samples for each in self._expected[:last]), Counter[int]())
         if trained == wanted:
             return f"{text}. In all, the same samples are trained in another order"
@@ -249,29 +289,16 @@ def _steps(numbers: list[int]) -> str:
     return f"step{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers))}"
 
 
-def replicas_differ(step: Step) -> Finding | None:
-    """Return how two replicas that applied ``step`` differ. They must have equal bits."""
-    first, *others = [view for view in step.views.values() if view.is_complete] or [step.view]
-    for other in others:
-        who = f"replicas {first.first.replica} and {other.first.replica}"
-        theirs = other.rates
-        for name, rates in first.rates.items():
-            for key, value in rates.items():
-                if value != (second := theirs.get(name, {}).get(key, value)):
-                    text = f"{who} apply different updates: {key} of {name} is {value:.7g} and {second:.7g}"
-                    return Finding(Aspect.REPLICAS, step.number, text)
-        for aspect, part in PARTS.items():
-            if step.number or aspect is not Aspect.OPTIMIZER:
-                if name := _first_unequal(first.tensors(part), other.tensors(part)):
-                    return Finding(Aspect.REPLICAS, step.number, f"{who} have different {aspect}: {name}")
-    return None
-
-
-def _first_unequal(first: dict[str, Whole], second: dict[str, Whole]) -> str:
-    for name in first | second:
-        one = first.get(name, ZERO)
-        other = second.get(name, ZERO)
-        # A state that is missing equals one that is zero, since optimizers create theirs late.
-        if one.digests != other.digests and (one.norm or other.norm):
-            return name
-    return ""
+def scheduled_rate_differs(step: Step, expected: Step, name: str) -> str | None:
+    """Compare the rate of two steps that may have had other replicas. Returns None if they show no rate."""
+    factors = step.view.first.rate_factor, expected.view.first.rate_factor
+    theirs = expected.view.rates
+    text = None
+    for param, rates in step.view.rates.items():
+        if "lr" in rates and "lr" in theirs.get(param, {}) and all(factors):
+            value = rates["lr"] / factors[0]
+            wanted = theirs[param]["lr"] / factors[1]
+            if not math.isclose(value, wanted, rel_tol=RATES):
+                return f"lr of {param} is {value:.7g} for a whole batch, and {wanted:.7g} in {name}"
+            text = ""
+    return text

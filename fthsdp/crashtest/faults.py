@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
 from typing import Any, Final, TypeAlias, get_args, get_type_hints
 
 import msgspec
-from hypothesis import HealthCheck, Phase, given, seed, settings
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from emulator.rehearsal.faults import KINDS as REHEARSED_KINDS
@@ -21,11 +19,11 @@ from faultinject.check import check_fault
 from faultinject.decode import decode_of_kinds, refuse_unknown
 
 from .history import History
-from .records import START, Reached, TestFault
+from .log import TestFault
+from .records import RESTORED, SAVED, SAVING, START, Operation, Reached, Record
 from .run import Run
 
 Case: TypeAlias = tuple[TestFault, ...]
-Draw: TypeAlias = Callable[[st.SearchStrategy[Any]], Any]
 
 ALSO_EMULATED: Final = ("drain", "disk_full", "checkpoint_damaged", "store_empty", "gpu_repaired")
 SUPPORTED: Final[dict[str, Any]] = {
@@ -51,7 +49,14 @@ AFTERMATH: Final = 4  # steps in which an operator's action takes effect
 NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
 RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
 FIRST_POINT: Final = "compute.launch"
-SAVING: Final = "checkpoint.save"
+# Every step passes these points. Whether it passes others depends on timing, and a seed would draw others.
+STEP_POINTS: Final = (
+    *"tree.begin compute.launch compute.bucket ring.join round.reduced round.measured vote.yes".split(),
+    *"leader.voted store.put tree.apply apply.begin apply.done".split(),
+)
+RECOVERING: Final = ("job_killed", "crash", "all_replicas_crash", "notice", "launcher_killed")  # drawn first
+MOST_OPERATIONS: Final = 24  # of one save, at which the sweep kills
+TRIES: Final = 20  # to draw a case that is new
 UNTIL_RESUBMITTED_S: Final = 3600.0
 
 
@@ -104,6 +109,8 @@ def _describe(fault: TestFault) -> str:
         or getattr(fault, "folder", "").replace("same", "")
     )
     step = "" if fault.step is None else f" of step {fault.step}"
+    if operation := getattr(fault, "operation", 0):
+        return f"{kind_of(fault)} at file operation {operation}{step}"
     return f"{kind_of(fault)}{f' ({detail})' if detail else ''}{target} at {fault.point or fault.phase}{step}"
 
 
@@ -118,28 +125,35 @@ class Menu:
     ) -> None:
         check_kinds([*only, *without])
         self._trainer = history.trainer
-        reached = [
-            {(r.step, r.point, (r.replica, r.position)) for r in run.records if isinstance(r, Reached)}
-            for run in runs
-        ]
         self._steps = len(history.steps)
-        common = [each for each in set.intersection(*reached) if each[0] < self._steps]
-        self._saves = sorted({step for step, point, _ in common if point == SAVING and step})
-        often = Counter(point for _, point in {(step, point) for step, point, _ in common})
-        # A plain job has nothing to resume from before its first save.
-        first = self._saves[0] if self._saves and self._trainer is None else 1
-        self._onsets = sorted(
-            each
-            for each in common
-            if each[0] >= first and (2 * often[each[1]] >= self._steps or each[1].startswith("checkpoint."))
-        )
-        self._ranks = sorted({rank for _, _, rank in common})
+        reached = [record for run in runs for record in run.records if isinstance(record, Reached)]
+        self._ranks = sorted({(each.replica, each.position) for each in reached})
+        # What a job does after its last step is tested only if the test lets it get there.
+        last = self._steps - any(each.cut for run in runs for each in run.submissions)
+        saving = _common(runs, lambda each: isinstance(each, Reached) and each.point == SAVING and each.step)
+        self._all_saves = sorted(step for step in saving if step <= last)
+        self._saves = [step for step in self._all_saves if step < self._steps]
+        operations = _common(runs, lambda each: isinstance(each, Operation) and (each.step, each.number))
+        self._operations = sorted(each for each in operations if each[0] <= last)
+        self._onsets = sorted(self._find_onsets(reached))
         self.shape = JobShape(
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
         )
         possible = self._possible_kinds() + [kind for kind in ON_REQUEST if kind in only and self._trainer]
         self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
+
+    def _find_onsets(self, reached: Sequence[Reached]) -> Iterator[tuple[int, str, tuple[int, int]]]:
+        steps: dict[tuple[str, tuple[int, int]], set[int]] = defaultdict(set)
+        for each in reached:
+            steps[each.point, (each.replica, each.position)].add(each.step)
+        # A plain job has nothing to resume from before its first save.
+        first = self._saves[0] if self._saves and self._trainer is None else 1
+        for (point, rank), own in steps.items():
+            if point in STEP_POINTS and 2 * len(own) >= self._steps:
+                yield from ((step, point, rank) for step in range(first, self._steps))
+            elif point in (SAVING, SAVED):
+                yield from ((step, point, rank) for step in self._saves if step in own)
 
     def _possible_kinds(self) -> list[str]:
         if not self._onsets:
@@ -148,34 +162,64 @@ class Menu:
         if self._trainer is not None:
             own = [*FOR_TRAINER, *(FOR_REPLICAS if self.shape.replicas > 1 else ())]
             kinds = [kind for pair in zip_longest(kinds, own) for kind in pair if kind]
+        kinds.sort(key=lambda kind: kind not in RECOVERING)
         can_fail_disk = bool(self._saves) and self._saves[0] + 3 < self._steps
         return [kind for kind in kinds if can_fail_disk or kind not in NEED_CHECKPOINTS]
 
-    def cases(self, count: int, number: int, first_kind: int = 0) -> list[Case]:
+    def sweep(self) -> list[Case]:
+        """Return the cases that every test begins with, the most telling first.
+
+        They kill the job between two saves, after the restore that follows, after the last update, and at
+        each file operation of one save and of the last. With several replicas they also force a catch-up.
+        """
+        cases: list[Case] = []
+        if "job_killed" in self.kinds and self._saves:
+            # The second step after a save waits for it, if it is written in the background.
+            kills = [v.JobKilled(**self._at(step + (3 if self._trainer else 2))) for step in self._saves]
+            cases += [(kills[0],), (kills[0], v.JobKilled(point=RESTORED))]
+            cases += [(kills[0], kill) for kill in kills if (kill.step or 0) > (kills[0].step or 0) + 2][:1]
+        if "crash" in self.kinds and self._trainer and self.shape.replicas > 1:
+            cases.insert(1, (v.Crash(rank=self._ranks[-1], **self._at(2)),))
+        if "job_killed" not in self.kinds or not self._all_saves:
+            return cases
+        # A save that replaces or removes an older one has more that can go wrong.
+        earlier = self._all_saves[1:-1] or self._all_saves[:-1]
+        steps = [max(earlier, key=lambda step: len(self._kills_in(step)))] if earlier else []
+        ending = [(v.JobKilled(step=self._steps - 1, point="apply.done"),)]
+        series = [*map(self._kills_in, [*steps, self._all_saves[-1], self._steps]), ending]
+        cases += [case for turn in zip_longest(*series) for case in turn if case]
+        return list(dict.fromkeys(cases))
+
+    def _kills_in(self, step: int) -> list[Case]:
+        numbers = [number for each, number in self._operations if each == step]
+        if len(numbers) > MOST_OPERATIONS:  # a save begins and ends with its markers
+            numbers = numbers[: MOST_OPERATIONS // 2] + numbers[-MOST_OPERATIONS // 2 :]
+        return [(v.JobKilled(step=step, point=SAVING, operation=number),) for number in numbers]
+
+    def cases(self, count: int, number: int, first_kind: int = 0, taken: Collection[Case] = ()) -> list[Case]:
         """Draw up to ``count`` different cases with the seed ``number``. The kinds take turns."""
         turns = self.kinds + [kind for kind in MORE_TURNS if kind in self.kinds and self._trainer]
-        kinds = list(islice(cycle(turns), first_kind, first_kind + count))
-        drawn = {
-            kind: _examples(self._cases_of(kind), times, f"{number}/{kind}")
-            for kind, times in Counter(kinds).items()
-        }
-        return [drawn[kind].pop() for kind in kinds if drawn[kind]]
+        drawn: dict[Case, None] = {}
+        for turn, kind in enumerate(islice(cycle(turns), first_kind, first_kind + count)):
+            draw = random.Random(f"{number}/{turn}/{kind}")
+            tries = (self._case(draw, kind) for _ in range(TRIES))
+            drawn |= dict.fromkeys(
+                islice((case for case in tries if case not in drawn and case not in taken), 1)
+            )
+        return list(drawn)
 
-    def _cases_of(self, kind: str) -> st.SearchStrategy[Case]:
+    def _case(self, draw: random.Random, kind: str) -> Case:
         """A case begins with ``kind``. One in three has a second event, at a later step."""
+        # Before its first checkpoint a Trainer's job only begins anew, which shows less than a restore.
+        restores = kind in RECOVERING and kind != "crash" and self._saves and draw.randrange(4)
+        case = self._event(draw, kind, min(self._saves[0], self._onsets[-1][0]) if restores else 0)
+        later = max(fault.step or 0 for fault in case) + (AFTERMATH if kind in ONLY_FIRST else 1)
+        if draw.randrange(3) == 0 and later <= self._onsets[-1][0]:
+            simple = [kind for kind in self.kinds if kind not in (*NEED_CHECKPOINTS, *ONLY_FIRST)]
+            case += self._event(draw, draw.choice(simple or ["crash"]), later)
+        return case
 
-        @st.composite
-        def cases(draw: Draw) -> Case:
-            case = self._event(draw, kind, 0)
-            later = max(fault.step or 0 for fault in case) + (AFTERMATH if kind in ONLY_FIRST else 1)
-            if draw(st.integers(0, 2)) == 2 and later <= self._onsets[-1][0]:
-                simple = [kind for kind in self.kinds if kind not in (*NEED_CHECKPOINTS, *ONLY_FIRST)]
-                case += self._event(draw, draw(st.sampled_from(simple or ["crash"])), later)
-            return case
-
-        return cases()
-
-    def _event(self, draw: Draw, kind: str, earliest: int) -> Case:
+    def _event(self, draw: random.Random, kind: str, earliest: int) -> Case:
         """Draw the faults of one event. Some need a second fault to have any effect."""
         onsets = [onset for onset in self._onsets if onset[0] >= earliest]
         saving = [onset for onset in onsets if onset[1].startswith("checkpoint.")]
@@ -185,22 +229,22 @@ class Menu:
             onsets = [o for o in onsets if o[1] == FIRST_POINT and o[0] > self._saves[0] + 2] or onsets
         elif kind not in (*FOR_ANY_JOB, "all_replicas_crash", "pause") or kind == "out_of_memory":
             onsets = [onset for onset in onsets if onset[1] == FIRST_POINT] or onsets
-        elif saving and draw(st.integers(0, 3)) == 3:
+        elif saving and draw.randrange(4) == 0:
             onsets = saving
         if kind in (*ONLY_FIRST, "live_page"):
             onsets = [onset for onset in onsets if onset[0] + AFTERMATH < self._steps] or onsets
-        step, point, rank = draw(st.sampled_from(onsets))
-        if kind == "bad_node" and draw(st.booleans()):
+        step, point, rank = draw.choice(onsets)
+        if kind == "bad_node" and draw.randrange(2):
             return (v.BadNode(rank=rank, point=START),)
         onset = {"step": step, "point": point}
-        fields = {name: draw(values) for name, values in self._fields(kind, rank).items()}
+        fields = {name: draw.choice(values) for name, values in self._fields(kind, rank).items()}
         if kind == "checkpoint_unreadable":
             return v.JobKilled(**onset), v.CheckpointUnreadable(point="restore.begin", **fields)
         if kind == "gpu_repaired":
             return v.GpuLost(rank=rank, **onset), v.GpuRepaired(replica=rank[0], **self._at(step + 1))
         return self._with_sequel(draw, SUPPORTED[kind](**onset, **fields), rank)
 
-    def _with_sequel(self, draw: Draw, fault: TestFault, rank: tuple[int, int]) -> Case:
+    def _with_sequel(self, draw: random.Random, fault: TestFault, rank: tuple[int, int]) -> Case:
         """Add the fault that makes this one matter, or that strikes while the job recovers from it."""
         kind = kind_of(fault)
         step = fault.step or 0
@@ -210,57 +254,59 @@ class Menu:
             return fault, v.JobKilled(step=step, point=fault.point)
         if kind == "live_page":
             return fault, v.JobKilled(**self._at(step + 2))
-        if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw(st.booleans()):
-            return fault, draw(st.sampled_from([v.JobKilled, v.Notice]))(step=step + 2, point=FIRST_POINT)
-        if kind == "crash" and self._trainer and self.shape.replicas > 1 and draw(st.booleans()):
+        if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw.randrange(2):
+            return fault, draw.choice([v.JobKilled, v.Notice])(step=step + 2, point=FIRST_POINT)
+        if kind == "crash" and self._trainer and self.shape.replicas > 1 and draw.randrange(2):
             others = [
                 v.Evaluation(replica=(rank[0] + 1) % self.shape.replicas, duration=1.5, **self._at(step + 1))
             ]
             again = [v.Crash(rank=rank, point=point) for point in RETURN_POINTS]
-            return fault, draw(st.sampled_from(others + again))
+            return fault, draw.choice(others + again)
         return (fault,)
 
     def _at(self, step: int) -> dict[str, Any]:
         return {"step": min(step, self._steps - 1), "point": FIRST_POINT}
 
-    def _fields(self, kind: str, rank: tuple[int, int]) -> dict[str, st.SearchStrategy[Any]]:
-        """Return the strategies for a kind's fields. Durations are short, because they pass in real time."""
-        own = st.just(rank[0])
-        brief = st.sampled_from([0.5, 1.5])
+    def _fields(self, kind: str, rank: tuple[int, int]) -> dict[str, Sequence[Any]]:
+        """Return the choices for a kind's fields. Durations are short, because they pass in real time."""
+        own = [rank[0]]
+        brief = [0.5, 1.5]
         trainer = self._trainer is not None
         others = tuple(replica for replica in range(self.shape.replicas) if replica != rank[0])
-        table: dict[str, dict[str, st.SearchStrategy[Any]]] = {
-            "job_killed": {"folder": st.sampled_from(FOLDERS if trainer else FOLDERS[:1])},
-            "order": {"replica": own, "order": st.sampled_from(ORDERS)},
-            "pause": {"rank": st.just(rank), "duration": brief},
+        # Only a Trainer promises to notice a torn or missing shard.
+        damages = ["truncated", "torn", "missing"] if trainer else ["truncated"]
+        table: dict[str, dict[str, Sequence[Any]]] = {
+            "job_killed": {"folder": FOLDERS if trainer else FOLDERS[:1]},
+            "order": {"replica": own, "order": ORDERS},
+            "pause": {"rank": [rank], "duration": brief},
             "drain": {"replica": own, "duration": brief},
             "evaluation": {"replica": own, "duration": brief},
-            "disk_full": {"rank": st.just(rank), "duration": st.sampled_from([UNTIL_RESUBMITTED_S, 0.5])},
-            "disk_slow": {"seconds": st.just(0.2), "duration": st.just(2.0)},
+            "disk_full": {"rank": [rank], "duration": [UNTIL_RESUBMITTED_S, 0.5]},
+            "disk_slow": {"seconds": [0.2], "duration": [2.0]},
             "checkpoint_damaged": {
-                "position": st.just(rank[1]),
-                "damage": st.sampled_from(["truncated", "torn", "missing"][: 1 + 2 * trainer]),
+                "position": [rank[1]],
+                "damage": damages,
             },
             "checkpoint_unreadable": {
-                "replica": st.sampled_from([None, rank[0]][: 1 + trainer]),
-                "duration": st.just(2.0 if trainer else UNTIL_RESUBMITTED_S),
+                "replica": [None, rank[0]] if trainer else [None],
+                "duration": [2.0 if trainer else UNTIL_RESUBMITTED_S],
             },
             "store_restart": {"duration": brief},
             "store_away": {"duration": brief},
-            "store_lost_answer": {"count": st.integers(1, 2)},
-            "message_delay": {"replica": own, "seconds": st.just(0.05), "duration": brief},
+            "store_lost_answer": {"count": [1, 2]},
+            "message_delay": {"replica": own, "seconds": [0.05], "duration": brief},
             "link_flap": {"replica": own, "duration": brief},
-            "partition": {"groups": st.just(((rank[0],), (*others, "store"))), "duration": brief},
+            "partition": {"groups": [((rank[0],), (*others, "store"))], "duration": brief},
         }
         needs_rank = "rank" in SUPPORTED[kind].__struct_fields__
-        return table.get(kind, {"rank": st.just(rank)} if needs_rank else {})
+        return table.get(kind, {"rank": [rank]} if needs_rank else {})
 
     def simpler(self, case: Case) -> Iterator[Case]:
         """Yield cases that are simpler in one respect, the most worthwhile first."""
         for index in range(len(case)) if case[1:] else ():
             yield case[:index] + case[index + 1 :]
         fault = case[0]
-        if case[1:] or fault.step is None:
+        if case[1:] or fault.step is None or getattr(fault, "operation", 0):
             return
         if kind_of(fault) != "job_killed" and "job_killed" in self.kinds:
             yield (v.JobKilled(step=fault.step, point=fault.point),)
@@ -275,21 +321,6 @@ class Menu:
             yield (replace(fault, step=step),)
 
 
-def _examples(strategy: st.SearchStrategy[Any], count: int, key: str) -> list[Any]:
-    """Return up to ``count`` different values. Hypothesis begins with the simplest, so more are drawn."""
-    found: dict[Any, None] = {}
-
-    @seed(key)
-    @settings(
-        max_examples=4 * count + 10,
-        phases=[Phase.generate],
-        database=None,
-        deadline=None,
-        suppress_health_check=list(HealthCheck),
-    )
-    @given(strategy)
-    def collect(value: Any) -> None:
-        found[value] = None
-
-    collect()
-    return random.Random(key).sample(list(found), min(count, len(found)))
+def _common(runs: Sequence[Run], key: Callable[[Record], Any]) -> set[Any]:
+    """Return the keys that records of all ``runs`` have. A false key leaves its record out."""
+    return set.intersection(*(set(filter(None, map(key, run.records))) for run in runs))

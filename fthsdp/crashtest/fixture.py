@@ -13,7 +13,7 @@ from .faults import read_case
 from .job import PATIENCE_S, STEPS, Job, words
 from .report import Report
 from .servers import Servers
-from .session import CASES, CrashTest
+from .session import CrashTest
 
 
 class CrashTester:
@@ -26,7 +26,7 @@ class CrashTester:
         self,
         command: str | Sequence[str],
         *,
-        cases: int = CASES,
+        cases: int | None = None,
         seed: int = 0,
         steps: int = STEPS,
         resume: str = "",
@@ -40,6 +40,7 @@ class CrashTester:
         jobs: int = 0,
         folder: str | Path = ".",
         check: bool = True,
+        allow: str | Collection[str] = (),
     ) -> Report:
         """Test ``command`` as ``fthsdp crashtest`` does with the options of the same names.
 
@@ -55,6 +56,7 @@ class CrashTester:
             tolerance=tolerance,
             patience_s=patience,
             mock_gpu=mock_gpu,
+            allow=(allow,) if isinstance(allow, str) else tuple(allow),
             folder=Path(folder).resolve(),
         )
         given = cases if faults is None else [read_case(faults)]

@@ -16,16 +16,21 @@ from functools import cached_property
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from .records import SKETCH, AnyRecord, Attempt, Batch, Configured, Range, Update
+from .records import SKETCH, Attempt, Batch, Configured, Range, Record, Summary, Update, Wrote
 
 Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
 
 
 class Whole(NamedTuple):
-    """A tensor over all ranks of a replica: the digests of its shards, and its sketch."""
+    """A tensor over all ranks of a replica: the digests of its shards, and its sketch.
+
+    ``shown`` and ``exact`` are those of each rank's ``Summary``.
+    """
 
     digests: tuple[int, ...]
     sketch: tuple[float, ...]
+    shown: tuple[str, ...] = ()
+    exact: bool = False
 
     @property
     def norm(self) -> float:
@@ -35,6 +40,10 @@ class Whole(NamedTuple):
         """Estimate the Euclidean distance. It is infinite if the tensors differ and one is not finite."""
         if self.digests == other.digests:
             return 0.0
+        if self.exact and other.exact:
+            # One script may have more ranks than another.
+            same = len(self.digests) != len(other.digests) and set(self.digests) == set(other.digests)
+            return 0.0 if same else math.inf
         distance = math.dist(self.sketch, other.sketch) / math.sqrt(SKETCH)
         both_spoilt = not (math.isfinite(self.norm) or math.isfinite(other.norm))
         return distance if math.isfinite(distance) else 0.0 if both_spoilt else math.inf
@@ -55,7 +64,8 @@ class View:
         first = self.updates.setdefault(update.position, update)
         if first is not update:
             for part in ("weights", "optimizer", "gradients", "rates"):
-                getattr(first, part).update(getattr(update, part))
+                for name, value in getattr(update, part).items():
+                    getattr(first, part).setdefault(name, value)
         self._tensors.clear()
 
     @property
@@ -70,20 +80,33 @@ class View:
     def rates(self) -> dict[str, dict[str, float]]:
         return {name: rates for _, each in sorted(self.updates.items()) for name, rates in each.rates.items()}
 
+    @cached_property
+    def after(self) -> View:
+        """The state in which a Trainer's update has left the replica."""
+        view = View()
+        for position, update in self.updates.items():
+            view.updates |= {position: update.after} if update.after else {}
+        return view
+
     def tensors(self, part: str) -> dict[str, Whole]:
-        """Return the whole tensors of ``weights``, ``optimizer``, ``other``, ``copies`` or ``gradients``."""
+        """Return the whole tensors of a field of ``Update``, such as ``weights``."""
         if part not in self._tensors:
             shards = defaultdict(list)
             for _, update in sorted(self.updates.items()):
                 for name, summary in getattr(update, part).items():
-                    shards[name].append((summary.digest, struct.unpack(f"{SKETCH}d", summary.sketch)))
+                    shards[name].append(summary)
             self._tensors[part] = {name: _whole(found) for name, found in shards.items()}
         return self._tensors[part]
 
 
-def _whole(shards: list[tuple[int, tuple[float, ...]]]) -> Whole:
-    digests, sketches = zip(*shards, strict=True)
-    return Whole(digests, tuple(sum(column) / len(shards) for column in zip(*sketches, strict=True)))
+def _whole(shards: list[Summary]) -> Whole:
+    sketches = [struct.unpack(f"{SKETCH}d", bytes.fromhex(shard.sketch)) for shard in shards]
+    return Whole(
+        digests=tuple(shard.digest for shard in shards),
+        sketch=tuple(sum(column) / len(shards) for column in zip(*sketches, strict=True)),
+        shown=tuple(shard.shown for shard in shards),
+        exact=all(shard.exact for shard in shards),
+    )
 
 
 @dataclass(eq=False)
@@ -123,6 +146,13 @@ class Step:
     def submission(self) -> int:
         return self.view.first.submission
 
+    def path(self) -> list[Step]:
+        """Return the steps that lead to this one, and this one."""
+        steps = [self]
+        while (parent := steps[-1].parent) is not None:
+            steps.append(parent)
+        return steps[::-1]
+
 
 @dataclass
 class History:
@@ -141,7 +171,7 @@ class History:
         return any(step.view.first.elastic for step in self.steps)
 
 
-def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None) -> History:
+def history_of(records: Sequence[Record], undisturbed: History | None = None) -> History:
     """Build the history of a run. Without ``undisturbed``, a restarted plain job counts as beginning anew."""
     trainer = next((record for record in records if isinstance(record, Configured)), None)
     steps = _collect(records)
@@ -162,13 +192,28 @@ def history_of(records: Sequence[AnyRecord], undisturbed: History | None = None)
         latest[step.number] = step
         if update.lineage:
             by_lineage[update.lineage] = step
-    final = steps[-1:]
-    while final and final[-1].parent is not None:
-        final.append(final[-1].parent)
-    return History(final[::-1], steps, trainer)
+    return History(steps[-1].path() if steps else [], steps, trainer)
 
 
-def _collect(records: Sequence[AnyRecord]) -> list[Step]:
+def has_regular_groups(records: Sequence[Record]) -> bool:
+    """Return whether every update of a job has the same optimizers, and no save comes between them.
+
+    Otherwise a restart would group the steps of its optimizers into other updates.
+    """
+    groups: dict[tuple[int, int], list[int]] = defaultdict(list)
+    saved: set[tuple[int, int]] = set()
+    for record in records:
+        if isinstance(record, Update):
+            if (record.pid, record.index) in saved:
+                return False
+            groups[record.pid, record.index] += record.optimizers
+        elif isinstance(record, Wrote) and not record.thread:
+            saved.add((record.pid, record.index))
+    whole = {tuple(group) for (pid, index), group in groups.items() if (pid, index + 1) in groups}
+    return len(whole) < 2 or all(len(group) < 2 for group in whole)
+
+
+def _collect(records: Sequence[Record]) -> list[Step]:
     """Group the records of updates into steps, each with its microbatches."""
     steps: dict[object, Step] = {}
     pending: dict[int, list[Batch]] = defaultdict(list)  # by process, since its last attempt or update

@@ -34,6 +34,7 @@ class Job:
     tolerance: float | None = None
     patience_s: float = PATIENCE_S
     mock_gpu: str = ""
+    allow: tuple[str, ...] = ()
     folder: Path = field(default_factory=Path.cwd)
     launcher: Launcher | None = None  # stands in for fthsdp launch, to start nodes or a store with it
 
@@ -43,6 +44,10 @@ class Job:
         for command in filter(None, (self.command, self.reference)):
             self._check(command)
         words(self.resume)
+        if not all(pattern.strip("* ") for pattern in self.allow):
+            raise ConfigError(
+                "--allow would match everything: give a line of the report, or a part of a name"
+            )
         if self.folder.resolve().is_relative_to("/dev"):
             raise ConfigError(
                 f"a job may write to /dev, so {self.folder} cannot be protected: test a copy elsewhere"

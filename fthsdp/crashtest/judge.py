@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import os
 import re
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
+from pathlib import Path
 from typing import Final
 
 from faultinject import vocabulary as v
 from ftruntime.launch.error_output import ERROR_LINE
 from ftruntime.observe import short
 
-from . import compare
-from .checkpoints import kind_of_file, saves, saves_optimizer
-from .compare import Aspect, Comparison, Finding, replicas_differ, whereabouts
+from . import compare, noise
+from .averages import moving_averages
+from .checkpoints import exports, has_content, kind_of_file, saves, saves_optimizer
+from .compare import Comparison, scheduled_rate_differs, whereabouts
+from .findings import Aspect, Finding, Leeway
 from .history import History, Step, history_of
-from .records import Read, Refused, Saved, Struck
+from .records import Read, Refused, Saved, Struck, Wrote
+from .restores import Restores, replicas_differ
 from .run import Run
 from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart
 
 UNDISTURBED: Final = "the undisturbed job"
+LOST: Final = "the steps that were lost"
 DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
 # A launched job must survive every other fault without a new submission.
 MAY_END_A_JOB: Final = v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
@@ -31,10 +37,15 @@ MAY_END_A_JOB: Final = v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | 
 
 @dataclass
 class Verdict:
-    """What one run has shown. ``exercised`` counts the checks that were made after a fault and could fail."""
+    """What one run has shown. ``exercised`` counts the checks that were made after a fault and could fail.
+
+    allowed: the findings that ``--allow`` covers
+    """
 
     findings: list[Finding] = field(default_factory=list)
+    allowed: list[Finding] = field(default_factory=list)
     exercised: Counter[Aspect] = field(default_factory=Counter)
+    steps_recovered: int = 0  # that followed a fault, and so could have been compared
     steps_redone: int = 0
     steps_caught_up: int = 0  # that a replica has applied without computing them
 
@@ -73,11 +84,35 @@ def newest_save(run: Run) -> int:
 class Judge:
     """Knows the undisturbed run of a job. ``tolerance``: None chooses one that fits the job."""
 
-    def __init__(self, undisturbed: Run, tolerance: float | None = None) -> None:
+    def __init__(self, undisturbed: Run, tolerance: float | None = None, allowed: Sequence[str] = ()) -> None:
         self.undisturbed = undisturbed
         self.expected = history_of(undisturbed.records)
         self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
+        self._exports = exports(undisturbed.records, undisturbed.folder)
+        steps = self.expected.steps
+        self._averages = moving_averages(steps)
+        paths = (
+            name for step in steps for part in ("objects", "generators") for name in step.view.tensors(part)
+        )
+        self.leeway = Leeway(
+            allowed=tuple(allowed),
+            unsteady=frozenset(noise.unshared(steps)),
+            idle=noise.idle_generators(steps),
+            paths=frozenset(paths),
+        )
+
+    def learn_from(self, second: Run) -> None:
+        """Allow what differs in a second undisturbed run, as long as it may be rounding."""
+        steps = self._same_plans(second, history_of(second.records), self.expected.steps)
+        unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
+        self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
+        self._exports &= exports(second.records, second.folder)
+        if self._tolerance is None:
+            comparison = self._comparison(self.expected.steps, UNDISTURBED)
+            comparison.differences(steps)
+            tolerances = noise.tolerances(comparison.measured, len(self.expected.steps))
+            self.leeway = dataclasses.replace(self.leeway, noise=tolerances)
 
     def tolerance(self, other_order: bool) -> float:
         """Return the tolerance for a run that may add its numbers in another order."""
@@ -91,27 +126,77 @@ class Judge:
     def judge(self, run: Run) -> Verdict:
         """Check everything that was observed. The findings that explain the others come first."""
         history = history_of(run.records, self.expected)
-        verdict = Verdict(steps_redone=len(history.all_steps) - len(history.steps))
         recovered = self._recovered_steps(run, history)
-        verdict.steps_caught_up = sum(map(_was_caught_up, recovered))
-        verdict.findings += self._losses(run, history, verdict)
-        verdict.findings += self._unequal_replicas(history, recovered, verdict)
-        comparable = self._comparable(run, history)
-        comparison = Comparison(self.expected.steps, UNDISTURBED, self.tolerance(self._may_reorder()))
-        differences = comparison.first_difference(comparable, recovered)
-        verdict.exercised += comparison.compared
-        if not differences and len(comparable) < len(history.steps):
-            differences = list(self._broken_promises(run, history))[:1]
-            verdict.exercised[Aspect.SAMPLES] += sum(
-                bool(s.batches) for s in recovered if s not in comparable
-            )
-        verdict.findings += differences
-        verdict.findings += self._bad_end(run, history)
+        verdict = Verdict(
+            steps_recovered=len(recovered),
+            steps_redone=len(history.all_steps) - len(history.steps),
+            steps_caught_up=sum(map(_was_caught_up, recovered)),
+        )
+        held: dict[Aspect, set[Step]] = defaultdict(set)
+        findings = list(self._losses(run, history, verdict))
+        findings += _each_once(self._differences(run, history, held))
+        findings += self._bad_end(run, history)
         checks = list(_output_and_orders(run, history)) if history.trainer else []
-        verdict.findings += [Finding(Aspect.OPERATOR, None, problem) for problem in checks if problem][:1]
+        findings += [Finding(Aspect.OPERATOR, None, problem) for problem in checks if problem]
+        for finding in dict.fromkeys(findings):
+            (verdict.allowed if self.leeway.is_allowed(finding) else verdict.findings).append(finding)
+        verdict.exercised.update({aspect: len(steps & set(recovered)) for aspect, steps in held.items()})
         verdict.exercised[Aspect.OPERATOR] += checks.count("")
         verdict.exercised[Aspect.END] += any(each.struck for each in run.submissions)
         return verdict
+
+    def _differences(self, run: Run, history: History, held: dict[Aspect, set[Step]]) -> Iterator[Finding]:
+        """Compare each step with all that it must equal, and add those that do to ``held``."""
+        restores = Restores(history, run.records, self.leeway)
+        if history.trainer is not None:
+            yield from restores.findings()
+        for step in history.all_steps:
+            if unequal := replicas_differ(step, self.leeway):
+                yield from unequal
+                if not all(map(self.leeway.is_allowed, unequal)):
+                    break  # all else will differ from now on
+            elif sum(view.is_complete for view in step.views.values()) > 1:
+                held[Aspect.REPLICAS].add(step)
+        comparable = self._same_plans(run, history, self.expected.steps)
+        compared: list[Restores | Comparison] = [restores]
+        for name, expected, steps in [
+            (UNDISTURBED, self.expected.steps, comparable),
+            *self._redone(run, history),
+        ]:
+            comparison = self._comparison(expected, name)
+            yield from comparison.differences(steps)
+            compared.append(comparison)
+        for each in compared:
+            for aspect, equal in each.held.items():
+                held[aspect] |= equal
+        if history.trainer is not None:
+            yield from ledger_faults(run, history)
+        if others := history.steps[len(comparable) :]:
+            yield from self._broken_promises(run, history)
+            held[Aspect.SAMPLES].update(step for step in others if step.batches)
+            yield from self._scheduled_rates(history, others, held[Aspect.RATES])
+
+    def _comparison(self, expected: Sequence[Step], name: str) -> Comparison:
+        tolerance = self.tolerance(self._may_reorder())
+        return Comparison(expected, name, tolerance, leeway=self.leeway, averages=self._averages)
+
+    def _redone(self, run: Run, history: History) -> Iterator[tuple[str, list[Step], list[Step]]]:
+        """Yield the lost steps of each restart that began from a state unlike the undisturbed job's, and the
+        steps that must repeat them."""
+        for before, first in _restarts(history):
+            lost = before.path()
+            if first not in history.steps or not 0 < first.number < len(lost):
+                continue
+            if lost[first.number].parent is first.parent and self._has_left_undisturbed(run, history, first):
+                steps = self._same_plans(run, history, lost, history.steps.index(first))
+                yield LOST, lost, steps
+
+    def _has_left_undisturbed(self, run: Run, history: History, step: Step) -> bool:
+        if self.leeway.noise:
+            return True
+        if history.trainer is None:
+            return step.parent is not None and step.parent.number > step.parent.view.first.index
+        return step not in self._same_plans(run, history, self.expected.steps)
 
     def _recovered_steps(self, run: Run, history: History) -> list[Step]:
         """Return the steps that show a recovery: after a fault, or without a Trainer after a real restart."""
@@ -128,35 +213,55 @@ class Judge:
         trainer = self.expected.trainer
         return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
 
-    def _comparable(self, run: Run, history: History) -> list[Step]:
-        """Return the steps before the first for which an elastic job was rightly given other samples."""
+    def _same_plans(self, run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
+        """Return the steps from ``first`` until an elastic job was rightly given other samples than in
+        ``others``."""
         trainer = history.trainer
         if trainer is None:
-            return [] if history.is_elastic else history.steps
+            return [] if history.is_elastic else history.steps[first:]
         constant = trainer.constant_batch and not _has_skipped(run)
 
         def same_plan(step: Step) -> bool:
-            if step.number >= len(self.expected.steps):
+            if step.number >= len(others):
                 return False
-            expected = self.expected.steps[step.number].view.first
-            if trainer.seeds_by_lineage and step.view.first.random and expected.base != step.view.first.base:
+            expected = others[step.number].view.first
+            if trainer.seeds_by_lineage and step.view.first.draws and expected.base != step.view.first.base:
                 return False
             return constant or expected.shares == step.view.first.shares
 
-        return list(takewhile(same_plan, history.steps))
+        return list(takewhile(same_plan, history.steps[first:]))
 
     # -- what an elastic job promises ----------------------------------------------------------
+
+    def _scheduled_rates(self, history: History, steps: Sequence[Step], held: set[Step]) -> Iterator[Finding]:
+        """A rate depends only on the step, unless a hook sets it. After an update it is still that of the
+        lost step that began with the same state."""
+        if history.trainer is None or "before" in history.trainer.hooks:
+            return
+        for step in steps:
+            if history.trainer.hooks:
+                others = [
+                    each for each in history.all_steps if each.parent is step.parent and each is not step
+                ]
+            else:
+                others = self.expected.steps[step.number :]
+            if others and others[0].number == step.number:
+                name = LOST if history.trainer.hooks else UNDISTURBED
+                text = scheduled_rate_differs(step, others[0], name)
+                if text:
+                    yield Finding(Aspect.RATES, step.number, text, ("lr",))
+                elif text is not None:
+                    held.add(step)
 
     def _broken_promises(self, run: Run, history: History) -> Iterator[Finding]:
         expected = sum((step.samples for step in self.expected.steps), Counter[int]())
         if history.trainer is None:
             yield from repeated_after_restart(history, self.expected)
             return
-        yield from ledger_faults(run, history)
         shares = {ranges: rows for step in self.expected.steps for ranges, rows in step.shares.items()}
         for step in history.steps:
             for ranges, rows in step.shares.items():
-                random = history.trainer.seeds_by_lineage and step.view.first.random
+                random = history.trainer.seeds_by_lineage and step.view.first.draws
                 if not random and sorted(rows) != sorted(shares.get(ranges, rows)):
                     found = whereabouts(Counter(r for batch in rows for r in batch), self.expected.steps, 0)
                     text = f"the samples at {list(ranges[0])} of the ledger are not those of {UNDISTURBED}"
@@ -174,17 +279,9 @@ class Judge:
         )
         return finished and all(map(has_trained_all_epochs, (history, self.expected)))
 
-    def _unequal_replicas(self, history: History, recovered: list[Step], verdict: Verdict) -> list[Finding]:
-        for step in history.all_steps:
-            if finding := replicas_differ(step):
-                return [finding]
-        shared = (step for step in recovered if sum(view.is_complete for view in step.views.values()) > 1)
-        verdict.exercised[Aspect.REPLICAS] += len(list(shared))
-        return []
-
     # -- lost steps ----------------------------------------------------------------------------
 
-    def _losses(self, run: Run, history: History, verdict: Verdict) -> list[Finding]:
+    def _losses(self, run: Run, history: History, verdict: Verdict) -> Iterator[Finding]:
         """Check each restart and rollback against the checkpoints that were complete by then."""
         for before, step in _restarts(history):
             if history.trainer is not None:
@@ -193,9 +290,9 @@ class Judge:
                 needed, reason = _needed_by_plain_job(run, history, step, self.saves_optimizer)
             if step.number < needed:
                 text = f"the job goes back from step {before.number + 1} to step {step.number}, {reason}"
-                return [Finding(Aspect.LOSS, None, text)]
-            verdict.exercised[Aspect.LOSS] += needed > 0
-        return []
+                yield Finding(Aspect.LOSS, None, text)
+            else:
+                verdict.exercised[Aspect.LOSS] += needed > 0
 
     # -- the end -------------------------------------------------------------------------------
 
@@ -217,6 +314,23 @@ class Judge:
         elif newest_save(self.undisturbed) == wanted and newest_save(run) < done:
             text = f"the job exits with status 0 after {done} steps, but only {newest_save(run)} are saved"
             yield Finding(Aspect.LOSS, None, text)
+        written = [Path(record.path) for record in run.records if isinstance(record, Wrote)]
+        # A folder may be named after the time.
+        left = {(kind_of_file(path.parent), path.name) for path in written if has_content(path)}
+        for path in sorted(run.folder / each for each in self._exports):
+            if (kind_of_file(path.parent), path.name) not in left:
+                text = f"the job ends without {path.name}, which {UNDISTURBED} writes after its last step"
+                yield Finding(Aspect.END, None, text)
+
+
+def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
+    """Leave out the findings that name nothing new, because several comparisons can see one difference."""
+    seen: set[tuple[Aspect, str]] = set()
+    for finding in findings:
+        names = {(finding.aspect, name) for name in finding.names or [""]}
+        if not names <= seen:
+            yield finding
+        seen |= names
 
 
 def _has_skipped(run: Run) -> bool:

@@ -21,7 +21,8 @@ from faultinject import vocabulary as v
 
 from .checkpoints import step_of
 from .job import with_launch_options
-from .records import HOLD, REPAIRED, Configured, Struck, TestFault, read_records
+from .log import TestFault, read_records
+from .records import HOLD, REPAIRED, Configured, Struck
 from .run import OUTPUT, Submission
 from .servers import Started
 

@@ -2,21 +2,17 @@
 
 Both travel through files in the folder of one run, and only the release that wrote them reads them. All
 processes append to one log, so its order is the order in which things happened.
+
+The job's Python may lack fthsdp, so this file and the probe need only Python 3.10, torch 2.6 and NumPy.
 """
 
 from __future__ import annotations
 
-import contextlib
+import json
 import os
-from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeAlias
-
-import msgspec
-
-from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
-from faultinject import AnyFault, kind_of
-from faultinject.vocabulary import JobFault
+from typing import Any, Final, NamedTuple, TypeAlias
 
 SETTINGS_VARIABLE: Final = "FTHSDP_CRASHTEST"  # holds the path of the submission's ProbeSettings
 LOG: Final = "records.jsonl"
@@ -26,45 +22,66 @@ HOLD: Final = "hold"  # while this file exists an operator is at work, and the j
 REPAIRED: Final = "repaired"  # this one appears when the operator has dealt with a bad node
 START: Final = "launcher.start"  # the point at which a rank's process begins
 SKETCH: Final = 8  # numbers in the sketch of a tensor
+HOME: Final = "home"  # the job's home folder, which looks like the user's
+LIBRARY_CACHES: Final = ("huggingface", "torch", "fthsdp")  # in the folder of caches, these are the real ones
+RESTORED: Final = "restore.done"  # the point at which a job has loaded its checkpoint
+SAVING: Final = "checkpoint.save"  # the point before each file operation of a save
+SAVED: Final = "checkpoint.saved"
+TORCH_GENERATOR: Final = "torch's random generator"
 
-TestFault: TypeAlias = AnyFault | JobFault
 Range: TypeAlias = tuple[int, int, int]  # stream, start and count of samples in the ledger
 
 
-class ProbeSettings(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, kw_only=True)
+class ProbeSettings:
     """Settings of the probes in one submission of a job.
 
-    folder:    of the run; it holds the log, and a marker for each fault that has struck
-    work:      the scratch copy of the user's folder, in which the job runs
-    writable:  folders in which the job may change files
-    steps:     the job is stopped before it trains more
-    known:     maps a digest of a rank's weights to the step that began with them in the undisturbed job
-    aligned:   read data in order and seed from its content, so that two different scripts can be compared
+    folder:     of the run; it holds the log, and a marker for each fault that has struck
+    work:       the scratch copy of the user's folder, in which the job runs
+    writable:   folders in which the job may change files
+    faults:     as they are written in a schedule
+    steps:      the job is stopped before it trains more
+    aligned:    read data in order and seed from its content, so that two different scripts can be compared
+    seed:       of the global random generators, which a script that has its own seeds overwrites
+    saved_step: the updates in the newest checkpoint of a job without a Trainer
+    known:      maps a digest of a rank's weights to the step that began with them in the undisturbed job
+    warm_up:    the steps that the undisturbed job threw away before it began to train
+    grouped:    optimizers that step once each count as one update, even with backward passes between them
     """
 
     folder: str
     work: str
     writable: tuple[str, ...]
     submission: int
-    faults: tuple[TestFault, ...]
+    faults: tuple[Any, ...]
     steps: int
-    known: dict[int, int]
     mock_gpu: str
-    aligned: bool
+    aligned: bool = False
+    seed: int = 0
+    saved_step: int = 0
+    known: dict[str, int] = field(default_factory=dict)
+    warm_up: int = 0
+    grouped: bool = True
 
 
-class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """A tensor at one rank: a digest of its bytes, and ``SKETCH`` random projections as float64.
+class Summary(NamedTuple):
+    """A tensor or a value at one rank: a digest of it, and ``SKETCH`` random projections as float64 in hex.
 
     The mean of the ranks' sketches is the sketch of the whole tensor, however it is sharded. The distance
     between two sketches estimates the distance between the tensors.
+
+    shown:  the value itself, if it is short
+    exact:  it is a count, a text or the like, which rounding cannot change
     """
 
     digest: int
-    sketch: bytes
+    sketch: str
+    shown: str = ""
+    exact: bool = False
 
 
-class Record(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
+@dataclass(kw_only=True)
+class Record:
     """The base of all records. ``start`` is equal in the ``world`` ranks that were started together."""
 
     pid: int = 0
@@ -75,11 +92,13 @@ class Record(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
     world: int = 1
 
 
-class Configured(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Configured(Record):
     """A process has made a fthsdp Trainer.
 
     launched:         it runs under a launcher, and not as a job of its own
     seeds_by_lineage: its random numbers depend on the failures that came before, as with a ``source``
+    hooks:            whether the script's code runs ``before`` or ``after`` an update, and may set the rates
     """
 
     replicas: int
@@ -88,16 +107,19 @@ class Configured(Record, kw_only=True):
     seeds_by_lineage: bool
     constant_batch: bool
     stream_ends: tuple[int, ...]
+    hooks: tuple[str, ...] = ()
 
 
-class Reached(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Reached(Record):
     """An undisturbed process has reached a fault point."""
 
     point: str
     step: int
 
 
-class Attempt(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Attempt(Record):
     """A Trainer begins the gradient of ``ranges`` on the state ``base``; "" if it will be thrown away.
 
     Any job has thrown away the batches since its last update if it records this.
@@ -107,7 +129,8 @@ class Attempt(Record, kw_only=True):
     ranges: tuple[Range, ...]
 
 
-class Batch(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Batch(Record):
     """Backward pass number ``backward`` has reached forward call number ``call``, made on ``module``.
 
     ``rows`` has a digest of the content of each sample.
@@ -119,60 +142,115 @@ class Batch(Record, kw_only=True):
     rows: list[int]
 
 
-class Update(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Update(Record):
     """One update at one rank. All state is recorded as it was before the update.
 
-    index:     counts the updates of this process; several optimizers each write a record with the same one
-    step:      the job's own number for the step; -1 if only the weights can tell
+    index:       counts the updates of this process; several optimizers each write a record with the same one
+    step:        the job's own number for the step; -1 if only the weights can tell
     base, lineage: name the state before and after the update, if ``step`` is known
-    shares:    the samples of each contributing replica, if a ledger assigns them
-    rates:     the numbers in the optimizer's group of each parameter
-    other:     buffers, untrained models, and the objects in a Trainer's state
-    copies:    the script's tensors that have the shape of a parameter, by the path that leads to them
-    elastic:   a library other than fthsdp numbers the steps, and lets other replicas train in each run
-    random:    a digest of torch's random generator at the first forward pass; for a Trainer, 1 if a
-               body has drawn from it
-    coarse:    the job computes in 16 bits or fewer
+    shares:      the samples of each contributing replica, if a ledger assigns them
+    optimizers:  those that step, numbered in the order of their creation
+    rates:       the numbers in the optimizer's group of each parameter
+    rate_factor: by which a Trainer has multiplied ``lr`` for a batch that has shrunk
+    buffers:     of the trained models, before the step's forward passes
+    other:       frozen parameters, untrained models, and the objects in a Trainer's state
+    objects:     what the script's other objects have in their ``state_dict``, as "CLASS.KEY in PATH"
+    unread:      the objects whose ``state_dict`` raised an error
+    generators:  the global random generators and the script's own
+    copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
+    after:       a Trainer's state after the update, which is what it saves and gives to other replicas
+    elastic:     a library other than fthsdp numbers the steps, and lets other replicas train in each run
+    draws:       this process has drawn from torch's random generator while it trained
+    coarse:      the job computes in 16 bits or fewer
     """
 
     index: int
     step: int = -1
     base: str = ""
     lineage: str = ""
-    shares: dict[int, tuple[Range, ...]] = {}
-    weights: dict[str, Summary] = {}
-    optimizer: dict[str, Summary] = {}
-    other: dict[str, Summary] = {}
-    copies: dict[str, Summary] = {}
-    gradients: dict[str, Summary] = {}
-    rates: dict[str, dict[str, float]] = {}
+    shares: dict[int, tuple[Range, ...]] = field(default_factory=dict)
+    optimizers: list[int] = field(default_factory=list)
+    weights: dict[str, Summary] = field(default_factory=dict)
+    optimizer: dict[str, Summary] = field(default_factory=dict)
+    buffers: dict[str, Summary] = field(default_factory=dict)
+    other: dict[str, Summary] = field(default_factory=dict)
+    objects: dict[str, Summary] = field(default_factory=dict)
+    unread: list[str] = field(default_factory=list)
+    generators: dict[str, Summary] = field(default_factory=dict)
+    copies: dict[str, Summary] = field(default_factory=dict)
+    gradients: dict[str, Summary] = field(default_factory=dict)
+    rates: dict[str, dict[str, float]] = field(default_factory=dict)
+    rate_factor: float = 1.0
+    after: Update | None = None
     elastic: bool = False
-    random: int = 0
+    draws: bool = False
     coarse: bool = False
 
 
-class Wrote(Record, kw_only=True):
-    """A job without a Trainer begins to write a file of a checkpoint, after its update number ``index``."""
+@dataclass(kw_only=True)
+class Ended(Record):
+    """A Trainer's loop has ended with ``state``, which contains ``state.step`` updates."""
+
+    state: Update
+
+
+@dataclass(kw_only=True)
+class WarmedUp(Record):
+    """A process has undone the ``steps`` that it has trained so far, and now begins to train."""
+
+    steps: int
+
+
+@dataclass(kw_only=True)
+class Operation(Record):
+    """A process is about to change a file. It is its ``number``-th change since ``step`` updates."""
+
+    step: int
+    number: int
+    text: str
+
+
+@dataclass(kw_only=True)
+class Wrote(Record):
+    """The script begins to write a file of a checkpoint or an export, after its update number ``index``.
+
+    step:    the updates that the checkpoint contains
+    source:  the path from which the file is renamed, if it is
+    thread:  identifies the thread that writes, unless that is the main one
+    """
 
     path: str
     index: int
-    in_background: bool
+    step: int = 0
+    source: str = ""
+    thread: int = 0
     has_optimizer: bool = False
 
 
-class Read(Record, kw_only=True):
-    """A restarted job without a Trainer opens a file of a checkpoint, before its first update."""
+@dataclass(kw_only=True)
+class Rested(Record):
+    """A thread that wrote files of a checkpoint has ended, or waits for more work."""
+
+    thread: int
+
+
+@dataclass(kw_only=True)
+class Read(Record):
+    """A job without a Trainer opens a file of a checkpoint, before it trains."""
 
     path: str
 
 
-class Saved(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Saved(Record):
     """The store lists a checkpoint that holds ``step`` updates."""
 
     step: int
 
 
-class Struck(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Struck(Record):
     """The fault with this index has begun."""
 
     fault: int
@@ -180,57 +258,24 @@ class Struck(Record, kw_only=True):
     step: int
 
 
-class Refused(Record, kw_only=True):
+@dataclass(kw_only=True)
+class Refused(Record):
     """The job has tried to change a file outside the scratch folder."""
 
     path: str
 
 
-AnyRecord: TypeAlias = (
-    Configured | Reached | Attempt | Batch | Update | Wrote | Read | Saved | Struck | Refused
-)
-
-
-def is_for_driver(fault: TestFault) -> bool:
-    """Return whether a Trainer's driver injects the fault, as it does in a rehearsal."""
-    return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)
-
-
 def probe_settings() -> ProbeSettings | None:
     """Return the settings of the submission to which this process belongs, or None outside a crash test."""
     file = os.environ.get(SETTINGS_VARIABLE)
-    return msgspec.json.decode(Path(file).read_bytes(), type=ProbeSettings) if file else None
+    return ProbeSettings(**json.loads(Path(file).read_bytes())) if file else None
 
 
 def append(descriptor: int, record: Record) -> None:
     """Append a record in one write. The leading newline ends a record that a kill has cut short."""
-    os.write(descriptor, b"\n" + msgspec.json.encode(record))
+    os.write(descriptor, f"\n{type(record).__name__} {json.dumps(record, default=vars)}".encode())
 
 
-def read_records(folder: Path) -> list[AnyRecord]:
-    """Read the log of the run in ``folder``, without the records that a kill has cut short."""
-    decoder = msgspec.json.Decoder(AnyRecord)
-    records = []
-    for line in (folder / LOG).read_bytes().splitlines():
-        with contextlib.suppress(msgspec.DecodeError):
-            records.append(decoder.decode(line))
-    _tell_restarts_apart(records)
-    return records
-
-
-def _tell_restarts_apart(records: list[AnyRecord]) -> None:
-    """Give a new ``start`` to processes that a job has restarted itself, as a shell's loop does."""
-    restarts: Counter[str] = Counter()
-    pids: dict[str, dict[int, int]] = defaultdict(dict)  # of the latest start, by position
-    for record in records:
-        start = record.start
-        if isinstance(record, Update) and not record.shares:
-            if pids[start].setdefault(record.position, record.pid) != record.pid:
-                restarts[start] += 1
-                pids[start] = {record.position: record.pid}
-        record.start += "+" * restarts[start]
-
-
-def weights_digest(update: Update) -> int:
+def weights_digest(update: Update) -> str:
     """Return one digest of all weights with which an update began at its rank."""
-    return sum(summary.digest for summary in update.weights.values()) % 2**63
+    return str(sum(summary.digest for summary in update.weights.values()))

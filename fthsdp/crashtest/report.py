@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from .compare import Aspect, Finding
+from .findings import NAMED, Aspect, Finding
 
 UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "check"}  # the others: steps
 
@@ -20,18 +20,31 @@ class Failure:
     case:    its faults in words
     output:  the file with all that the job printed
     replay:  a command that runs it again
+    alike:   the other cases in which the same things went wrong
     """
 
     case: str
     findings: list[Finding]
     output: Path
     replay: str
+    alike: list[str] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
         yield f"FAILED: {self.case}"
         yield from (f"  {finding}" for finding in self.findings)
+        yield from (f"  likewise: {case}" for case in self.alike)
         yield f"  output: {self.output}"
         yield f"  replay: {self.replay}"
+
+
+class Result(NamedTuple):
+    """How one case ended. ``struck``: whether all its faults began."""
+
+    case: str
+    findings: list[Finding]
+    allowed: list[Finding]
+    struck: bool
+    replay: str
 
 
 @dataclass
@@ -39,6 +52,8 @@ class Report:
     """What a crash test found. ``str`` gives the text that the command prints at the end.
 
     exercised:  for each aspect, the checks that were made after a fault and passed
+    recovered:  the steps of all cases that followed a fault
+    unjudged:   the names of the state that was seen and could not be compared
     reference:  steps in which the job was found equal to the reference script
     """
 
@@ -51,19 +66,34 @@ class Report:
     failures: list[Failure] = field(default_factory=list)
     reference: int = 0
     notes: list[str] = field(default_factory=list)
+    recovered: int = 0
+    results: list[Result] = field(default_factory=list)
+    allowed: list[Finding] = field(default_factory=list)
+    unjudged: list[str] = field(default_factory=list)
 
     @property
     def is_vacuous(self) -> bool:
         """Whether cases were run, and none showed the job training after a recovery."""
-        return self.cases > 0 and not any(n for aspect, n in self.exercised.items() if aspect not in UNITS)
+        compared = any(count for aspect, count in self.exercised.items() if aspect not in UNITS)
+        return self.cases > 0 and not compared
 
     @property
     def ok(self) -> bool:
         return not self.failures and not self.is_vacuous
 
     def status(self, aspect: Aspect) -> str:
-        """Return "FAILED", "held" or "not exercised"."""
-        return "FAILED" if aspect in self.failed else "held" if self.exercised[aspect] else "not exercised"
+        """Return "FAILED", "allowed to differ", "held" or "not exercised"."""
+        if aspect in self.failed:
+            return "FAILED"
+        if any(finding.aspect is aspect for finding in self.allowed):
+            return "allowed to differ"
+        return "held" if self.exercised[aspect] else "not exercised"
+
+    def allow(self, findings: list[Finding]) -> None:
+        """Note findings that ``--allow`` covers, each thing once."""
+        for finding in findings:
+            if not any((each.aspect, each.names) == (finding.aspect, finding.names) for each in self.allowed):
+                self.allowed.append(finding)
 
     def add(self, other: Report) -> None:
         """Add the counts of another job's report."""
@@ -71,21 +101,34 @@ class Report:
         self.failed_cases += other.failed_cases
         self.unstruck_cases += other.unstruck_cases
         self.exercised += other.exercised
+        self.recovered += other.recovered
         self.failed |= other.failed
         self.reference += other.reference
 
+    def line(self, aspect: Aspect) -> str:
+        """Return the status of an aspect, and for how much of the test it has held."""
+        if (status := self.status(aspect)) != "held":
+            return status
+        count = self.exercised[aspect]
+        if aspect not in UNITS and count < self.recovered:
+            return f"held in {count:,} of {self.recovered:,} steps; the others could not be compared"
+        plural = "s" if count > 1 else ""
+        return f"held in {count:,} {UNITS.get(aspect, 'step')}{plural}"
+
     def table(self) -> Iterator[str]:
-        for aspect in Aspect if self.cases else ():
-            count = f" in {self.exercised[aspect]:,} {UNITS.get(aspect, 'step')}" + "s" * (
-                self.exercised[aspect] > 1
-            )
-            yield f"{aspect:<22} {self.status(aspect)}{count if self.status(aspect) == 'held' else ''}"
+        return (f"{aspect:<22} {self.line(aspect)}" for aspect in Aspect if self.cases)
 
     def __str__(self) -> str:
         lines = [line for failure in self.failures for line in (*failure.lines(), "")]
-        return "\n".join([*lines, *self.table(), *self.notes, self._summary()])
+        lines += [*self.table(), *(f"allowed: {finding}" for finding in self.allowed)]
+        if self.unjudged:
+            more = f", and {len(self.unjudged) - NAMED} more" if self.unjudged[NAMED:] else ""
+            names = ", ".join(self.unjudged[:NAMED])
+            lines.append(f"not compared, because it cannot be read or differs without a fault: {names}{more}")
+        return "\n".join([*lines, *self.notes, self.summary()])
 
-    def _summary(self) -> str:
+    def summary(self) -> str:
+        """Return the last line of the report."""
         unstruck = f"; in {self.unstruck_cases} a fault never struck" if self.unstruck_cases else ""
         if self.failed_cases:
             return f"{self.failed_cases} of {self.cases} cases failed{unstruck}"

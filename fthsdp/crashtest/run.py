@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from .records import AnyRecord, TestFault
+from .log import TestFault
+from .records import Record
 
 OUTPUT: Final = "output.txt"
 
@@ -51,7 +52,7 @@ class Run:
     folder: Path
     faults: tuple[TestFault, ...]
     submissions: list[Submission] = field(default_factory=list)
-    records: list[AnyRecord] = field(default_factory=list)
+    records: list[Record] = field(default_factory=list)
     last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
 
     @property

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from .compare import Aspect, Finding, whereabouts
+from .compare import whereabouts
+from .findings import Aspect, Finding
 from .history import History, places
 from .records import Range
 from .run import Run

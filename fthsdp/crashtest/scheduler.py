@@ -7,6 +7,7 @@ creating the fault's marker file, and waits.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import secrets
 import shutil
@@ -16,7 +17,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -26,21 +27,22 @@ from faultinject import vocabulary as v
 from ftruntime.launch.hook import hook_variables
 
 from . import services, submission
-from .checkpoints import Damage, Save, Unmounted, next_folder, recorded_checkpoints, saves, step_of
-from .job import Job, program_of, with_launch_options, words
-from .operator import Operator
-from .records import (
-    ENOUGH,
-    LOG,
-    READ_FAILED,
-    SETTINGS_VARIABLE,
-    ProbeSettings,
-    TestFault,
-    is_for_driver,
-    read_records,
+from .checkpoints import (
+    Damage,
+    Save,
+    Unmounted,
+    next_folder,
+    recorded_checkpoints,
+    saves,
+    step_in_name,
+    step_of,
 )
+from .job import Job, program_of, with_launch_options, words
+from .log import TestFault, is_for_driver, read_records
+from .operator import Operator
+from .records import ENOUGH, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
 from .run import Run, Submission
-from .scratch import mirror, writable_folders
+from .scratch import mirror, mirror_home, writable_folders
 from .servers import Servers, Started
 
 POLL_S: Final = 0.02
@@ -55,7 +57,7 @@ class Stopped(Exception):
 
 
 class Scheduler:
-    """Carries out one run of ``job`` in the new ``folder``. ``known`` and ``aligned`` go to the probes.
+    """Carries out one run of ``job`` in the new ``folder``. ``probes`` has more ``ProbeSettings``.
 
     seed:            chooses the hash seed of the first submission
     saves_optimizer: only saves that hold an optimizer are checkpoints
@@ -70,10 +72,9 @@ class Scheduler:
         stopping: threading.Event,
         *,
         faults: Sequence[TestFault] = (),
-        known: dict[int, int] | None = None,
-        aligned: bool = False,
         seed: int = 0,
         saves_optimizer: bool = False,
+        **probes: Any,
     ) -> None:
         self._job = job
         self._servers = servers
@@ -90,10 +91,10 @@ class Scheduler:
             submission=0,
             faults=self._run.faults,
             steps=job.steps,
-            known=known or {},
             mock_gpu=job.mock_gpu,
-            aligned=aligned,
+            **probes,
         )
+        self._home: dict[str, str] = {}
         self._launched = submission.launch_arguments(job.command) is not None
         self._job_folder = folder / "job"
         self._more_options: list[str] = []
@@ -106,6 +107,7 @@ class Scheduler:
         """Submit the job until it ends well, stalls, or fails twice in a row without a fault."""
         run = self._run
         mirror(self._job.folder, self._work)
+        self._home = mirror_home(run.folder)
         (run.folder / "tmp").mkdir()
         (run.folder / LOG).touch()
         struck_file(run.folder, 0).parent.mkdir()
@@ -183,14 +185,19 @@ class Scheduler:
         number = len(self._run.submissions)
         settings = self._run.folder / f"submission-{number}.json"
         if not settings.exists():
-            settings.write_bytes(
-                msgspec.json.encode(msgspec.structs.replace(self._settings, submission=number))
-            )
+            settings.write_bytes(msgspec.json.encode(self._settings_of(number)))
         command = self._command()
         with self._run.output.open("a") as output:
             output.write(f"--- submission {number + 1}: {' '.join(command)}\n")
         started = self._start(command, self._run.output, {SETTINGS_VARIABLE: str(settings)})
         return stack.enter_context(contextlib.closing(started))
+
+    def _settings_of(self, number: int) -> ProbeSettings:
+        """A job that can resume gets other seeds, as a script without seeds would have after a restart."""
+        newest = self._newest_checkpoint()
+        if newest is None:
+            return dataclasses.replace(self._settings, submission=number)
+        return dataclasses.replace(self._settings, submission=number, seed=number, saved_step=newest[1])
 
     def _start(self, command: list[str], output: Path, variables: dict[str, str]) -> Started:
         """Start a command in the scratch folder, with more ``variables``. It appends to ``output``."""
@@ -221,18 +228,25 @@ class Scheduler:
 
     def _resume_arguments(self) -> list[str]:
         """Return the arguments of ``--resume`` if there is a complete checkpoint, as an operator would."""
-        run = self._run
-        left_well = bool(run.submissions) and run.submissions[-1].status == 0
-        usable = [
-            files
-            for save in self._saves()
-            if (save.finished_at or left_well) and (files := save.files(run.folder))
-        ]
-        if not (usable or recorded_checkpoints(self._job_folder)):
+        if (newest := self._newest_checkpoint()) is None:
             return []
-        file = usable[-1][0] if usable else recorded_checkpoints(self._job_folder)[-1] / "file"
-        arguments = words(self._job.resume)
-        return [word.replace("{file}", str(file)).replace("{folder}", str(file.parent)) for word in arguments]
+        file, updates = newest
+        arguments = list(words(self._job.resume))
+        for name, value in (("file", file), ("folder", file.parent), ("step", step_in_name(file, updates))):
+            arguments = [word.replace(f"{{{name}}}", str(value)) for word in arguments]
+        return arguments
+
+    def _newest_checkpoint(self) -> tuple[Path, int] | None:
+        """Return a file of the newest complete checkpoint, and its number of updates."""
+        run = self._run
+        if recorded := recorded_checkpoints(self._job_folder):
+            return recorded[-1] / "file", step_of(recorded[-1])
+        left_well = bool(run.submissions) and run.submissions[-1].status == 0
+        present = [save for save in self._saves() if save.files(run.folder)]
+        complete = [save for save in present if save.finished_at or left_well]
+        if not complete and any(save.finished_at for save in self._saves()):
+            complete = present  # the job has deleted the older ones, so it took the newest for complete
+        return (complete[-1].files(run.folder)[0], complete[-1].step) if complete else None
 
     def _environment(self) -> dict[str, str]:
         """Each submission gets a new token, as in the examples for Slurm and Ray."""
@@ -243,6 +257,7 @@ class Scheduler:
             **own,
             **kept,
             **hook_variables(submission.PROBE),
+            **self._home,
             "FTHSDP_TOKEN": secrets.token_hex(16),
             "PWD": str(self._work),
             "TMPDIR": str(self._run.folder / "tmp"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import shutil
@@ -11,8 +12,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from .records import HOME, LIBRARY_CACHES
+
 COPIED_BYTES: Final = 1 << 20  # larger files are linked, and copied when the job writes to them
-ENTRIES: Final = 2000  # beyond so many, whole folders are linked and cannot be written
+ENTRIES: Final = 2000  # beyond so many, whole folders are linked, and copied when the job writes to them
+CACHE_ENTRIES: Final = 200  # the same for the user's folder of caches
 
 # Landlock, the sandbox that Linux has for unprivileged processes. The calls have these numbers everywhere.
 CREATE_RULESET: Final = 444
@@ -30,19 +34,23 @@ def mirror(source: Path, target: Path) -> None:
     for entry in siblings if len(siblings) <= ENTRIES else ():
         if entry.name != target.name:
             (target.parent / entry.name).symlink_to(entry)
-    room = ENTRIES
+    _fill(target, source, ENTRIES, COPIED_BYTES)
+
+
+def _fill(target: Path, source: Path, room: int, copied_bytes: int) -> None:
+    """Recreate the folders of ``source`` up to ``room`` entries, copy its small files, and link the rest."""
     queue = deque([(_entries(source), target)])
     while queue:
         entries, folder = queue.popleft()
         for entry in entries:
             copy = folder / entry.name
-            if entry.name == "__pycache__" or target.is_relative_to(entry):
+            if entry.name == "__pycache__" or target.is_relative_to(entry) or copy.is_symlink():
                 continue
             if _is_mirrored_folder(entry) and len(inner := _entries(entry)) <= room:
                 room -= len(inner)
                 copy.mkdir()
                 queue.append((inner, copy))
-            elif entry.is_file() and os.access(entry, os.R_OK) and entry.stat().st_size <= COPIED_BYTES:
+            elif entry.is_file() and os.access(entry, os.R_OK) and entry.stat().st_size <= copied_bytes:
                 shutil.copy2(entry, copy)
             else:
                 copy.symlink_to(entry)
@@ -51,7 +59,7 @@ def mirror(source: Path, target: Path) -> None:
 def _entries(folder: Path) -> list[Path]:
     try:
         return sorted(folder.iterdir())
-    except PermissionError:
+    except OSError:
         return []
 
 
@@ -61,11 +69,35 @@ def _is_mirrored_folder(entry: Path) -> bool:
     return not os.path.exists(entry / "pyvenv.cfg")
 
 
+def _user_caches() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+
+
+def mirror_home(run: Path) -> dict[str, str]:
+    """Make a home folder in ``run`` that looks like the user's, and return the variables that name it.
+
+    Some trainers keep their checkpoints in ``~/.cache``, so only the caches of libraries are the real ones.
+    """
+    home = run / HOME
+    caches = home / ".cache"
+    caches.mkdir(parents=True)
+    for entry in _entries(Path(os.path.expanduser("~"))):
+        if entry.name != caches.name:
+            (home / entry.name).symlink_to(entry)
+    for name in LIBRARY_CACHES:
+        # A library that was imported ahead of the job knows the real path, and could not create it later.
+        with contextlib.suppress(OSError):
+            (_user_caches() / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+            (caches / name).symlink_to(_user_caches() / name)
+    _fill(caches, _user_caches(), CACHE_ENTRIES, copied_bytes=0)
+    return {"HOME": str(home), "XDG_CACHE_HOME": str(caches)}
+
+
 def writable_folders(run: Path, project: Path) -> tuple[str, ...]:
     """Return where a job may write: its run's folder, devices, and the caches of libraries that do not
     contain the user's ``project``."""
     caches = [os.environ.get(name) for name in ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")]
-    caches.append(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+    caches += [str(_user_caches() / name) for name in LIBRARY_CACHES]
     real = [os.path.realpath(cache) for cache in caches if cache]
     return (
         str(run),

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import re
 import shlex
 import shutil
 import tempfile
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,20 +19,22 @@ from typing import Any, Final, NamedTuple
 from faultinject.check import check_fault
 from ftruntime.protocol.errors import ConfigError
 
-from .compare import Aspect, Comparison, Finding
+from .compare import Comparison
 from .faults import Case, Menu, as_json, describe
-from .history import history_of
+from .findings import Aspect, Finding, matches
+from .history import has_regular_groups, history_of
 from .job import PATIENCE_S, STEPS, Job, program_of
 from .judge import Judge, Verdict, why_unfinished
-from .records import Configured, Update, weights_digest
-from .report import Failure, Report
+from .records import Configured, Operation, Read, Struck, Update, WarmedUp, weights_digest
+from .report import Failure, Report, Result
 from .run import Run
 from .scheduler import Scheduler
 from .servers import Servers
 from .submission import launch_arguments
 
-CASES: Final = 20
+CASES: Final = 20  # that are drawn after the sweep
 SHRINK_RUNS: Final = 6  # that one failure is worth
+SHRUNK: Final = 4  # different failures that are worth it
 
 
 class Outcome(NamedTuple):
@@ -41,6 +45,26 @@ class Outcome(NamedTuple):
     @property
     def aspects(self) -> frozenset[Aspect]:
         return frozenset(finding.aspect for finding in self.verdict.findings)
+
+    @property
+    def symptoms(self) -> frozenset[tuple[Aspect, str]]:
+        """What went wrong, without the steps and numbers that differ from case to case."""
+        found = set()
+        for finding in self.verdict.findings:
+            text = "" if finding.step is not None else re.sub(r"\d+", "#", finding.text)
+            found |= {(finding.aspect, name) for name in finding.names or [text]}
+        return frozenset(found)
+
+    def describe(self) -> str:
+        """Return the case in words, with the file operation that a kill has prevented."""
+        operations = {}
+        struck = ""
+        for record in self.run.records:
+            if isinstance(record, Operation):
+                operations[record.pid] = record.text
+            elif isinstance(record, Struck) and getattr(self.run.faults[record.fault], "operation", 0):
+                struck = f" ({operations.get(record.pid)})"
+        return describe(self.case) + struck
 
 
 class CrashTest:
@@ -59,32 +83,56 @@ class CrashTest:
         self._numbers = itertools.count()
         self._stopping = threading.Event()
         self._undisturbed: list[Run] = []
-        self._known: dict[int, int] = {}
+        self._probes: dict[str, Any] = {}  # what the undisturbed job has taught about its steps
 
     def run(
         self,
-        cases: int | Sequence[Case] = CASES,
+        cases: int | Sequence[Case] | None = None,
         seed: int = 0,
         only: Collection[str] = (),
         without: Collection[str] = (),
         jobs: int = 0,
     ) -> Report:
-        """Run the whole test with the given cases, or with so many drawn ones. ``jobs`` run at a time."""
+        """Run the whole test, ``jobs`` cases at a time.
+
+        cases: those to run, or their number, of which the sweep gets up to half. None runs the whole sweep
+               and ``CASES`` drawn ones
+        """
         if not self.prepare():
             return self.report
         menu = self.menu(only, without)
-        if not isinstance(cases, int):
+        # Other commands may listen at a fixed port.
+        jobs = jobs or (2 if launch_arguments(self.job.command) is not None else 1)
+        if cases is None or isinstance(cases, int):
+            self.try_cases(self._choose(menu, cases, seed), jobs, menu)
+        else:
             for index, fault in enumerate(itertools.chain(*cases)):
                 check_fault(fault, f"faults[{index}]", menu.shape)
-        elif cases and not menu.kinds:
+            self.try_cases(cases, jobs)
+        for pattern in self.job.allow if self.report.cases else ():
+            named = (
+                (each.aspect, name) for each in self.report.allowed for name in each.names or [each.text]
+            )
+            if not any(matches(pattern, *each) for each in named):
+                self.report.notes.append(f"--allow {shlex.quote(pattern)} matches no difference")
+        return self.report
+
+    def _choose(self, menu: Menu, count: int | None, seed: int) -> list[Case]:
+        if count == 0:
+            return []
+        if not menu.kinds:
             raise ConfigError(
                 f"no fault can strike this job of {self.report.steps} steps: let it train and save more"
             )
-        drawn = (menu.cases(cases, seed) if cases else []) if isinstance(cases, int) else cases
-        # Other commands may listen at a fixed port.
-        jobs = jobs or (2 if launch_arguments(self.job.command) is not None else 1)
-        self.try_cases(drawn, jobs, menu if isinstance(cases, int) else None)
-        return self.report
+        sweep = menu.sweep()
+        if count is None:
+            return sweep + menu.cases(CASES, seed, taken=sweep)
+        taken = sweep[: count // 2]
+        if len(taken) < len(sweep):
+            self.report.notes.append(
+                f"--cases {count} has room for {len(taken)} of the sweep's {len(sweep)} cases"
+            )
+        return taken + menu.cases(count - len(taken), seed, taken=taken)
 
     def stop(self) -> None:
         """Kill the runs that other threads have under way. Those threads raise Stopped."""
@@ -112,20 +160,42 @@ class CrashTest:
             self.job = dataclasses.replace(self.job, command=_launched(self.job.command))
             self._say(f"the script has a Trainer, so the job is: {shlex.join(self.job.command)}")
             first = self._execute_undisturbed(self.job)
-        self.judge = Judge(first, self.job.tolerance)
+        if not has_regular_groups(first.records):
+            self._probes["grouped"] = False
+            self._say("its optimizers take turns unevenly, so each of their steps counts as an update")
+            first = self._execute_undisturbed(self.job, **self._probes)
+        self.judge = Judge(first, self.job.tolerance, self.job.allow)
         steps = self.judge.expected.steps
         self.report.steps = len(steps)
-        self._known = {weights_digest(each): each.index for each in first.records if isinstance(each, Update)}
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
         self._say(f"it trains {len(steps)} steps{cut}{'; running it again' * (runs > 1)}")
-        self._undisturbed = [first, *(self._execute_undisturbed(self.job, seed=n) for n in range(1, runs))]
+        again = [self._execute_undisturbed(self.job, seed=n, **self._probes) for n in range(1, runs)]
+        self._undisturbed = [first, *again]
+        self._learn_from_undisturbed()
         if findings := self.judge_run(self._undisturbed[-1]).findings:
-            remedy = "make it repeatable: set seeds, sort sets and file lists, or give --tolerance"
+            remedy = (
+                "make it repeatable: seed its own generators, sort sets and file lists, or give --tolerance"
+            )
             what = f"two undisturbed runs differ; {remedy}" if runs > 1 else "no fault"
             self._fail(what, findings, self._undisturbed[-1])
         elif self.job.reference:
             self._compare_with_reference()
         return not self.report.failures
+
+    def _learn_from_undisturbed(self) -> None:
+        first, *others = self._undisturbed
+        updates = [record for record in first.records if isinstance(record, Update)]
+        self._probes["known"] = {weights_digest(update): update.index for update in updates}
+        warm_ups = (record.steps for record in first.records if isinstance(record, WarmedUp))
+        self._probes["warm_up"] = max(warm_ups, default=0)
+        for run in others:
+            self.judge.learn_from(run)
+        leeway = self.judge.leeway
+        self.report.unjudged = sorted(leeway.unsteady.union(*(update.unread for update in updates)))
+        tolerance = max((by_step[-1] for (_, name), by_step in leeway.noise.items() if not name), default=0.0)
+        if tolerance > self.judge.tolerance(False):
+            note = f"the undisturbed runs round differently, so the tolerance rises to {tolerance:.2g} in the end"
+            self.report.notes.append(note)
 
     def _execute_undisturbed(self, job: Job, **settings: Any) -> Run:
         run = self.execute(job, **settings)
@@ -134,9 +204,9 @@ class CrashTest:
         if not why and history.trainer is None and len(history.steps) < len(history.all_steps):
             why = "it trains in several processes one after another; test each stage by itself"
         if not (why or history.steps):
-            why = (
-                "no step of a torch optimizer was observed; its Python must be one that has fthsdp installed"
-            )
+            why = "no step of a torch optimizer was observed"
+            if read := next((Path(each.path) for each in run.records if isinstance(each, Read)), None):
+                why = f"it reads {read.name} and trains no step: move the checkpoints of an earlier run away"
         if why:
             self._fail("no fault", [Finding(Aspect.END, None, why)], run)
             raise ConfigError(f"{shlex.join(job.command)} cannot be tested: {why} (output: {run.output})")
@@ -150,13 +220,16 @@ class CrashTest:
         run = self._execute_undisturbed(self.job, aligned=True)
         expected = history_of(plain.records).steps
         steps = history_of(run.records).steps
-        comparison = Comparison(expected, "the reference", self.judge.tolerance(True), other_script=True)
-        if findings := comparison.first_difference(steps):
+        leeway = self.judge.leeway
+        comparison = Comparison(expected, "the reference", self.judge.tolerance(True), True, leeway)
+        findings = comparison.differences(steps)
+        self.report.allow([each for each in findings if leeway.is_allowed(each)])
+        if findings := [each for each in findings if not leeway.is_allowed(each)]:
             self._fail("the job differs from its reference", findings, run)
             return
-        self.report.reference = comparison.compared[Aspect.GRADIENTS]
-        equal = ", ".join(aspect for aspect in Aspect if comparison.compared[aspect])
-        self.report.notes.append(f"equal to the reference in {min(len(steps), len(expected))} steps: {equal}")
+        self.report.reference = len(comparison.held[Aspect.GRADIENTS])
+        equal = ", ".join(aspect for aspect in Aspect if comparison.held[aspect])
+        self.report.notes.append(f"equal to the reference in {self.report.reference} steps: {equal}")
         if len(steps) != len(expected):
             self.report.notes.append(f"the job trains {len(steps)} steps, and the reference {len(expected)}")
 
@@ -167,7 +240,7 @@ class CrashTest:
 
     def try_case(self, case: Case) -> Outcome:
         """Run one case. A stall is the only finding that rests on time, so it must happen twice."""
-        settings = {"faults": case, "known": self._known, "saves_optimizer": self.judge.saves_optimizer}
+        settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
         run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled:
             run = self.execute(self.job, **settings)
@@ -179,25 +252,29 @@ class CrashTest:
     def try_cases(self, cases: Sequence[Case], jobs: int = 1, menu: Menu | None = None) -> None:
         """Run the cases and add them to the report, also if this is interrupted.
 
-        One failure is reported for each set of aspects that failed. With a ``menu`` it is shrunk first.
+        Cases with the same symptoms are reported as one failure. With a ``menu`` it is shrunk first.
         """
-        failed: dict[frozenset[Aspect], Outcome] = {}
+        failed: dict[frozenset[tuple[Aspect, str]], Outcome] = {}
+        alike: dict[frozenset[tuple[Aspect, str]], list[str]] = defaultdict(list)
         try:
             with self._threads(jobs) as threads:
                 for number, outcome in enumerate(threads.map(self.try_case, cases), 1):
-                    self._say(
-                        f"case {number} of {len(cases)}: {describe(outcome.case)}: {self._count(outcome)}"
-                    )
-                    known = failed.get(outcome.aspects)
+                    self._say(f"case {number} of {len(cases)}: {outcome.describe()}: {self._count(outcome)}")
+                    known = failed.get(outcome.symptoms)
+                    alike[outcome.symptoms].append(outcome.describe())
                     if outcome.aspects and (known is None or len(outcome.case) < len(known.case)):
-                        failed[outcome.aspects] = outcome
+                        failed[outcome.symptoms] = outcome
                     else:
                         outcome.run.discard()
-            for aspects, outcome in failed.items():
-                failed[aspects] = outcome if menu is None else self._shrunk(outcome, menu)
+            for symptoms in list(failed)[:SHRUNK]:
+                failed[symptoms] = failed[symptoms] if menu is None else self._shrunk(failed[symptoms], menu)
         finally:
-            for outcome in {each.case: each for each in failed.values()}.values():
-                self._fail(describe(outcome.case), outcome.verdict.findings, outcome.run, outcome.case)
+            for symptoms, outcome in failed.items():
+                self._fail(outcome.describe(), outcome.verdict.findings, outcome.run, outcome.case)
+                self.report.failures[-1].alike = [
+                    case for case in alike[symptoms] if case != outcome.describe()
+                ]
+                self.report.failed |= outcome.aspects
 
     @contextlib.contextmanager
     def _threads(self, count: int) -> Iterator[ThreadPoolExecutor]:
@@ -219,9 +296,17 @@ class CrashTest:
         report.exercised += outcome.verdict.exercised
         struck = sum(len(each.struck) for each in outcome.run.submissions)
         report.unstruck_cases += struck < len(outcome.case)
+        verdict = outcome.verdict
+        report.recovered += verdict.steps_recovered
+        report.allow(verdict.allowed)
+        replay = self.replay_command(outcome.case)
+        all_struck = struck >= len(outcome.case)
+        report.results.append(
+            Result(outcome.describe(), verdict.findings, verdict.allowed, all_struck, replay)
+        )
         if outcome.aspects:
             return f"FAILED ({', '.join(sorted(outcome.aspects))})"
-        steps = {"redone": outcome.verdict.steps_redone, "caught up": outcome.verdict.steps_caught_up}
+        steps = {"redone": verdict.steps_redone, "caught up": verdict.steps_caught_up}
         counts = "".join(f", steps {what}: {count}" for what, count in steps.items() if count)
         return f"passed{counts}" if struck else "never struck"
 
@@ -233,7 +318,7 @@ class CrashTest:
             if case is None:
                 break
             tried.add(case)
-            if (simpler := self.try_case(case)).aspects >= outcome.aspects:
+            if (simpler := self.try_case(case)).symptoms == outcome.symptoms:
                 outcome = simpler
         return outcome
 
@@ -254,6 +339,7 @@ class CrashTest:
             "--mock-gpu": job.mock_gpu,
         }
         given = [f"{name}={shlex.quote(str(value))}" for name, value in options.items() if value]
+        given += [f"--allow={shlex.quote(pattern)}" for pattern in job.allow]
         there = "" if job.folder == Path.cwd() else f"cd {shlex.quote(str(job.folder))} && "
         return f"{there}fthsdp crashtest {' '.join(given)} -- {shlex.join(job.command)}"
 

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 
-from fthsdp.crashtest.compare import Aspect
 from fthsdp.crashtest.faults import read_case
+from fthsdp.crashtest.findings import Aspect
 from tests.campaign.recipe import CHOICES, Recipe, draw_recipes
 from tests.campaign.trial import Trial
 

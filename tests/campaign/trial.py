@@ -12,12 +12,13 @@ from typing import Final
 import msgspec
 
 from faultinject import vocabulary as v
-from fthsdp.crashtest.compare import PARTS, Aspect, Comparison, Finding
+from fthsdp.crashtest.compare import Comparison
 from fthsdp.crashtest.faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, SUPPORTED, Case, Menu, as_json
+from fthsdp.crashtest.findings import PARTS, Aspect, Finding
 from fthsdp.crashtest.history import History, history_of
 from fthsdp.crashtest.job import Job
 from fthsdp.crashtest.judge import Verdict, newest_save, why_unfinished
-from fthsdp.crashtest.records import TestFault
+from fthsdp.crashtest.log import TestFault
 from fthsdp.crashtest.run import Run
 from fthsdp.crashtest.servers import Servers
 from fthsdp.crashtest.session import CrashTest
@@ -56,7 +57,7 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
 # What rightly fails with a habit.
 EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
     "edited_rate": (Aspect.END,),  # the edited replica is refused
-    "new_rate": (*PARTS, Aspect.RATES),
+    "new_rate": (*PARTS.values(), Aspect.RATES),
     "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
 }
 
@@ -190,8 +191,8 @@ class Trial(CrashTest):
         expected = history_of(plain.records).steps
         plain.discard()
         comparison = Comparison(expected, "the plain loop", self.judge.tolerance(True), other_script=True)
-        findings = comparison.first_difference(history.steps)
-        self.report.reference += 0 if findings else comparison.compared[Aspect.GRADIENTS]
+        findings = comparison.differences(history.steps)
+        self.report.reference += 0 if findings else len(comparison.held[Aspect.GRADIENTS])
         return findings
 
     def replay_command(self, case: Case) -> str:

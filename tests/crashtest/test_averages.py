@@ -6,9 +6,10 @@ import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel
 
-from fthsdp.crashtest.compare import SAME_ORDER, Aspect, Comparison
+from fthsdp.crashtest.compare import SAME_ORDER, Comparison
+from fthsdp.crashtest.findings import Aspect
 from fthsdp.crashtest.history import history_of
-from fthsdp.crashtest.probe.copies import copies_in_script
+from fthsdp.crashtest.probe.copies import in_script, is_readable
 from fthsdp.crashtest.probe.tensors import summarise
 from fthsdp.crashtest.records import Update
 
@@ -47,7 +48,7 @@ def steps_of(rule, restart=STEPS, loses=False, path="kept"):
 
 def compared(rule, **how):
     comparison = Comparison(steps_of(rule), "the undisturbed job", SAME_ORDER)
-    return comparison.first_difference(steps_of(rule, **how)), comparison.compared[Aspect.AVERAGES]
+    return comparison.differences(steps_of(rule, **how)), len(comparison.held[Aspect.AVERAGES])
 
 
 @pytest.mark.parametrize("name", RULES)
@@ -76,7 +77,8 @@ def test_copies_are_found_in_containers_objects_and_modules_but_freed_memory_is_
     freed = torch.zeros(13, 7)
     freed.untyped_storage().resize_(0)
     callback = SimpleNamespace(shadow=[torch.zeros(13, 7)], swa=AveragedModel(model), freed=freed)
-    trainer = SimpleNamespace(callbacks={"ema": callback}, norm=torch.nn.BatchNorm1d(91, affine=False))
+    trainer = SimpleNamespace(callbacks={"ema": callback})
     del callback
-    paths = [path for path, _ in copies_in_script({model.weight.shape, (91,)}, [id(model.weight)])]
+    tensors = [(path, one) for path, one in in_script([id(model.weight)]) if isinstance(one, torch.Tensor)]
+    paths = [path for path, one in tensors if is_readable(one) and one.shape == (13, 7)]
     assert paths == [f"trainer.callbacks['ema'].{end}" for end in ("shadow[0]", "swa.module.weight")], trainer

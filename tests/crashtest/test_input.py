@@ -23,6 +23,8 @@ from fthsdp.crashtest.submission import import_libraries
         (["--reference", "none.py", "--", "a.py"], "there is no script none.py"),
         (["--only", "crsh", "--", "a.py"], "crash"),
         (["--tolerance", "nan", "--", "a.py"], "--tolerance is nan"),
+        (["--allow", "*", "--", "a.py"], "--allow would match everything"),
+        (["--json", "a.py/report.json", "--", "a.py"], "name a file that can be written"),
         (["--resume", "'", "--", "a.py"], "cannot be split into words"),
         (["--faults", "[", "--", "a.py"], "not JSON"),
         (["--faults", "none.json", "--", "a.py"], "no such file"),

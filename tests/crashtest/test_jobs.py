@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fthsdp.crashtest.compare import Aspect
+from fthsdp.crashtest.findings import Aspect
 from ftruntime.protocol.errors import ConfigError
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
     report = tested("python plain.py", cases=9)
     assert report.ok and report.cases == 9 and not report.unstruck_cases
     unseen = {aspect for aspect in Aspect if report.status(aspect) == "not exercised"}
-    assert unseen == {Aspect.OTHER, Aspect.REPLICAS, Aspect.OPERATOR}
+    assert unseen == {Aspect.REPLICAS, Aspect.OPERATOR}
     assert sorted(SCRIPTS.iterdir()) == before
 
 
@@ -47,8 +47,8 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
     ("bug", "aspect", "step", "text"),
     [
         ("optimizer", Aspect.OPTIMIZER, 6, "step of 0.weight is missing"),
-        ("scheduler", Aspect.RATES, 7, "lr of 0.weight is 0.00125, and 0.00875"),
-        ("random", Aspect.GRADIENTS, 6, "torch's random generator is in another state"),
+        ("scheduler", Aspect.OTHER, 6, "LambdaLR.last_epoch in scheduler is 0, and 6"),
+        ("random", Aspect.GENERATORS, 6, "torch's random generator is in another state"),
         ("position", Aspect.SAMPLES, 6, "4 from step 0. In all, 24 samples are repeated and 24 skipped"),
         ("counter", Aspect.GRADIENTS, 6, "although weights and inputs are equal"),
         ("average", Aspect.AVERAGES, 7, "the average of 0.weight (average['0.weight']) differs"),
@@ -60,6 +60,64 @@ def test_state_that_is_not_restored_is_named_at_its_first_step(tested, bug, aspe
     found = findings(tested(f"plain.py {bug}", faults=KILL))
     assert next(iter(found)) == aspect
     assert found[aspect].step == step and text in found[aspect].text
+
+
+def test_wrong_rate_is_not_hidden_by_an_earlier_difference(tested):
+    report = tested("plain.py random scheduler", faults=KILL, allow="random generator")
+    assert "lr of 0.weight is 0.00125, and 0.00875" in findings(report)[Aspect.RATES].text
+    assert report.status(Aspect.GENERATORS) == "allowed to differ"
+    assert report.status(Aspect.GRADIENTS) == "not exercised"
+    assert report.line(Aspect.WEIGHTS).startswith("held in 1 of 6 steps")
+
+
+def test_state_that_has_no_effect_yet_is_listed_by_name(tested):
+    found = findings(tested("habits.py --forget schedule,scaler,numpy", faults=KILL))
+    assert {aspect: set(finding.names) for aspect, finding in found.items()} == {
+        Aspect.OTHER: {"StepLR.last_epoch in schedule", "GradScaler._growth_tracker in scaler"},
+        Aspect.GENERATORS: {"NumPy's random generator"},
+    }
+
+
+def test_batch_norm_is_not_blamed_for_other_random_numbers(tested):
+    report = tested("habits.py --forget torch", faults=KILL, allow="random generators")
+    assert report.ok and report.exercised[Aspect.OTHER] == 1
+
+
+@pytest.mark.parametrize("habits", ["turns", "warm-up", "rounding", "thread on-request", "pool on-request"])
+def test_correct_job_passes_whatever_its_habits(tested, habits):
+    kill = {"kind": "job_killed", "step": 9, "point": "compute.launch"}
+    report = tested(f"habits.py {habits}", faults=[kill], resume="--from-step {step}")
+    assert report.ok and report.exercised[Aspect.LOSS] == 1
+    assert report.exercised[Aspect.WEIGHTS] == report.exercised[Aspect.OTHER] == report.recovered
+    assert ("round differently" in str(report)) == (habits == "rounding")
+
+
+def test_sweep_kills_at_each_file_operation_of_a_save_and_of_the_end(tested, monkeypatch):
+    monkeypatch.setattr("fthsdp.crashtest.session.CASES", 0)
+    report = tested("habits.py early-marker export-once")
+    failed = {
+        each.case.partition("operation ")[2]: each.findings[0] for each in report.results if each.findings
+    }
+    assert "the job ends without final.pt" in failed.pop("5 of step 12 (write final.pt)").text
+    assert list(failed) == [
+        "3 of step 8 (write checkpoints/new.pt)",
+        "3 of step 12 (write checkpoints/new.pt)",
+        "4 of step 8 (rename to checkpoints/step-8.pt)",
+        "4 of step 12 (rename to checkpoints/step-12.pt)",
+    ]
+    assert all("FileNotFoundError" in finding.text for finding in failed.values())
+    assert not report.unstruck_cases and all(case in str(report) for case in failed)
+
+
+def test_checkpoints_in_the_users_cache_stay_as_they_are(tested, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
+    monkeypatch.setattr("fthsdp.crashtest.scratch.CACHE_ENTRIES", 0)
+    (folder := tmp_path / ".cache/habits/checkpoints").mkdir(parents=True)
+    for name in ("new.pt", "step-4.pt"):
+        (folder / name).write_text("mine")
+    assert tested("habits.py cache", faults=KILL).ok
+    assert [file.read_text() for file in folder.iterdir()] == ["mine", "mine"]
 
 
 def test_warm_up_best_weights_and_a_renamed_checkpoint_raise_no_false_alarm(tested):
@@ -136,4 +194,4 @@ def test_elastic_batch_is_held_to_its_promises_only(tested):
     crash = {"kind": "crash", "rank": [1, 0], "step": 3, "point": "compute.launch"}
     report = tested(f"{LAUNCH} elastic", faults=[crash])
     assert report.ok and report.status(Aspect.SAMPLES) == "held"
-    assert report.exercised[Aspect.WEIGHTS] == 0
+    assert report.exercised[Aspect.WEIGHTS] == 1  # the state that the replica has fetched

@@ -1,15 +1,18 @@
 """The judge, the menu of faults and the sketches, on records that are made here without any process."""
 
-import msgspec
+import dataclasses
+import os
+
 import pytest
 import torch
 
 from faultinject import vocabulary as v
-from fthsdp.crashtest.compare import Aspect
 from fthsdp.crashtest.faults import FOLDERS, ORDERS, Menu, as_json, read_case
+from fthsdp.crashtest.findings import Aspect
 from fthsdp.crashtest.history import View, history_of
 from fthsdp.crashtest.judge import Judge
-from fthsdp.crashtest.probe.tensors import row_digests, summarise
+from fthsdp.crashtest.log import read_records
+from fthsdp.crashtest.probe.tensors import row_digests, summarise, summarise_content
 from fthsdp.crashtest.probe.trainer import absent_seconds
 from fthsdp.crashtest.records import (
     LOG,
@@ -20,7 +23,7 @@ from fthsdp.crashtest.records import (
     Saved,
     Struck,
     Update,
-    read_records,
+    append,
 )
 from fthsdp.crashtest.run import Run, Submission
 
@@ -54,6 +57,9 @@ def step(number, replicas=(0, 1), *, submission=0, branch="", base=None, start=N
         )
         update.weights = {"w": summarise(float(number))}
         update.rates = {"w": {"lr": rates[replica]}}
+        update.other = dict(summarise_content("schedule", {"epoch": number}))
+        update.after = Update(index=number, weights={"w": summarise(number + 1.0)})
+        update.after.other = dict(summarise_content("schedule", {"epoch": number + 1}))
         updates.append(update)
     return attempts + updates
 
@@ -88,7 +94,7 @@ def test_rollback_to_the_newest_checkpoint_holds(judged):
 
 def test_steps_that_a_replica_applies_without_computing_them_are_counted(judged):
     alone = step(3, replicas=(0,))
-    caught_up = msgspec.structs.replace(alone[-1], pid=1, replica=1, start="0/1")
+    caught_up = dataclasses.replace(alone[-1], pid=1, replica=1, start="0/1")
     verdict = judged([*steps(range(2)), STRUCK, *step(2, replicas=(0,)), *alone, caught_up, *step(4)])
     assert verdict.steps_caught_up == 1
 
@@ -190,7 +196,10 @@ def test_torchft_job_must_not_read_its_data_again_after_a_restart(tmp_path, firs
 
 def test_process_that_the_job_restarts_itself_begins_another_start(tmp_path):
     updates = [Update(index=0, start="0", pid=pid, position=pid % 2) for pid in (10, 11, 10, 13, 12)]
-    (tmp_path / LOG).write_bytes(b"\n".join(map(msgspec.json.encode, updates)))
+    log = os.open(tmp_path / LOG, os.O_WRONLY | os.O_CREAT)
+    for update in updates:
+        append(log, update)
+    os.close(log)
     assert [record.start for record in read_records(tmp_path)] == ["0", "0", "0", "0+", "0+"]
 
 
@@ -207,7 +216,7 @@ def test_trainer_is_given_every_variant_of_the_events_of_resuming(tmp_path):
 def test_replicas_that_apply_different_rates_are_named(judged):
     records = [*steps(range(3)), STRUCK, *steps(range(3, STEPS), rates=(0.1, 0.2))]
     finding = judged(records).findings[0]
-    assert (finding.aspect, finding.step) == (Aspect.REPLICAS, 3) and "0.1 and 0.2" in finding.text
+    assert (finding.aspect, finding.step) == (Aspect.REPLICAS, 3) and "0.2, and 0.1" in finding.text
 
 
 @pytest.mark.parametrize(
@@ -225,6 +234,33 @@ def test_elastic_job_must_read_the_same_content_at_one_place_of_the_ledger(judge
     records[-2].rows = [1]
     (finding,) = judged(records).findings
     assert (finding.aspect, finding.step) == (Aspect.SAMPLES, 7) and "1 from step 1" in finding.text
+
+
+def elastic_restart():
+    """A job that loses a replica, so that no later step is comparable, and then restores step 4."""
+    alone = {"replicas": (0,)}
+    lost = [*steps(range(2)), STRUCK, *steps(range(2, 6), **alone), Saved(step=4)]
+    how = {"submission": 1, "branch": "b", **alone}
+    return lost, step(4, base="", **how) + steps(range(5, STEPS), **how)
+
+
+def test_restored_state_is_compared_with_the_saved_one_although_no_step_is_comparable(judged):
+    lost, again = elastic_restart()
+    verdict = judged([*lost, *again], Submission(137, [KILLED]), Submission())
+    assert verdict.findings == [] and verdict.exercised[Aspect.OTHER] == 1
+    again[2].other = dict(summarise_content("schedule", {"epoch": 0}))
+    (finding,) = judged([*lost, *again], Submission(137, [KILLED]), Submission()).findings
+    assert (finding.aspect, finding.step, finding.names) == (Aspect.OTHER, 4, ("schedule.epoch",))
+    assert "schedule.epoch is 0, and 4 in the state that step 3 left" in finding.text
+
+
+def test_scheduled_rate_is_compared_whichever_replicas_train(judged):
+    lost, again = elastic_restart()
+    again[-1].rates = {"w": {"lr": 0.05}}
+    (finding,) = judged([*lost, *again], Submission(137, [KILLED]), Submission()).findings
+    assert (finding.aspect, finding.step) == (Aspect.RATES, 7)
+    again[-1].rate_factor = 0.5
+    assert judged([*lost, *again], Submission(137, [KILLED]), Submission()).findings == []
 
 
 def test_job_that_ends_early_or_unsaved_fails(judged):
@@ -253,7 +289,7 @@ def whole(*tensors):
     view = View()
     for position, tensor in enumerate(tensors):
         update = Update(index=0, position=position, weights={"w": summarise(tensor)})
-        view.add(msgspec.json.decode(msgspec.json.encode(update), type=Update))
+        view.add(update)
     return view.tensors("weights")["w"]
 
 

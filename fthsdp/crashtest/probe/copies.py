@@ -1,4 +1,4 @@
-"""Finds the tensors in a script's variables that have the shape of a trained one, as an average has."""
+"""Finds the objects that a script's variables lead to, without running any of their code."""
 
 from __future__ import annotations
 
@@ -6,25 +6,24 @@ import re
 import sys
 import threading
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from types import FrameType, ModuleType
 from typing import Any, Final
 
-from torch import Size, Tensor, nn
+from torch import Tensor, nn
 
-# These packages keep no averages for a script, only snapshots and buffers that other threads change.
+# These packages keep no state for a script, only snapshots and buffers that other threads change.
 SKIPPED: Final = re.compile(
     r"(_fthsdp|ftruntime|emulator|fthsdp\.crashtest\.probe|torch|numpy|logging)(\.|$)"
 )
 DEPTH: Final = 8  # a trainer's handler of callbacks has a list, whose callback has an object with a list
 OBJECTS: Final = 20_000  # that are looked at in one search
 ITEMS: Final = 2_000  # a longer container holds data
-STATISTICS: Final = ("running_mean", "running_var")  # of BatchNorm: they are averages, but of the data
 PLAIN: Final = (str, bytes, int, float, type(None), type, ModuleType)
 
 
-def copies_in_script(shapes: Collection[Size], known: Iterable[int]) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors with one of ``shapes`` that the main thread's variables lead to, and their paths.
+def in_script(known: Iterable[int]) -> Iterator[tuple[str, Any]]:
+    """Yield the objects that the main thread's variables lead to, each with its shortest path.
 
     known: the ids of objects that are left out
     """
@@ -37,10 +36,8 @@ def copies_in_script(shapes: Collection[Size], known: Iterable[int]) -> Iterator
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if issubclass(type(value), Tensor):
-            if _is_readable(value) and value.shape in shapes:
-                yield path, value
-        elif depth < DEPTH:
+        yield path, value
+        if depth < DEPTH and not issubclass(type(value), Tensor):
             inner = ((key, part) for key, part in _parts(value) if not issubclass(type(part), PLAIN))
             queue.extend((path + key, part, depth + 1) for key, part in inner)
 
@@ -73,13 +70,13 @@ def _parts(value: Any) -> list[tuple[str, Any]]:
         return []
     for name in ("_parameters", "_buffers", "_modules") if is_module else ():
         attributes |= attributes.pop(name, {})
-    unwanted = [name for name in attributes if is_module and ("_hooks" in name or name in STATISTICS)]
+    unwanted = [name for name in attributes if is_module and "_hooks" in name]
     return [(f".{name}", part) for name, part in attributes.items() if name not in unwanted]
 
 
-def _is_readable(tensor: Any) -> bool:
-    """FSDP keeps tensors whose memory it has freed."""
+def is_readable(tensor: Any) -> bool:
+    """Return whether a tensor has values. FSDP keeps tensors whose memory it has freed."""
     local = getattr(tensor, "_local_tensor", tensor)
-    if nn.parameter.is_lazy(local) or local.is_meta or local.is_sparse or not local.is_floating_point():
+    if nn.parameter.is_lazy(local) or local.is_meta or local.is_sparse:
         return False
     return hasattr(local, "__tensor_flatten__") or local.untyped_storage().nbytes() > 0

@@ -6,10 +6,10 @@ code, so they are wrapped.
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import re
-import shutil
 import sys
 import threading
 import time
@@ -19,18 +19,21 @@ from typing import Any, Final
 
 import torch
 
-from faultinject import vocabulary as v
 from ftruntime.after_import import when_imported
 
-from ..records import Read, Refused, Wrote
+from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Read, Refused
 from .injector import Injector
+from .links import make_private
 from .recorder import Recorder
+from .saving import Saves
 from .training import TrainingProbe, wrap
 
 CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$", re.IGNORECASE)
 LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
+LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
-EVENTS: Final = frozenset(("open", "os.rename", "os.mkdir", *REMOVALS))
+LINKS: Final = ("os.symlink", "os.link")
+EVENTS: Final = frozenset(("open", "os.rename", "os.mkdir", *LINKS, *REMOVALS))
 WRITING: Final = os.O_WRONLY | os.O_RDWR
 
 
@@ -41,13 +44,16 @@ class FileProbe:
         self._recorder = recorder
         self._injector = injector
         self._training = training
+        self._saves = Saves(recorder, training)
         self._busy = threading.local()
-        self._written: set[Path] = set()  # the files of checkpoints
-        self.step: Callable[[], int] = lambda: training.step
 
     def install(self) -> None:
+        """Hook into Python's file operations, and into those of torch and safetensors."""
         sys.addaudithook(self._audit)
         wrap(torch, "save", self._torch_save)
+        wrap(torch.optim.Optimizer, "state_dict", self._saves.take_state)
+        self._training.on_update = self._saves.note_rested_threads
+        atexit.register(self._exit, os.getpid())
         when_imported("safetensors.torch", self._wrap_safetensors)
 
     def _wrap_safetensors(self) -> None:
@@ -59,19 +65,35 @@ class FileProbe:
         if not (is_named or self._training.managed) and _has_optimizer(obj):
             path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            self._guarded(
-                self._writing, path, is_named, is_checkpoint=True, has_optimizer=_has_optimizer(obj)
-            )
+            self._guarded(self._saving, path, is_named, _has_optimizer(obj))
         save(obj, f, *args, **kwargs)
         if path is not None:
-            self._training.reached("checkpoint.saved")
+            self._saved()
 
     def _save_safetensors(
         self, save: Callable[..., None], /, data: Any, filename: Any, **kwargs: Any
     ) -> None:
-        self._guarded(self._writing, _absolute(filename), truncates=False, is_checkpoint=True)
+        self._guarded(self._saving, _absolute(filename), truncates=False, has_optimizer=False)
         save(data, filename, **kwargs)
-        self._training.reached("checkpoint.saved")
+        self._saved()
+
+    def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
+        self._prepare(path, with_content=True)
+        # A library's cache is the user's real one. It may grow, but a job's checkpoint there is precious.
+        if not path.resolve().is_relative_to(self._recorder.folder) and path.is_file():
+            self._refuse(path)
+        self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
+
+    def _saved(self) -> None:
+        if not self._training.managed and (step := self._saves.moment()[1]) >= 0:
+            self._injector.reached(SAVED, step)
+
+    def _exit(self, pid: int) -> None:
+        """Count the exit as a last operation, so that a job can be killed when it has written everything."""
+        if self._training.managed or self._training.index < 0 or os.getpid() != pid:
+            return
+        if self._recorder.address()[1] == 0:
+            self._injector.reached(SAVING, self._training.step, self._saves.count_operation("exit"))
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event in EVENTS:
@@ -87,74 +109,97 @@ class FileProbe:
                 self._busy.now = False
 
     def _file_event(self, event: str, args: tuple[Any, ...]) -> None:
-        path = _absolute(args[0])
+        path = _absolute(args[1] if event in LINKS else args[0])
         relative_to_descriptor = event != "open" and args[-1] not in (-1, None)
         if path is None or relative_to_descriptor:
             return
         if event == "open" and args[2] & WRITING:
-            self._writing(path, bool(args[2] & os.O_TRUNC), self._is_checkpoint(path))
+            self._prepare(path, with_content=True)
+            self._change(path, "write", self._is_checkpoint(path), truncates=bool(args[2] & os.O_TRUNC))
         elif event == "open":
             if self._is_checkpoint(path) and path.is_file():
                 self._reading(path)
         elif event == "os.rename" and (target := _absolute(args[1])) is not None:
-            self._check_allowed(path)
-            self._check_allowed(target)
-            if self._is_checkpoint(target) or any(file.is_relative_to(path) for file in self._written):
-                self._begin_checkpoint_file(target, truncates=False)
+            self._prepare(path)
+            self._prepare(target)
+            moves_checkpoint = any(file.is_relative_to(path) for file in self._saves.paths.copy())
+            self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
         elif path.exists() == (event in REMOVALS):
-            self._check_allowed(path)
+            self._prepare(path / "entry" if event == "shutil.rmtree" else path)  # it refuses a link
+            self._change(path, "remove" if event in REMOVALS else "create", is_checkpoint=False)
+
+    def _name_in_job(self, path: Path) -> str:
+        """Return the relative path of a file in the job's own folders, or ""."""
+        if folder := os.environ.get("FTHSDP_CHECKPOINTS"):
+            roots = [Path(folder)]
+        else:
+            roots = [Path(self._recorder.settings.work), self._recorder.folder / HOME]
+        inside = (str(path.relative_to(root)) for root in roots if path.is_relative_to(root))
+        is_own = "__pycache__" not in path.parts and not LIBRARY_CACHE.search(str(path))
+        return next(inside, "") if is_own else ""
 
     def _is_checkpoint(self, path: Path) -> bool:
-        if folder := os.environ.get("FTHSDP_CHECKPOINTS"):
-            return path.is_relative_to(folder)
-        work = self._recorder.settings.work
-        inside = str(path.relative_to(work)) if path.is_relative_to(work) else ""
-        return bool(CHECKPOINT.search(inside)) and not LOG_FILE.search(inside)
+        name = self._name_in_job(path)
+        if "FTHSDP_CHECKPOINTS" in os.environ:
+            return bool(name)
+        return bool(CHECKPOINT.search(name)) and not LOG_FILE.search(name)
 
     def _reading(self, path: Path) -> None:
-        if not self._training.managed and self._recorder.struck_before and self._training.index < 0:
+        training = self._training
+        if not training.managed and training.index < self._recorder.settings.warm_up:
             self._recorder.write(Read(path=str(path)))
-            self._injector.reached("restore.begin", 0)
-        if self._injector.active(v.CheckpointUnreadable):
+            if self._recorder.struck_before:
+                self._injector.reached("restore.begin", 0)
+        training.has_loaded = True
+        if self._injector.active("checkpoint_unreadable"):
             raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} (injected)", str(path))
 
-    def _writing(self, path: Path, truncates: bool, is_checkpoint: bool, has_optimizer: bool = False) -> None:
-        self._check_allowed(path)
-        is_linked = path.is_symlink() and path.is_file() and path.is_relative_to(self._recorder.folder)
-        if is_linked and not path.resolve().is_relative_to(self._recorder.folder):
-            original = path.resolve()  # a large file of the user's, which the scratch folder only links to
-            path.unlink()
-            shutil.copy2(original, path)
-        if is_checkpoint:
-            self._begin_checkpoint_file(path, truncates, has_optimizer)
-
-    def _begin_checkpoint_file(self, path: Path, truncates: bool, has_optimizer: bool = False) -> None:
-        """A fault strikes as if the file had just been opened: what it held before is gone."""
-        step = self.step()
-        if step >= 0:
-            if truncates and path.parent.is_dir() and any(self._injector.due("checkpoint.save", step)):
-                path.write_bytes(b"")
-            self._injector.reached("checkpoint.save", step)
-        if self._injector.active(v.DiskFull):
+    def _change(
+        self,
+        path: Path,
+        verb: str,
+        is_checkpoint: bool,
+        *,
+        truncates: bool = False,
+        has_optimizer: bool = False,
+        source: Path | None = None,
+    ) -> None:
+        """Report a file operation. A save may also have markers, links and removals, so all of them count."""
+        name = self._name_in_job(path)
+        if is_checkpoint or (name and self._training.managed and verb == "create"):
+            self._saves.begin_file(path)
+        step = self._saves.moment()[1]
+        counts = is_checkpoint or (name and (self._training.managed or self._saves.is_writer()))
+        if step >= 0 and counts:
+            number = self._saves.count_operation(f"{verb} {name or path.name}")
+            for operation in (0, number) if is_checkpoint else (number,):
+                # A fault strikes as if the file had just been opened: what it held before is gone.
+                if truncates and path.parent.is_dir() and any(self._injector.due(SAVING, step, operation)):
+                    path.write_bytes(b"")
+                self._injector.reached(SAVING, step, operation)
+        if not is_checkpoint:
+            return
+        if self._injector.active("disk_full"):
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} (injected)", str(path))
-        if not self._training.managed:
-            background = threading.current_thread() is not threading.main_thread()
-            index = self._training.index
-            self._written.add(path)
-            self._recorder.write(
-                Wrote(path=str(path), index=index, in_background=background, has_optimizer=has_optimizer)
-            )
-        for fault in self._injector.active(v.DiskSlow):
+        if not (self._training.managed and name):  # of a Trainer, only the script's own exports
+            self._saves.record_file(path, source, has_optimizer)
+        for fault in self._injector.active("disk_slow"):
             time.sleep(fault.seconds)
 
     def _is_writable(self, path: Path) -> bool:
         return any(path.is_relative_to(folder) for folder in self._recorder.settings.writable)
 
-    def _check_allowed(self, path: Path) -> None:
+    def _prepare(self, path: Path, with_content: bool = False) -> None:
+        """Make sure that a change of ``path`` reaches no file of the user's. Raises PermissionError."""
+        if "__pycache__" not in path.parts:
+            make_private(path, self._recorder.folder, self._is_writable, with_content)
         if not self._is_writable(path.parent.resolve() / path.name):
-            if "__pycache__" not in path.parts:
-                self._recorder.write(Refused(path=str(path)))
-            raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
+            self._refuse(path)
+
+    def _refuse(self, path: Path) -> None:
+        if "__pycache__" not in path.parts:
+            self._recorder.write(Refused(path=str(path)))
+        raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
 
 
 def _has_optimizer(content: Any, depth: int = 3) -> bool:

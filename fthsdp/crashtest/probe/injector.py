@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import torch
 
 from emulator.rehearsal.faults import DEVICE_ERRORS, point_of, struck_file
@@ -18,7 +19,8 @@ from faultinject import kind_of
 from faultinject import vocabulary as v
 
 from .. import services
-from ..records import ENOUGH, HOLD, REPAIRED, START, Reached, Struck, TestFault, is_for_driver
+from ..log import TestFault, is_for_driver
+from ..records import ENOUGH, HOLD, REPAIRED, START, Reached, Struck
 from .recorder import Recorder
 
 KILLS: Final = v.JobKilled | v.LauncherKilled | v.AllReplicasCrash  # the scheduler carries these out
@@ -34,7 +36,7 @@ class Injector:
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
-        self._faults = dict(enumerate(recorder.settings.faults))
+        self.faults = dict(enumerate(msgspec.convert(recorder.settings.faults, list[TestFault])))
         self._reached: set[tuple[str, int]] = set()
         self._device_fault = ""
 
@@ -49,28 +51,34 @@ class Injector:
         if self._bad_node_file().exists() and not is_repaired:
             raise torch.AcceleratorError(f"{DEVICE_ERRORS['uncorrectable_ecc']} (injected)")
 
-    def reached(self, point: str, step: int) -> None:
+    def reached(self, point: str, step: int, operation: int = 0) -> None:
         """Inject the faults that are due here. All are marked before one of them can end the process."""
-        if not self._faults and (point, step) not in self._reached:
+        if not (self.faults or operation) and (point, step) not in self._reached:
             self._reached.add((point, step))
             self._recorder.write(Reached(point=point, step=step))
-        for fault in [fault for index, fault in self.due(point, step) if self._claim(index, point, step)]:
+        due = self.due(point, step, operation)
+        for fault in [fault for index, fault in due if self._claim(index, point, step)]:
             self._strike(fault)
 
-    def due(self, point: str, step: int) -> Iterator[tuple[int, TestFault]]:
-        """Yield the faults that would strike this process at the point, with their indices."""
-        for index, fault in self._faults.items():
+    def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, TestFault]]:
+        """Yield the faults that would strike this process at the point, with their indices.
+
+        operation: the number of a file operation in its step, at which only faults that name it strike
+        """
+        for index, fault in self.faults.items():
             by_driver = is_for_driver(fault) or isinstance(fault, v.Evaluation)
+            if getattr(fault, "operation", 0) != operation:
+                continue
             if point_of(fault) == point and step >= (fault.step or 0) and not by_driver:
                 if self._hits(fault) and not struck_file(self._recorder.folder, index).exists():
                     yield index, fault
 
-    def active(self, kind: type) -> list[Any]:
+    def active(self, kind: str) -> list[Any]:
         """Return the faults of a kind that hit this process and whose duration is not over."""
         found = []
-        for index, fault in self._faults.items():
+        for index, fault in self.faults.items():
             marker = struck_file(self._recorder.folder, index)
-            if isinstance(fault, kind) and self._hits(fault) and marker.exists():
+            if kind_of(fault) == kind and self._hits(fault) and marker.exists():
                 if time.time() < marker.stat().st_mtime + getattr(fault, "duration", 0.0):
                     found.append(fault)
         return found
@@ -78,7 +86,7 @@ class Injector:
     def evaluation_seconds(self, step: int) -> float:
         """Return the length of the evaluations that are due in this step, at every rank of a replica."""
         seconds = 0.0
-        for index, fault in self._faults.items():
+        for index, fault in self.faults.items():
             if isinstance(fault, v.Evaluation) and self._hits(fault) and step >= (fault.step or 0):
                 if self._claim(index, "compute.launch", step, self._recorder.address()[1] or None):
                     seconds += fault.duration

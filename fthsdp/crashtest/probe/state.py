@@ -1,58 +1,112 @@
-"""Finds the state of a training script from outside, starting at its optimizers, and summarises it."""
+"""Finds the state of a training script from outside, at its optimizers and in its variables."""
 
 from __future__ import annotations
 
 import gc
 import math
+import random
 import re
 import weakref
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, dataloader
 
-from ..records import Update
-from .copies import copies_in_script
-from .tensors import combined, summarise
+from ..records import Summary, Update
+from .copies import in_script, is_readable
+from .tensors import (
+    GENERATORS,
+    combined,
+    global_generators,
+    summarise,
+    summarise_content,
+    summarise_generator,
+    summarise_numbers,
+)
 
 FEWEST_ELEMENTS: Final = 4  # with fewer, any tensor may seem to move towards a parameter
 WRAPPERS: Final = re.compile(r"^module\.|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
+STATISTICS: Final = re.compile("running_(mean|var)")  # of BatchNorm: they are averages, but of the data
+# Models and optimizers are read directly. The samples show the state of a loader, whose ``state_dict`` may
+# start workers and draw random numbers.
+NOT_ASKED: Final = (nn.Module, Optimizer, DataLoader, Dataset, dataloader._BaseDataLoaderIter)
+# A scheduler that is made anew with ``last_epoch=`` is right, although these notes of torch's differ.
+NOTES: Final = re.compile(r"\.(_step_count|_last_lr|_get_lr_called_within_step|_is_initial)$")
 
 
 class StateFinder:
-    """Names the tensors that optimizers train, after the modules that hold them."""
+    """Names the tensors that optimizers train, after the modules that hold them.
+
+    optimizers:  all of this process, in the order of their creation
+    reading:     a ``state_dict`` is called by the probe, and not by the script
+    """
 
     def __init__(self) -> None:
+        self.optimizers: list[weakref.ref[Any]] = []
+        self.reading = False
         self._names: dict[int, str] = {}  # by the id of a tensor
         self._named: list[Tensor] = []  # keeps those ids in use
         self._trained: list[tuple[str, weakref.ref[nn.Module]]] = []  # with the prefix of their names
         self._copies: list[tuple[str, weakref.ref[nn.Module]]] = []
+        self._before_forward: dict[int, dict[str, Summary]] = {}  # buffers, by the id of their module
+
+    def live_optimizers(self) -> list[Any]:
+        return [one for reference in self.optimizers if (one := reference()) is not None]
 
     def record_state(self, update: Update, optimizers: Sequence[Any], modules: Sequence[Any] = ()) -> None:
         """Add the weights and the optimizer state to ``update``. ``modules``: the models, if known."""
         params = [param for optimizer in optimizers for _, param in _parameters(optimizer)]
         if any(id(param) not in self._names for param in params):
-            self._name(params, modules)
+            roots = list(modules) or _root_modules()
+            # Names follow the order of creation, since a restart may change the order of the first steps.
+            others = [] if modules else self.live_optimizers()
+            self._name([*(param for one in others for _, param in _parameters(one)), *params], roots)
         for optimizer in optimizers:
             for _, param in _parameters(optimizer):
                 name = self._names[id(param)]
                 update.weights[name] = summarise(param)
                 update.coarse |= param.element_size() < 4
                 for key, value in optimizer.state.get(param, {}).items():
-                    if isinstance(value, Tensor | int | float):
+                    if key == "step" and type(value) in (Tensor, int, float):
+                        update.optimizer[f"step of {name}"] = _summarise_count(value)
+                    elif isinstance(value, Tensor | int | float):
                         update.optimizer[f"{key} of {name}"] = summarise(value)
 
-    def record_buffers_and_copies(self, update: Update) -> None:
-        """Add the trained modules' buffers and frozen parameters, and untrained models, to ``update``."""
+    def note_buffers(self, module: nn.Module) -> None:
+        """Remember the buffers of a module before its first forward pass of a step changes them.
+
+        Otherwise other samples or other random numbers would be blamed on BatchNorm.
+        """
+        if module._buffers and module.training and id(module) not in self._before_forward:
+            self._before_forward[id(module)] = _own_buffers(module)
+
+    def forget_buffers(self) -> None:
+        self._before_forward.clear()
+
+    def record_modules(self, update: Update, local: Collection[str] | None = None) -> None:
+        """Add the trained modules' buffers and frozen parameters, and untrained models, to ``update``.
+
+        local: the patterns of the buffers that are no state; by default those that no ``state_dict`` has
+        """
         for prefix, reference in self._trained:
             for path, module in _submodules(reference()):
-                for name, buffer in module.named_buffers(path, recurse=False):
-                    if name.rpartition(".")[2] not in module._non_persistent_buffers_set:
-                        update.other[f"buffer {prefix}{WRAPPERS.sub('', name)}"] = summarise(buffer)
+                buffers = self._before_forward.get(id(module)) or _own_buffers(module)
+                for attribute, summary in buffers.items():
+                    name = WRAPPERS.sub("", f"{path}.{attribute}".lstrip("."))
+                    if local is None and attribute in module._non_persistent_buffers_set:
+                        continue
+                    if not any(fnmatchcase(name, pattern) for pattern in local or ()):
+                        update.buffers[f"buffer {prefix}{name}"] = summary
                 for name, param in module.named_parameters(path, recurse=False):
                     if not param.requires_grad and _has_values(param):
                         update.other[f"frozen {prefix}{WRAPPERS.sub('', name)}"] = summarise(param)
+                if type(module).get_extra_state is not nn.Module.get_extra_state:
+                    kind = type(module).__name__
+                    self._record_object(update, kind, module.get_extra_state, f" in {prefix}{path or kind}")
         copies = defaultdict(list)
         for kind, reference in self._copies:
             for path, module in _submodules(reference()):
@@ -61,13 +115,52 @@ class StateFinder:
                         copies[f"{name} of the untrained {kind}"].append(summarise(param))
         update.other |= {name: combined(namesakes) for name, namesakes in copies.items()}
 
-    def record_possible_averages(self, update: Update, optimizers: Sequence[Any]) -> None:
-        """Add the script's other tensors of a parameter's shape to ``update``, for ``moving_averages``."""
+    def record_given(self, update: Update, objects: Mapping[str, Any]) -> None:
+        """Add the dicts and objects that a Trainer was given as its state to ``update``."""
+        for name, one in objects.items():
+            content = one if isinstance(one, dict) else one.state_dict()
+            for key, value in summarise_content(name, content):
+                update.other[key] = value if isinstance(value, Summary) else summarise(value)
+
+    def record_variables(
+        self, update: Update, optimizers: Sequence[Any], given: Collection[Any] | None = None
+    ) -> None:
+        """Add what the script's variables lead to: objects with a ``state_dict``, random generators, and
+        tensors of a parameter's shape for ``moving_averages``.
+
+        given: the objects in the state of the script's Trainer, if it has one
+        """
         shapes = {param.shape for param in self._named if param.numel() >= FEWEST_ELEMENTS}
         known = [*(id(param) for one in optimizers for _, param in _parameters(one)), *map(id, optimizers)]
         modules = (module for _, root in self._trained for _, module in _submodules(root()))
         known += [id(buffer) for module in modules for buffer in module.buffers(recurse=False)]
-        update.copies = {path: summarise(tensor) for path, tensor in copies_in_script(shapes, known)}
+        has_trainer = given is not None  # which seeds each microbatch, so that generators are no state
+        update.generators = {} if has_trainer else global_generators()
+        for path, value in list(in_script(known)):
+            kind = type(value)
+            if issubclass(kind, Tensor):
+                fits = is_readable(value) and value.is_floating_point() and value.shape in shapes
+                if fits and not STATISTICS.search(path):
+                    update.copies[path] = summarise(value)
+            elif issubclass(kind, GENERATORS) and kind is not random.SystemRandom and not has_trainer:
+                update.generators[f"the random generator in {path}"] = summarise_generator(value)
+            elif _may_be_asked(value, has_trainer) and not any(value is one for one in given or ()):
+                self._record_object(update, kind.__name__, value.state_dict, f" in {path}")
+
+    def _record_object(self, update: Update, kind: str, state_dict: Any, where: str) -> None:
+        self.reading = True
+        try:
+            content = list(summarise_content(kind, state_dict()))
+        except Exception:  # the script's own code, called at a time that it may not expect
+            update.unread.append(kind + where)
+            return
+        finally:
+            self.reading = False
+        for name, value in content:
+            if not isinstance(value, Summary) and is_readable(value):
+                value = summarise(value)
+            if isinstance(value, Summary) and not NOTES.search(name):
+                update.objects[name + where] = value
 
     def record_gradients(self, update: Update, optimizer: Any) -> None:
         """Add the gradients that ``optimizer`` has applied, and their groups' numbers, to ``update``."""
@@ -76,9 +169,8 @@ class StateFinder:
                 update.gradients[name] = summarise(param.grad)
                 update.rates[name] = dict(_numbers(group))
 
-    def _name(self, params: list[Tensor], modules: Sequence[Any]) -> None:
+    def _name(self, params: list[Tensor], roots: Sequence[Any]) -> None:
         wanted = {id(param) for param in params} - self._names.keys()
-        roots = list(modules) or _root_modules()
         sizes = {id(root): len(wanted & set(map(id, root.parameters()))) for root in roots}
         for param in params:
             if id(param) in self._names:
@@ -102,6 +194,27 @@ class StateFinder:
 
 def _parameters(optimizer: Any) -> Iterator[tuple[dict[str, Any], Tensor]]:
     return ((group, param) for group in optimizer.param_groups for param in group["params"])
+
+
+def _summarise_count(count: Any) -> Summary:
+    if isinstance(count, Tensor) and count.numel() != 1:
+        return summarise(count)
+    return summarise_numbers([float(count)], f"{float(count):g}")
+
+
+def _own_buffers(module: nn.Module) -> dict[str, Summary]:
+    buffers = module.named_buffers(recurse=False)
+    return {name: summarise(buffer) for name, buffer in buffers if is_readable(buffer)}
+
+
+def _may_be_asked(value: Any, has_trainer: bool) -> bool:
+    """Return whether ``value`` has a ``state_dict`` that can be called without changing the training."""
+    kind = type(value)
+    if not callable(getattr(kind, "state_dict", None)) or isinstance(value, NOT_ASKED):
+        return False
+    # torch's helpers for a wrapper of model and optimizer step the optimizer if it has no gradients.
+    wraps_optimizer = any(isinstance(part, Optimizer) for part in getattr(value, "__dict__", {}).values())
+    return not (has_trainer and wraps_optimizer and not hasattr(kind, "step"))
 
 
 def _submodules(root: nn.Module | None) -> list[tuple[str, nn.Module]]:

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import json
 import math
+import random
+from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
 import numpy as np
 import torch
-import xxhash
 from torch import Tensor
 
-from ..records import SKETCH, Summary
+from ..records import SKETCH, TORCH_GENERATOR, Summary
 
 CHUNK: Final = 1 << 22  # elements that are converted to float64 at a time
 SMALL: Final = 1 << 12  # elements up to which all signs of a tensor are kept
 DEPTH: Final = 6  # of containers that are searched for tensors
+SHOWN: Final = 60  # characters of a value that a report may show
+GENERATORS: Final = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 def tensors_in(content: Any, depth: int = DEPTH) -> Iterator[Tensor]:
@@ -45,11 +50,78 @@ def row_digests(batch: Any) -> list[int]:
 
 
 def digest(content: Any) -> int:
-    return xxhash.xxh3_64_intdigest(content) >> 1
+    return int.from_bytes(hashlib.blake2b(content, digest_size=7).digest(), "little")
 
 
 def random_state_digest() -> int:
     return digest(torch.get_rng_state().numpy())
+
+
+def global_generators() -> dict[str, Summary]:
+    """Summarise the random generators that a script uses unless it makes its own."""
+    found = {
+        TORCH_GENERATOR: summarise_generator(torch.default_generator),
+        "NumPy's random generator": summarise_generator(np.random),
+        "Python's random generator": summarise_generator(random),
+    }
+    if torch.cuda.is_initialized():
+        found["CUDA's random generator"] = _exact(torch.cuda.get_rng_state().numpy().tobytes())
+    return found
+
+
+def summarise_generator(generator: Any) -> Summary:
+    """Summarise one of ``GENERATORS``, or the module that stands for a global one."""
+    if isinstance(generator, torch.Generator):
+        return _exact(generator.get_state().numpy().tobytes())
+    if hasattr(generator, "getstate"):
+        return _exact(repr(generator.getstate()).encode())
+    has_legacy_form = hasattr(generator, "get_state")
+    state = generator.get_state(legacy=False) if has_legacy_form else generator.bit_generator.state
+    return _exact(json.dumps(state, default=np.ndarray.tolist, sort_keys=True).encode())
+
+
+def summarise_content(name: str, content: Any, depth: int = DEPTH) -> Iterator[tuple[str, Summary | Tensor]]:
+    """Yield the values in a ``state_dict`` as summaries, and its larger tensors as they are.
+
+    A value has one summary whether it is a number or a tensor, and whether it is in a list or a tuple.
+    """
+    if isinstance(content, np.ndarray | np.generic) and content.dtype.kind in "biuf":
+        content = torch.from_numpy(np.array(content, np.float64))
+    if type(content) is Tensor and content.numel() == 1 and not (content.is_meta or content.is_complex()):
+        content = content.item()
+    if isinstance(content, set | frozenset):
+        content = sorted(content, key=str)
+    if isinstance(content, Tensor):
+        yield name, content
+    elif isinstance(content, int | float):
+        yield name, summarise_numbers([content], repr(content))
+    elif content is None or isinstance(content, str | bytes):
+        yield name, _exact(repr(content).encode(), repr(content))
+    elif isinstance(content, list | tuple | deque):
+        if all(isinstance(item, int | float) for item in content):
+            yield name, summarise_numbers(list(content), repr(list(content)[:SHOWN]))
+        elif depth:
+            for index, item in enumerate(content):
+                yield from summarise_content(f"{name}[{index}]", item, depth - 1)
+    elif depth and (isinstance(content, Mapping) or dataclasses.is_dataclass(content)):
+        items = content if isinstance(content, Mapping) else getattr(content, "__dict__", {})
+        for key, item in items.items():
+            yield from summarise_content(f"{name}.{key}", item, depth - 1)
+
+
+def summarise_numbers(numbers: list[float], shown: str) -> Summary:
+    """Summarise plain numbers. Whole ones are counts, which must be equal to the last digit."""
+    if any(isinstance(number, int) and abs(number) > 2**53 for number in numbers):
+        return _exact(repr(numbers).encode(), shown)
+    array = np.array(numbers, np.float64)
+    with np.errstate(all="ignore"):
+        sketch = array @ _signs(0, len(array))
+        is_whole = bool((array == array.round()).all())
+    return Summary(digest(array), sketch.tobytes().hex(), shown if len(shown) <= SHOWN else "", is_whole)
+
+
+def _exact(content: bytes, shown: str = "") -> Summary:
+    return Summary(digest(content), np.ones(SKETCH).tobytes().hex(), shown[:SHOWN], exact=True)
 
 
 def summarise(value: Tensor | float) -> Summary:
@@ -58,20 +130,20 @@ def summarise(value: Tensor | float) -> Summary:
     if _is_small_and_plain(tensor):
         array = tensor.detach().numpy().ravel()
         with np.errstate(all="ignore"):
-            return Summary(digest(array), (array @ _signs_of_elements(tuple(tensor.shape))).tobytes())
+            return Summary(digest(array), (array @ _signs_of_elements(tuple(tensor.shape))).tobytes().hex())
     shard = _on_host(tensor)
     sketch = np.zeros(SKETCH)
     if shard.numel():
         real = torch.view_as_real(shard).sum(-1) if shard.is_complex() else shard
         signs, shards = _signs_of_shard(tensor)
         sketch = shards * _project(real.reshape([len(each) for each in signs]), signs)
-    return Summary(digest(_bytes(shard)), sketch.tobytes())
+    return Summary(digest(_bytes(shard)), sketch.tobytes().hex())
 
 
 def combined(summaries: list[Summary]) -> Summary:
     """Return one summary of tensors whose order is not known."""
-    sketch = np.sum([np.frombuffer(each.sketch) for each in summaries], axis=0)
-    return Summary(sum(each.digest for each in summaries) % 2**63, sketch.tobytes())
+    sketch = np.sum([np.frombuffer(bytes.fromhex(each.sketch)) for each in summaries], axis=0)
+    return Summary(sum(each.digest for each in summaries) % 2**63, sketch.tobytes().hex())
 
 
 def _is_small_and_plain(tensor: Tensor) -> bool:

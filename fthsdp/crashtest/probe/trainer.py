@@ -24,13 +24,15 @@ from ftruntime.train.execution import Execution
 from ftruntime.train.job import Job
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.shrink import shrunk
+from ftruntime.train.trainer import Trainer
 
 from .. import services
-from ..records import READ_FAILED, Attempt, Configured, Range, Saved, Update, is_for_driver
+from ..log import is_for_driver
+from ..records import READ_FAILED, Attempt, Configured, Ended, Range, Saved, Update
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
-from .tensors import random_state_digest, summarise
+from .tensors import random_state_digest
 from .training import TrainingProbe, wrap
 
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
@@ -56,6 +58,8 @@ class TrainerProbe:
         self._files = files
         self._draws = False
         self._has_looped = False
+        self._given: Any = None
+        self._objects: dict[str, Any] = {}
 
     def install(self) -> None:
         ObservedDriver.probe = self
@@ -68,9 +72,9 @@ class TrainerProbe:
         if self._has_looped:
             raise ConfigError("the crash test cannot judge a script with several Trainers: test one phase")
         self._training.managed = True
-        self._files.step = lambda: -1  # the initial state is no checkpoint of a step
+        self._given = given
+        self._objects = _objects_of(given)
         create(job, given)
-        self._files.step = lambda: job.step or -1
         for name in ("apply", "apply_in_turn"):
             wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
         config = job.config
@@ -82,6 +86,7 @@ class TrainerProbe:
             seeds_by_lineage=hasattr(given.source, "tokens"),
             constant_batch=config.batch == "constant",
             stream_ends=config.stream_ends,
+            hooks=_hooks_of(job, given),
         )
         self.recorder.write(configured)
 
@@ -96,6 +101,22 @@ class TrainerProbe:
                 before = random_state_digest()
                 yield step
                 self._draws |= random_state_digest() != before
+        if hasattr(job, "driver"):  # a shrunk replica may leave a rank without work
+            self.recorder.write(Ended(state=self._state_of(job, Update(index=-1, step=job.step))))
+
+    def _state_of(self, job: Job, update: Update) -> Update:
+        """Add the state to ``update``. It is read from the script's own objects, and not from the Trainer's
+        list of them, so that it also shows what the Trainer has overlooked."""
+        trainee = job.trainee
+        finder = self._training.finder
+        if self._given.offload:
+            trainee.state()  # waits for the copies to the host
+        finder.record_state(update, trainee.optimizers.all, [trainee.model])
+        rules = self._given.buffers or {}
+        finder.record_modules(update, local=[pattern for pattern, rule in rules.items() if rule == "local"])
+        finder.record_given(update, self._objects)
+        finder.record_variables(update, trainee.optimizers.all, given=self._objects.values())
+        return update
 
     def _apply(self, job: Job, apply: Callable[..., None], sums: Any, plan: Plan, *more: Any) -> None:
         if self._training.applying is not None:  # one of the two methods calls the other
@@ -109,20 +130,33 @@ class TrainerProbe:
             base=plan.base.lineage,
             lineage=plan.lineage_after,
             shares={replica: _plain(ranges) for replica, ranges in plan.ranges_by_replica().items()},
-            random=int(self._draws),
+            rate_factor=plan.lr_factor,
+            draws=self._draws,
             coarse=self._training.coarse,
         )
-        trainee = job.trainee
-        self._training.finder.record_state(update, trainee.optimizers.all, [trainee.model])
-        self._training.finder.record_possible_averages(update, trainee.optimizers.all)
-        for one in trainee.content.objects:
-            update.other |= {part.name: summarise(part.tensor) for part in one.parts}
-        self._training.applying = update
+        self._training.applying = self._state_of(job, update)
         try:
             apply(sums, plan, *more)
         finally:
             self._training.applying = None
+        update.after = self._state_of(job, Update(index=update.index))
         self.recorder.write(update)
+
+
+def _objects_of(given: Arguments) -> dict[str, Any]:
+    """Return the schedulers and other objects that belong to a Trainer's state, by name."""
+    schedulers = given.scheduler if isinstance(given.scheduler, list | tuple) else [given.scheduler]
+    found = dict(given.state or {})
+    for one in (one for one in (*schedulers, *given.others) if one is not None):
+        name = type(one).__name__
+        found[f"{name} {len(found) + 1}" if name in found else name] = one
+    return found
+
+
+def _hooks_of(job: Job, given: Arguments) -> tuple[str, ...]:
+    # A framework's ``Job`` applies its updates itself.
+    hooks = {"before": given.before_update or not isinstance(job, Trainer), "after": given.after_update}
+    return tuple(name for name, hook in hooks.items() if hook)
 
 
 def absent_seconds(steps: int, start_s: float) -> float:
@@ -149,7 +183,7 @@ class ObservedDriver(StrikingDriver):
         self.saved.set()
         recorder = self.probe.recorder
         # The scheduler sorts these kinds first, so each has the same index here as in the whole schedule.
-        own: list[Any] = [f for f in recorder.settings.faults if is_for_driver(f)]
+        own: list[Any] = [f for f in self.probe.injector.faults.values() if is_for_driver(f)]
         rehearsal = Rehearsal(
             command=(),
             gpus="",

@@ -7,19 +7,26 @@ evaluations therefore do not count, and a script needs no DataLoader.
 from __future__ import annotations
 
 import functools
+import os
+import random
 import threading
+import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import dataloader
 
-from ..records import Attempt, Batch, Update, weights_digest
+from ..records import RESTORED, Attempt, Batch, Update, WarmedUp, weights_digest
 from .injector import Injector
 from .recorder import Recorder
 from .state import StateFinder
-from .tensors import random_state_digest, row_digests, tensors_in
+from .tensors import digest, random_state_digest, row_digests, tensors_in
+
+WARM_UP_STEPS: Final = 32  # that a script may train and then undo, to warm its kernels up
 
 
 def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -42,6 +49,8 @@ class TrainingProbe:
     step:      updates that the state contains; -1 after a restart, until the weights tell
     index:     of this process's latest update
     numbered:  a library numbers the steps and sets ``step``, and its replicas come and go
+    has_loaded: this process has loaded some state since its last update
+    on_update: is called when an update begins
     """
 
     def __init__(self, recorder: Recorder, injector: Injector) -> None:
@@ -55,6 +64,12 @@ class TrainingProbe:
         self.index = -1
         self.numbered = False
         self.coarse = False
+        self.has_loaded = False
+        self.is_past_warm_up = False
+        self.on_update: Callable[[], None] = lambda: None
+        self._first_weights: dict[int, str] = {}  # by optimizer: before its first step
+        self._last_weights: dict[int, str] = {}  # and after its latest
+        self._draws = False
         self._inside = threading.local()
         self._calls = 0
         self._backwards = 0
@@ -64,28 +79,42 @@ class TrainingProbe:
         self._stepping: tuple[Any, Update] | None = None
 
     def install(self) -> None:
+        """Seed this process, and hook into torch."""
+        seed_generators(self._recorder.settings.seed, os.environ.get("RANK"))
         wrap(nn.Module, "__call__", self._call)
         wrap(torch.autograd, "backward", self._backward)
         wrap(torch.autograd, "grad", self._backward)
         wrap(torch.optim.Optimizer, "zero_grad", self._zero_grad)
         wrap(nn.Module, "zero_grad", self._zero_grad)
+        wrap(torch.optim.Optimizer, "__init__", self._create_optimizer)
+        wrap(torch.optim.Optimizer, "load_state_dict", self._load)
+        wrap(nn.Module, "load_state_dict", self._load)
+        wrap(dataloader._BaseDataLoaderIter, "__init__", self._begin_epoch)
         register_optimizer_step_pre_hook(self._before_step)
         register_optimizer_step_post_hook(self._after_step)
 
+    @property
+    def may_warm_up(self) -> bool:
+        """Whether the steps so far may still turn out to be a warm-up."""
+        return not (self.is_past_warm_up or self.numbered) and self.index < WARM_UP_STEPS
+
     def reached(self, point: str) -> None:
-        if not self.managed and self.step >= 0:
+        """Inject the faults that are due. None strikes in a warm-up, whose steps would then seem to count."""
+        warms_up = self.may_warm_up and max(self.index, 0) < self._recorder.settings.warm_up
+        if not (self.managed or warms_up) and self.step >= 0:
             self._injector.reached(point, self.step)
 
     # -- batches -------------------------------------------------------------------------------
 
     def _call(self, call: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled() and not self.managed:
+            self.finder.note_buffers(module)
         if getattr(self._inside, "module", False) or not torch.is_grad_enabled():
             return call(module, *args, **kwargs)
         if next(module.parameters(), None) is None:  # a loss function or a transform
             return call(module, *args, **kwargs)
         self.reached("compute.launch")
         self._injector.fail_device()
-        self._random = self._random or random_state_digest()
         derived = any(tensor.requires_grad for tensor in tensors_in((args, kwargs)))
         rows = row_digests((args, kwargs)) if self.counts() and not derived else []
         self._inside.module = True
@@ -123,40 +152,92 @@ class TrainingProbe:
             params = owner.parameters() if is_module else (p for g in owner.param_groups for p in g["params"])
             if any(param.grad is not None for param in params):
                 self._recorder.write(Attempt(base="", ranges=()))
+                self.finder.forget_buffers()
         clear(owner, *args, **kwargs)
 
     # -- updates -------------------------------------------------------------------------------
 
+    def _create_optimizer(
+        self, create: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any
+    ) -> None:
+        create(optimizer, *args, **kwargs)
+        self._number_of(optimizer)
+
+    def _number_of(self, optimizer: Any) -> int:
+        """Return the place of an optimizer in the order of creation. One that was unpickled is added now."""
+        known = self.finder.optimizers
+        if not any(reference() is optimizer for reference in known):
+            known.append(weakref.ref(optimizer))
+        return next(number for number, reference in enumerate(known) if reference() is optimizer)
+
+    def _load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self.has_loaded = True
+        self.finder.forget_buffers()
+        return load(*args, **kwargs)
+
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Record the state now. A closure may still compute the gradients, so they come afterwards."""
-        if self.managed or self._stepping is not None:  # the second: one optimizer wraps another
+        if self.managed or self.finder.reading or self._stepping is not None:  # one optimizer wraps another
             return
         closure = any(map(callable, (*args[1:], *kwargs.values())))
         if not closure and self._last_backward.get(id(optimizer), 0) == self._backwards:
             return  # a step without gradients, with which a library creates the optimizer's state
+        settings = self._recorder.settings
+        update = Update(index=0, optimizers=[self._number_of(optimizer)])
+        # Without groups a restart may begin with any optimizer, so each update shows the state of all.
+        optimizers = [optimizer] if settings.grouped else self.finder.live_optimizers()
+        self.finder.record_state(update, optimizers)
         begins = not self._stepped or id(optimizer) in self._stepped
-        if begins:
-            self._stepped.clear()
-            self.index += 1
+        if not settings.grouped and self._backwards not in self._last_backward.values():
+            begins = True
+        if self._has_undone_warm_up(optimizer, update) or begins:
+            self._begin_update(update, optimizers)
         elif self.step > 0:
             self.step -= 1  # this optimizer belongs to the update that the one before it began
         self._stepped.add(id(optimizer))
-        update = Update(index=self.index)
+        update.index = self.index
         if self.numbered:
             update.elastic = True
             update.step = self.step
-            update.base, update.lineage = (
-                f"{self._recorder.settings.submission}/{self.step + n}" for n in (0, 1)
-            )
-        self.finder.record_state(update, [optimizer])
-        if begins:
-            self.finder.record_buffers_and_copies(update)
-            self.finder.record_possible_averages(update, [optimizer])
-        if self.step < 0:
-            self.step = self._recorder.settings.known.get(weights_digest(update), 0)
+            update.base = f"{settings.submission}/{self.step}"
+            update.lineage = f"{settings.submission}/{self.step + 1}"
         self._injector.stop_if_enough(self.step)
         self._stepping = (optimizer, update)
         self.reached("apply.begin")
+
+    def _begin_update(self, update: Update, optimizers: list[Any]) -> None:
+        self._stepped.clear()
+        self.index += 1
+        self.finder.record_modules(update)
+        self.finder.record_variables(update, optimizers)
+        self._note_draws()
+        update.draws = self._draws
+        if self.step < 0:
+            settings = self._recorder.settings
+            self.step = settings.known.get(
+                weights_digest(update), settings.saved_step if self.has_loaded else 0
+            )
+        if self.index == 0 and self._recorder.struck_before:
+            self.reached(RESTORED)
+        self.on_update()
+
+    def _has_undone_warm_up(self, optimizer: Any, update: Update) -> bool:
+        """Begin anew if the script has put its first weights back, or loaded others, after its first steps.
+
+        A script that has saved is past its warm-up, and may load what it likes.
+        """
+        if not self.may_warm_up:
+            return False
+        weights = weights_digest(update)
+        first = self._first_weights.setdefault(id(optimizer), weights)
+        jumped = self._last_weights.get(id(optimizer), weights) != weights
+        if not (jumped and (self.has_loaded or weights == first)):
+            return False
+        self._recorder.write(WarmedUp(steps=self.index + 1))
+        self.is_past_warm_up = True
+        self.index = -1
+        self.step = -1 if self._recorder.struck_before else 0
+        return True
 
     def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if self.applying is not None:
@@ -167,9 +248,37 @@ class TrainingProbe:
         self._stepping = None
         self._last_backward[id(optimizer)] = self._backwards
         self.finder.record_gradients(update, optimizer)
-        update.random = self._random
+        self.finder.forget_buffers()
         update.coarse |= self.coarse
         self._recorder.write(update)
+        if self.may_warm_up:
+            after = Update(index=self.index)
+            grouped = self._recorder.settings.grouped
+            optimizers = [optimizer] if grouped else self.finder.live_optimizers()
+            self.finder.record_state(after, optimizers)
+            self._last_weights |= dict.fromkeys(map(id, optimizers), weights_digest(after))
+        self.has_loaded = False
         self.reached("apply.done")
-        self._random = 0
         self.step += 1
+
+    # -- random numbers ------------------------------------------------------------------------
+
+    def _note_draws(self) -> None:
+        now = random_state_digest()
+        self._draws |= self.index > 0 and now != self._random
+        self._random = now
+
+    def _begin_epoch(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """A DataLoader draws a seed for its workers in each epoch. The samples show whether that matters."""
+        is_unchanged = random_state_digest() == self._random
+        create(*args, **kwargs)
+        if is_unchanged:
+            self._random = random_state_digest()
+
+
+def seed_generators(*key: object) -> None:
+    """Seed the global generators from ``key``, so that a script without seeds trains alike in each run."""
+    seed = digest(repr(key).encode()) % 2**32
+    torch.manual_seed(seed)
+    np.random.seed(seed ^ 1)  # torch and NumPy would draw the same bits from one seed
+    random.seed(seed)

@@ -1,0 +1,177 @@
+"""What a crash test judges, and how it says that two states differ."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from .history import ZERO, Whole
+
+DESCRIBED: Final = 3  # differences of values that a finding describes; of tensors it describes one
+NAMED: Final = 20  # further ones that its text names
+
+
+class Aspect(enum.StrEnum):
+    """What a crash test judges."""
+
+    END = "the job finishes"
+    LOSS = "nothing saved is lost"
+    WEIGHTS = "weights"
+    OPTIMIZER = "optimizer state"
+    AVERAGES = "averaged weights"
+    OTHER = "other state"
+    GENERATORS = "random generators"
+    SAMPLES = "samples"
+    RATES = "rates"
+    GRADIENTS = "gradients"
+    REPLICAS = "replicas are equal"
+    OPERATOR = "status and orders"
+
+
+# The fields of ``Update`` that hold tensors or values, with the aspect of each.
+PARTS: Final = {
+    "weights": Aspect.WEIGHTS,
+    "optimizer": Aspect.OPTIMIZER,
+    "buffers": Aspect.OTHER,
+    "other": Aspect.OTHER,
+    "objects": Aspect.OTHER,
+    "generators": Aspect.GENERATORS,
+    "gradients": Aspect.GRADIENTS,
+}
+
+
+class Difference(NamedTuple):
+    """One tensor or value that differs. ``is_value``: the text shows the value itself."""
+
+    name: str
+    text: str
+    is_value: bool = False
+
+
+class Finding(NamedTuple):
+    """Something that went wrong. ``step`` counts from 0, and is None for the run as a whole.
+
+    names: of all tensors and values that differ
+    """
+
+    aspect: Aspect
+    step: int | None
+    text: str
+    names: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return self.text if self.step is None else f"step {self.step}: {self.text}"
+
+
+@dataclass(frozen=True)
+class Leeway:
+    """What may differ without being a failure.
+
+    allowed:   the patterns of ``--allow``
+    noise:     by part and name, the relative difference that rounding may have caused by each step
+    unsteady:  names that differ without any fault
+    idle:      generators from which the training draws nothing
+    paths:     the objects of the undisturbed job; None if any may be compared
+    """
+
+    allowed: tuple[str, ...] = ()
+    noise: Mapping[tuple[str, str], Sequence[float]] = field(default_factory=dict)
+    unsteady: frozenset[str] = frozenset()
+    idle: frozenset[str] = frozenset()
+    paths: frozenset[str] | None = None
+
+    def skips(self, name: str) -> bool:
+        is_unknown = self.paths is not None and " in " in name and name not in self.paths
+        return is_unknown or name in self.unsteady or name in self.idle
+
+    def allows(self, aspect: Aspect, name: str) -> bool:
+        return any(matches(pattern, aspect, name) for pattern in self.allowed)
+
+    def is_allowed(self, finding: Finding) -> bool:
+        return all(self.allows(finding.aspect, name) for name in finding.names or [finding.text])
+
+    def findings(self, aspect: Aspect, step: int, prefix: str, found: Sequence[Difference]) -> list[Finding]:
+        """Return one finding for the differences that are not allowed, and one for those that are."""
+        allowed = [each for each in found if self.allows(aspect, each.name or each.text)]
+        groups = [each for each in found if each not in allowed], allowed
+        return [_finding(aspect, step, prefix, group) for group in groups if group]
+
+
+def matches(pattern: str, aspect: Aspect, name: str) -> bool:
+    """Return whether a pattern of ``--allow`` is the line of ``aspect``, or a part of ``name``."""
+    if pattern in tuple(Aspect):
+        return pattern == aspect
+    return pattern in name or fnmatchcase(name, pattern)
+
+
+def _finding(aspect: Aspect, step: int, prefix: str, differences: Sequence[Difference]) -> Finding:
+    first, *others = differences
+    described = [first, *[each for each in others if each.is_value][: DESCRIBED - 1]]
+    rest = [each.name for each in others if each not in described]
+    text = prefix + "; ".join(each.text for each in described)
+    if rest:
+        text += f"; also {', '.join(rest[:NAMED])}"
+    if len(rest) > NAMED:
+        text += f", and {len(rest) - NAMED} more that --json lists"
+    return Finding(aspect, step, text, tuple(each.name for each in differences if each.name))
+
+
+def describe(
+    name: str, mine: Whole | None, theirs: Whole | None, other: str, subject: str = ""
+) -> Difference:
+    """Say how ``mine`` differs from ``theirs``, which is that of ``other``."""
+    subject = subject or name
+    if mine is None:
+        return Difference(name, f"{subject} is missing")
+    if theirs is None:
+        return Difference(name, f"{subject} is missing in {other}")
+    pairs = zip(mine.digests, theirs.digests, strict=False)
+    ranks = [rank for rank, (one, second) in enumerate(pairs) if one != second] or [0]
+    if len(ranks) < len(mine.digests):
+        subject += f" at rank {', '.join(map(str, ranks))}"
+    shown = mine.shown[ranks[0]], theirs.shown[ranks[0]]
+    if all(shown):
+        return Difference(name, f"{subject} is {shown[0]}, and {shown[1]} in {other}", is_value=True)
+    distance = theirs.distance(mine)
+    if mine.exact and math.isinf(distance):
+        return Difference(name, f"{subject} is in another state than in {other}", is_value=True)
+    norms = f"norm about {mine.norm:.3g}, not {theirs.norm:.3g}"
+    return Difference(name, f"{subject} differs from {other} by {distance:.2g} ({norms})")
+
+
+def unmatched(
+    theirs: dict[str, Whole], mine: dict[str, Whole], is_close: Callable[[str, Whole, Whole], bool]
+) -> Iterator[tuple[str, Whole | None]]:
+    """Yield each of their objects' values that none of mine equals, with my value in its place.
+
+    A script that has resumed has more variables, so an object of the same class under any path will do.
+    """
+    equal = {name for name in theirs if name in mine and is_close(name, theirs[name], mine[name])}
+    left = [name for name in mine if name not in equal]
+    for name in (name for name in theirs if name not in equal):
+        key = name.partition(" in ")[0]
+        namesakes = [each for each in left if each.partition(" in ")[0] == key]
+        if twin := next((each for each in namesakes if is_close(name, theirs[name], mine[each])), ""):
+            left.remove(twin)
+        elif name in mine or namesakes:
+            yield name, mine.get(name) or mine[namesakes[0]]
+        elif any(_owner(each) == _owner(name) for each in mine):
+            yield name, None
+
+
+def _owner(name: str) -> tuple[str, str]:
+    key, _, path = name.partition(" in ")
+    return key.partition(".")[0], path
+
+
+def has_equal_bits(one: Whole | None, other: Whole | None) -> bool:
+    """A state that is missing equals one that is zero, since optimizers create theirs late."""
+    if one is not None and other is not None and one.exact:
+        return one.digests == other.digests
+    one = one or ZERO
+    other = other or ZERO
+    return one.digests == other.digests or not (one.norm or other.norm)

@@ -1,0 +1,58 @@
+"""Reads the log that the probes of a run have written."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, defaultdict
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import msgspec
+
+from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
+from faultinject import AnyFault, kind_of
+from faultinject.vocabulary import JobFault
+
+from .records import LOG, Batch, Record, Update, WarmedUp
+
+TestFault: TypeAlias = AnyFault | JobFault
+DECODERS: Final = {kind.__name__.encode(): msgspec.json.Decoder(kind) for kind in Record.__subclasses__()}
+
+
+def is_for_driver(fault: TestFault) -> bool:
+    """Return whether a Trainer's driver injects the fault, as it does in a rehearsal."""
+    return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)
+
+
+def read_records(folder: Path) -> list[Record]:
+    """Read the log of the run in ``folder``, without warm-ups and the records that a kill has cut short."""
+    records: list[Record] = []
+    for line in (folder / LOG).read_bytes().splitlines():
+        kind, _, content = line.partition(b" ")
+        with contextlib.suppress(KeyError, msgspec.DecodeError):
+            records.append(DECODERS[kind].decode(content))
+            if isinstance(records[-1], WarmedUp):
+                records = _without_steps(records, records[-1].pid)
+    _tell_restarts_apart(records)
+    return records
+
+
+def _without_steps(records: list[Record], pid: int) -> list[Record]:
+    """Leave out the updates of a process and their batches. Later batches belong to its next update."""
+    updates = [place for place, each in enumerate(records) if isinstance(each, Update) and each.pid == pid]
+    end = max(updates, default=-1) + 1
+    kept = [each for each in records[:end] if each.pid != pid or not isinstance(each, Update | Batch)]
+    return kept + records[end:]
+
+
+def _tell_restarts_apart(records: list[Record]) -> None:
+    """Give a new ``start`` to processes that a job has restarted itself, as a shell's loop does."""
+    restarts: Counter[str] = Counter()
+    pids: dict[str, dict[int, int]] = defaultdict(dict)  # of the latest start, by position
+    for record in records:
+        start = record.start
+        if isinstance(record, Update) and not record.shares:
+            if pids[start].setdefault(record.position, record.pid) != record.pid:
+                restarts[start] += 1
+                pids[start] = {record.position: record.pid}
+        record.start += "+" * restarts[start]

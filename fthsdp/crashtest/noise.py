@@ -1,0 +1,89 @@
+"""Learns from the undisturbed runs what differs without any fault, and so cannot be blamed on one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
+from statistics import median
+from typing import Final
+
+from .findings import Leeway, has_equal_bits
+from .history import Step, View
+from .records import TORCH_GENERATOR
+from .restores import unequal_bits
+
+MOST_NOISE: Final = 0.03  # two runs that begin to differ by more do not train the same
+MARGIN: Final = 10.0  # of the tolerance over the difference of the two runs
+AHEAD: Final = 2  # noise grows unevenly, so a step also gets the tolerance of so many later ones
+Differences = Mapping[tuple[str, str], Mapping[int, float]]  # by part and name, and by step
+
+
+def idle_generators(steps: Sequence[Step]) -> frozenset[str]:
+    """Return the generators from which the undisturbed job draws nothing while it trains."""
+    states: dict[str, set[tuple[int, ...]]] = {}
+    for step in steps:
+        for name, whole in step.view.tensors("generators").items():
+            states.setdefault(name, set()).add(whole.digests)
+    if not any(update.draws for step in steps for update in step.view.updates.values()):
+        states[TORCH_GENERATOR] = set()
+    return frozenset(name for name, seen in states.items() if len(seen) < 2)
+
+
+def unshared(steps: Sequence[Step]) -> Iterator[str]:
+    """Yield what belongs to one replica of an elastic job, such as a meter that the loop's body feeds."""
+    for step in steps:
+        for view in step.views.values():
+            parts = ("objects", "buffers") if view.first.elastic else ("objects",)
+            for part in parts if view.is_complete else ():
+                yield from _unequal(part, view, step.view)
+    for before, step in pairwise(steps):
+        if before.view.after.updates:
+            yield from _unequal("objects", step.view, before.view.after)
+
+
+def _unequal(part: str, mine: View, theirs: View) -> Iterator[str]:
+    own = mine.tensors(part)
+    wanted = theirs.tensors(part)
+    return (name for name in own | wanted if not has_equal_bits(own.get(name), wanted.get(name)))
+
+
+def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]:
+    """Yield the generators and the objects' values that differ in two undisturbed runs, as times do."""
+    pairs = [(one.view, other.view) for one, other in zip(first, second, strict=False)]
+    rounds_alike = not any(unequal_bits("gradients", *pair, "", Leeway()) for pair in pairs)
+    for one, other in pairs:
+        for part in ("objects", "generators", "other"):
+            own = one.tensors(part)
+            wanted = other.tensors(part)
+            for name in _unequal(part, one, other):
+                is_tensor_of_state = part == "other" and name in own and not any(own[name].shown)
+                is_rounding = not rounds_alike and name in own and name in wanted
+                if is_rounding and own[name].distance(wanted[name]) <= MOST_NOISE * own[name].norm:
+                    continue
+                if not is_tensor_of_state:
+                    yield name
+
+
+def tolerances(differences: Differences, steps: int) -> dict[tuple[str, str], list[float]]:
+    """Return each tensor's tolerance at each step, from the relative ``differences`` of the two runs.
+
+    Rounding begins small. There are no tolerances if the first difference is large, as another seed's is.
+    """
+    first = min((min(by_step) for by_step in differences.values()), default=0)
+    if any(by_step.get(first, 0.0) > MOST_NOISE for by_step in differences.values()):
+        return {}
+    so_far = {
+        key: list(accumulate((by_step.get(number, 0.0) for number in range(steps + AHEAD)), max))[AHEAD:]
+        for key, by_step in differences.items()
+    }
+    found = {}
+    for part in {part for part, _ in so_far}:
+        own = {key: series for key, series in so_far.items() if key[0] == part}
+        # One tensor may have been lucky, and a third run may begin to differ earlier than these two.
+        usual = [median(column) for column in zip(*own.values(), strict=True)]
+        found[part, ""] = [max(MARGIN * each, usual[-1] / MARGIN) for each in usual]
+        for key, series in own.items():
+            found[key] = [
+                max(MARGIN * each, least) for each, least in zip(series, found[part, ""], strict=True)
+            ]
+    return found

@@ -1,0 +1,46 @@
+"""Replaces the links of a scratch folder by copies, when the job is about to change what they lead to."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+AT_FDCWD: Final = -100
+RENAME_EXCHANGE: Final = 2
+
+
+def make_private(path: Path, run: Path, is_writable: Callable[[Path], bool], with_content: bool) -> None:
+    """Make the folders above ``path`` real ones in ``run``, and ``with_content`` also the file itself."""
+    if not path.is_relative_to(run) or is_writable(path.resolve()):
+        return
+    lock = os.open(run, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # other ranks write to the same folders
+        for folder in reversed(path.parents):
+            if folder.is_relative_to(run) and folder.is_symlink() and folder.is_dir():
+                _replace_by_folder_of_links(folder)
+        if with_content and path.is_symlink() and path.is_file():
+            original = path.resolve()
+            path.unlink()
+            shutil.copy2(original, path)
+    finally:
+        os.close(lock)
+
+
+def _replace_by_folder_of_links(link: Path) -> None:
+    fresh = Path(tempfile.mkdtemp(dir=link.parent))
+    for entry in link.resolve().iterdir():
+        (fresh / entry.name).symlink_to(entry)
+    # The exchange is atomic, so that a rank that reads never finds the folder missing.
+    exchange = getattr(ctypes.CDLL(None), "renameat2", None)
+    if exchange and exchange(AT_FDCWD, bytes(fresh), AT_FDCWD, bytes(link), RENAME_EXCHANGE) == 0:
+        fresh.unlink()
+    else:
+        link.unlink()
+        fresh.rename(link)

@@ -1,0 +1,109 @@
+"""Checks states that must be equal to the bit: those of two replicas, and a restored one and its source.
+
+Neither needs the undisturbed job, so both hold however an elastic job has trained before.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from .findings import PARTS, Aspect, Difference, Finding, Leeway, describe, has_equal_bits, unmatched
+from .history import History, Step, View
+from .records import Ended, Record
+
+SUBJECTS = {"weights": "parameter ", "gradients": "the gradient of "}
+
+
+def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway) -> list[Difference]:
+    """Return what differs in one of ``PARTS`` between ``mine`` and ``theirs``, the state of ``other``."""
+    own = mine.tensors(part)
+    wanted = theirs.tensors(part)
+    if part == "objects":
+        steady = {name: whole for name, whole in wanted.items() if not leeway.skips(name)}
+        wrong = [name for name, _ in unmatched(steady, own, lambda _, *both: has_equal_bits(*both))]
+    else:
+        wrong = [name for name in wanted | own if not has_equal_bits(own.get(name), wanted.get(name))]
+    if part == "buffers" and mine.first.elastic:  # only a Trainer promises that replicas share their buffers
+        wrong = [name for name in wrong if not leeway.skips(name)]
+    subject = SUBJECTS.get(part, "")
+    return [describe(name, own.get(name), wanted.get(name), other, subject + name) for name in wrong]
+
+
+def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
+    """Return how the first two replicas differ that have applied ``step`` differently."""
+    first, *others = [view for view in step.views.values() if view.is_complete] or [step.view]
+    parts = [part for part in PARTS if part != "generators" and (step.number or part != "optimizer")]
+    for view in others:
+        other = f"replica {first.first.replica}"
+        found = [each for part in parts for each in unequal_bits(part, view, first, other, leeway)]
+        theirs = first.rates
+        rates = {
+            key: f"{key} of {name} is {value:.7g}, and {theirs[name][key]:.7g} in {other}"
+            for name, group in reversed(view.rates.items())
+            for key, value in group.items()
+            if value != theirs.get(name, {}).get(key, value)
+        }
+        found += [Difference(key, text, is_value=True) for key, text in rates.items()]
+        if found:
+            return leeway.findings(Aspect.REPLICAS, step.number, f"at replica {view.first.replica}, ", found)
+    return []
+
+
+class Restores:
+    """Compares each state that a Trainer has restored or fetched with the one that an update had left.
+
+    held: for each aspect, the steps at which it was compared and equal
+    """
+
+    def __init__(self, history: History, records: Sequence[Record], leeway: Leeway) -> None:
+        self._history = history
+        self._records = records
+        self._leeway = leeway
+        self.held: dict[Aspect, set[Step]] = defaultdict(set)
+
+    def findings(self) -> Iterator[Finding]:
+        """Check the first update of each process after a load, and the state with which each loop ends."""
+        reached: dict[str, str] = {}  # by start: the state that its last update has left
+        for step in self._history.all_steps:
+            for start, view in step.views.items():
+                if reached.get(start) != view.first.base:
+                    earlier = [each for each in self._ending_at(step.number) if each.place < step.place]
+                    named = [each for each in earlier if each.view.first.lineage == view.first.base]
+                    yield from self._compare(view, step.number, named or earlier, step)
+                reached[start] = view.first.lineage
+        ends: dict[str, View] = defaultdict(View)
+        for record in self._records:
+            if isinstance(record, Ended):
+                state = record.state
+                state.replica, state.position, state.world = record.replica, record.position, record.world
+                ends[record.start].add(state)
+        for view in ends.values():
+            yield from self._compare(view, view.first.step, self._ending_at(view.first.step), None)
+
+    def _ending_at(self, number: int) -> list[Step]:
+        steps = (step for step in self._history.all_steps if step.number == number - 1)
+        return [step for step in steps if step.view.is_complete and step.view.after.updates]
+
+    def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
+        """A new store may name states anew. Any of the ``sources`` of that step can then be the right one."""
+        if not (view.is_complete and sources):
+            return []
+        source = sources[-1]
+        found: dict[Aspect, list[Difference]] = {}
+        for source in reversed(sources):
+            if not unequal_bits("weights", view, source.view.after, "", self._leeway):
+                break
+        for part, aspect in PARTS.items():
+            if any(not self._leeway.skips(name) for name in source.view.after.tensors(part)):
+                other = f"the state that step {source.number} left"
+                found.setdefault(aspect, []).extend(
+                    unequal_bits(part, view, source.view.after, other, self._leeway)
+                )
+        findings = []
+        prefix = f"replica {view.first.replica} {'goes on' if counted else 'ends'} with another state: "
+        for aspect, differences in found.items():
+            findings += self._leeway.findings(aspect, number, prefix, differences)
+            if counted and not differences:
+                self.held[aspect].add(counted)
+        return findings
