@@ -185,7 +185,7 @@ class Menu:
         # A save that replaces or removes an older one has more that can go wrong.
         earlier = self._all_saves[1:-1] or self._all_saves[:-1]
         steps = [max(earlier, key=lambda step: len(self._kills_in(step)))] if earlier else []
-        ending = [(v.JobKilled(step=self._steps - 1, point="apply.done"),)]
+        ending: list[Case] = [(v.JobKilled(step=self._steps - 1, point="apply.done"),)]
         series = [*map(self._kills_in, [*steps, self._all_saves[-1], self._steps]), ending]
         cases += [case for turn in zip_longest(*series) for case in turn if case]
         return list(dict.fromkeys(cases))
@@ -236,7 +236,7 @@ class Menu:
         step, point, rank = draw.choice(onsets)
         if kind == "bad_node" and draw.randrange(2):
             return (v.BadNode(rank=rank, point=START),)
-        onset = {"step": step, "point": point}
+        onset: dict[str, Any] = {"step": step, "point": point}
         fields = {name: draw.choice(values) for name, values in self._fields(kind, rank).items()}
         if kind == "checkpoint_unreadable":
             return v.JobKilled(**onset), v.CheckpointUnreadable(point="restore.begin", **fields)
@@ -261,7 +261,7 @@ class Menu:
                 v.Evaluation(replica=(rank[0] + 1) % self.shape.replicas, duration=1.5, **self._at(step + 1))
             ]
             again = [v.Crash(rank=rank, point=point) for point in RETURN_POINTS]
-            return fault, draw.choice(others + again)
+            return fault, draw.choice([*others, *again])
         return (fault,)
 
     def _at(self, step: int) -> dict[str, Any]:
@@ -306,7 +306,7 @@ class Menu:
         for index in range(len(case)) if case[1:] else ():
             yield case[:index] + case[index + 1 :]
         fault = case[0]
-        if case[1:] or fault.step is None or getattr(fault, "operation", 0):
+        if case[1:] or fault.step is None or getattr(fault, "operation", None):
             return
         if kind_of(fault) != "job_killed" and "job_killed" in self.kinds:
             yield (v.JobKilled(step=fault.step, point=fault.point),)

@@ -28,6 +28,7 @@ class Aspect(enum.StrEnum):
     SAMPLES = "samples"
     RATES = "rates"
     GRADIENTS = "gradients"
+    SUMS = "sums of gradients"
     REPLICAS = "replicas are equal"
     OPERATOR = "status and orders"
 

@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from .records import SKETCH, Attempt, Batch, Configured, Range, Record, Summary, Update, Wrote
+from .records import SKETCH, Attempt, Batch, Computed, Configured, Range, Record, Summary, Update, Wrote
 
 Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
 
@@ -95,11 +95,11 @@ class View:
             for _, update in sorted(self.updates.items()):
                 for name, summary in getattr(update, part).items():
                     shards[name].append(summary)
-            self._tensors[part] = {name: _whole(found) for name, found in shards.items()}
+            self._tensors[part] = {name: whole_of(found) for name, found in shards.items()}
         return self._tensors[part]
 
 
-def _whole(shards: list[Summary]) -> Whole:
+def whole_of(shards: list[Summary]) -> Whole:
     sketches = [struct.unpack(f"{SKETCH}d", bytes.fromhex(shard.sketch)) for shard in shards]
     return Whole(
         digests=tuple(shard.digest for shard in shards),
@@ -107,6 +107,14 @@ def _whole(shards: list[Summary]) -> Whole:
         shown=tuple(shard.shown for shard in shards),
         exact=all(shard.exact for shard in shards),
     )
+
+
+class Tried(NamedTuple):
+    """An attempt of one rank, with the batches that it has trained and the buckets that came of them."""
+
+    attempt: Attempt
+    batches: list[Batch]
+    buckets: list[Whole]
 
 
 @dataclass(eq=False)
@@ -118,6 +126,7 @@ class Step:
     batches:  the microbatches that it trained, of all ranks; empty if they were not observed
     shares:   the same, by the ranges of the ledger that a replica was given
     rows_by_start: without a ledger, the samples that each start of a replica has contributed
+    addends:  the attempts whose gradients it has summed
     """
 
     number: int
@@ -127,6 +136,7 @@ class Step:
     batches: list[Rows] = field(default_factory=list)
     shares: dict[tuple[Range, ...], list[Rows]] = field(default_factory=dict)
     rows_by_start: dict[str, Rows] = field(default_factory=lambda: defaultdict(list))
+    addends: list[Tried] = field(default_factory=list)
 
     @cached_property
     def view(self) -> View:
@@ -217,13 +227,17 @@ def _collect(records: Sequence[Record]) -> list[Step]:
     """Group the records of updates into steps, each with its microbatches."""
     steps: dict[object, Step] = {}
     pending: dict[int, list[Batch]] = defaultdict(list)  # by process, since its last attempt or update
-    attempts: dict[tuple[str, int], list[tuple[Attempt, list[Batch]]]] = defaultdict(list)
+    attempts: dict[tuple[str, int], list[Tried]] = defaultdict(list)
+    latest: dict[int, Tried] = {}  # by process
     for place, record in enumerate(records):
         if isinstance(record, Batch):
             pending[record.pid].append(record)
         elif isinstance(record, Attempt):
             pending[record.pid] = []
-            attempts[record.base, record.replica].append((record, pending[record.pid]))
+            latest[record.pid] = Tried(record, pending[record.pid], [])
+            attempts[record.base, record.replica].append(latest[record.pid])
+        elif isinstance(record, Computed):
+            latest[record.pid].buckets[:] = [whole_of([bucket]) for bucket in record.buckets]
         elif isinstance(record, Update):
             key = record.lineage or (record.start, record.index)
             if key not in steps:
@@ -237,19 +251,24 @@ def _collect(records: Sequence[Record]) -> list[Step]:
     return [step for step in steps.values() if step.view.is_complete or step.number >= 0]
 
 
-def _add_shares(step: Step, attempts: dict[int, list[tuple[Attempt, list[Batch]]]], update: Update) -> None:
+def _add_shares(step: Step, attempts: dict[int, list[Tried]], update: Update) -> None:
     """Find the attempts whose gradients an update contains: at each rank, the latest that add up to its
     replica's share."""
     for replica, ranges in update.shares.items():
-        own = [each for each in attempts[replica] if each[0].start == attempts[replica][-1][0].start]
-        missing = {attempt.pid: places(ranges) for attempt, _ in own}
+        own = [
+            each for each in attempts[replica] if each.attempt.start == attempts[replica][-1].attempt.start
+        ]
+        missing = {each.attempt.pid: places(ranges) for each in own}
         step.shares[ranges] = []
-        for attempt, batches in reversed(own):
+        for tried in reversed(own):
+            attempt = tried.attempt
             if places(attempt.ranges) <= missing[attempt.pid]:
                 missing[attempt.pid] -= places(attempt.ranges)
-                step.shares[ranges] += _microbatches(batches)
+                step.shares[ranges] += _microbatches(tried.batches)
+                step.addends.append(tried)
         if ranges and (not own or any(missing.values())):
             step.shares.clear()
+            step.addends.clear()
             return
     step.batches = [rows for share in step.shares.values() for rows in share]
 

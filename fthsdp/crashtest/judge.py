@@ -23,10 +23,11 @@ from .checkpoints import exports, has_content, kind_of_file, saves, saves_optimi
 from .compare import Comparison, scheduled_rate_differs, whereabouts
 from .findings import Aspect, Finding, Leeway
 from .history import History, Step, history_of
-from .records import Read, Refused, Saved, Struck, Wrote
+from .records import AWAITED_STEPS, Ended, Read, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, replicas_differ
 from .run import Run
 from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart
+from .sums import wrong_sum
 
 UNDISTURBED: Final = "the undisturbed job"
 LOST: Final = "the steps that were lost"
@@ -171,6 +172,7 @@ class Judge:
                 held[aspect] |= equal
         if history.trainer is not None:
             yield from ledger_faults(run, history)
+            yield from _wrong_sums(history.all_steps, history.trainer.rounds_sums, held[Aspect.SUMS])
         if others := history.steps[len(comparable) :]:
             yield from self._broken_promises(run, history)
             held[Aspect.SAMPLES].update(step for step in others if step.batches)
@@ -303,6 +305,8 @@ class Judge:
         for number, each in enumerate(run.submissions[:-1] if history.trainer else ()):
             if not (each.has(MAY_END_A_JOB) or each.damaged or (each.stopped and each.status == 0)):
                 yield Finding(Aspect.END, None, f"submission {number + 1} fails with status {each.status}")
+        if text := replica_left_out(run):
+            yield Finding(Aspect.END, None, text)
         done = history.steps[-1].number + 1 if history.steps else 0
         wanted = len(self.expected.steps)
         if run.submissions[-1].cut:
@@ -321,6 +325,28 @@ class Judge:
             if (kind_of_file(path.parent), path.name) not in left:
                 text = f"the job ends without {path.name}, which {UNDISTURBED} writes after its last step"
                 yield Finding(Aspect.END, None, text)
+
+
+def _wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iterator[Finding]:
+    for step in steps:
+        if text := wrong_sum(step, is_rounded):
+            yield Finding(Aspect.SUMS, step.number, text)
+        elif text is not None:
+            held.add(step)
+
+
+def replica_left_out(run: Run) -> str:
+    """Return which replica has crashed and never returned, although the others have waited for it, or ""."""
+    crashes = [record for record in run.records if isinstance(record, Struck)]
+    if len(run.faults) != 1 or not isinstance(run.faults[0], v.Crash) or not crashes or run.submissions[1:]:
+        return ""
+    crash = crashes[0]
+    later = run.records[run.records.index(crash) :]
+    states = [each for each in later if isinstance(each, Update | Ended) and each.start != crash.start]
+    steps = {each.step for each in states if isinstance(each, Update) and each.shares}
+    if len(steps) <= AWAITED_STEPS or any(each.replica == crash.replica for each in states):
+        return ""
+    return f"replica {crash.replica} never returns, although the job trains {len(steps)} more steps"
 
 
 def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ READ_FAILED: Final = "read-failed"  # this one when a Trainer could not restore 
 HOLD: Final = "hold"  # while this file exists an operator is at work, and the job's steps wait for that
 REPAIRED: Final = "repaired"  # this one appears when the operator has dealt with a bad node
 START: Final = "launcher.start"  # the point at which a rank's process begins
+AWAITED_STEPS: Final = 8  # that a Trainer slows down while a replica is away
 SKETCH: Final = 8  # numbers in the sketch of a tensor
 HOME: Final = "home"  # the job's home folder, which looks like the user's
 LIBRARY_CACHES: Final = ("huggingface", "torch", "fthsdp")  # in the folder of caches, these are the real ones
@@ -99,6 +100,7 @@ class Configured(Record):
     launched:         it runs under a launcher, and not as a job of its own
     seeds_by_lineage: its random numbers depend on the failures that came before, as with a ``source``
     hooks:            whether the script's code runs ``before`` or ``after`` an update, and may set the rates
+    rounds_sums:      its all-reduce sends 16 bits
     """
 
     replicas: int
@@ -108,6 +110,7 @@ class Configured(Record):
     constant_batch: bool
     stream_ends: tuple[int, ...]
     hooks: tuple[str, ...] = ()
+    rounds_sums: bool = False
 
 
 @dataclass(kw_only=True)
@@ -127,6 +130,13 @@ class Attempt(Record):
 
     base: str
     ranges: tuple[Range, ...]
+
+
+@dataclass(kw_only=True)
+class Computed(Record):
+    """The latest attempt of a Trainer on a CPU has handed these buckets of gradients to the all-reduce."""
+
+    buckets: list[Summary]
 
 
 @dataclass(kw_only=True)
@@ -159,6 +169,7 @@ class Update(Record):
     unread:      the objects whose ``state_dict`` raised an error
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
+    sums:        the buckets that a Trainer on a CPU has got from the all-reduce
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
     elastic:     a library other than fthsdp numbers the steps, and lets other replicas train in each run
     draws:       this process has drawn from torch's random generator while it trained
@@ -182,6 +193,7 @@ class Update(Record):
     gradients: dict[str, Summary] = field(default_factory=dict)
     rates: dict[str, dict[str, float]] = field(default_factory=dict)
     rate_factor: float = 1.0
+    sums: list[Summary] = field(default_factory=list)
     after: Update | None = None
     elastic: bool = False
     draws: bool = False

@@ -24,7 +24,7 @@ from .faults import Case, Menu, as_json, describe
 from .findings import Aspect, Finding, matches
 from .history import has_regular_groups, history_of
 from .job import PATIENCE_S, STEPS, Job, program_of
-from .judge import Judge, Verdict, why_unfinished
+from .judge import Judge, Verdict, replica_left_out, why_unfinished
 from .records import Configured, Operation, Read, Struck, Update, WarmedUp, weights_digest
 from .report import Failure, Report, Result
 from .run import Run
@@ -62,7 +62,7 @@ class Outcome(NamedTuple):
         for record in self.run.records:
             if isinstance(record, Operation):
                 operations[record.pid] = record.text
-            elif isinstance(record, Struck) and getattr(self.run.faults[record.fault], "operation", 0):
+            elif isinstance(record, Struck) and getattr(self.run.faults[record.fault], "operation", None):
                 struck = f" ({operations.get(record.pid)})"
         return describe(self.case) + struck
 
@@ -176,7 +176,8 @@ class CrashTest:
             remedy = (
                 "make it repeatable: seed its own generators, sort sets and file lists, or give --tolerance"
             )
-            what = f"two undisturbed runs differ; {remedy}" if runs > 1 else "no fault"
+            differs = runs > 1 and not self.judge.judge(first).findings
+            what = f"two undisturbed runs differ; {remedy}" if differs else "no fault"
             self._fail(what, findings, self._undisturbed[-1])
         elif self.job.reference:
             self._compare_with_reference()
@@ -194,7 +195,7 @@ class CrashTest:
         self.report.unjudged = sorted(leeway.unsteady.union(*(update.unread for update in updates)))
         tolerance = max((by_step[-1] for (_, name), by_step in leeway.noise.items() if not name), default=0.0)
         if tolerance > self.judge.tolerance(False):
-            note = f"the undisturbed runs round differently, so the tolerance rises to {tolerance:.2g} in the end"
+            note = f"the undisturbed runs round differently, so the tolerance rises to {tolerance:.2g}"
             self.report.notes.append(note)
 
     def _execute_undisturbed(self, job: Job, **settings: Any) -> Run:
@@ -205,7 +206,7 @@ class CrashTest:
             why = "it trains in several processes one after another; test each stage by itself"
         if not (why or history.steps):
             why = "no step of a torch optimizer was observed"
-            if read := next((Path(each.path) for each in run.records if isinstance(each, Read)), None):
+            if read := next((Path(each.path) for each in run.records[::-1] if isinstance(each, Read)), None):
                 why = f"it reads {read.name} and trains no step: move the checkpoints of an earlier run away"
         if why:
             self._fail("no fault", [Finding(Aspect.END, None, why)], run)
@@ -239,10 +240,10 @@ class CrashTest:
     # -- with faults ---------------------------------------------------------------------------
 
     def try_case(self, case: Case) -> Outcome:
-        """Run one case. A stall is the only finding that rests on time, so it must happen twice."""
+        """Run one case. A stall and a missing replica rest on time, so they must happen twice."""
         settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
         run = self.execute(self.job, **settings)
-        if run.submissions[-1].stalled:
+        if run.submissions[-1].stalled or replica_left_out(run):
             run = self.execute(self.job, **settings)
         return Outcome(case, run, self.judge_run(run))
 

@@ -39,7 +39,7 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
     report = tested("python plain.py", cases=9)
     assert report.ok and report.cases == 9 and not report.unstruck_cases
     unseen = {aspect for aspect in Aspect if report.status(aspect) == "not exercised"}
-    assert unseen == {Aspect.REPLICAS, Aspect.OPERATOR}
+    assert unseen == {Aspect.SUMS, Aspect.REPLICAS, Aspect.OPERATOR}
     assert sorted(SCRIPTS.iterdir()) == before
 
 
@@ -175,6 +175,7 @@ def test_trainer_equals_its_plain_loop_and_survives(tested):
     report = tested(LAUNCH, reference="converted.py plain", cases=2, only=["crash", "all_replicas_crash"])
     assert report.ok and report.reference == 16
     assert report.status(Aspect.REPLICAS) == report.status(Aspect.GRADIENTS) == "held"
+    assert report.status(Aspect.SUMS) == "held"
 
 
 @pytest.mark.real_time
@@ -195,3 +196,21 @@ def test_elastic_batch_is_held_to_its_promises_only(tested):
     report = tested(f"{LAUNCH} elastic", faults=[crash])
     assert report.ok and report.status(Aspect.SAMPLES) == "held"
     assert report.exercised[Aspect.WEIGHTS] == 1  # the state that the replica has fetched
+
+
+@pytest.mark.real_time
+def test_runtime_that_installs_only_a_part_of_the_state_is_found(tested):
+    crash = {"kind": "crash", "rank": [1, 0], "step": 2, "point": "compute.launch"}
+    report = tested("fthsdp launch --replicas 2 -- planted.py scheduler count buffers", faults=[crash])
+    names = {(finding.aspect, name) for finding in report.failures[0].findings for name in finding.names}
+    assert names >= {
+        (Aspect.OTHER, "StepLR.last_epoch"),
+        (Aspect.OTHER, "buffer 1.running_mean"),
+        (Aspect.OPTIMIZER, "step of 0.weight"),
+    }
+
+
+@pytest.mark.real_time
+def test_wrong_all_reduce_is_found_although_every_run_has_it(tested):
+    report = tested("fthsdp launch --replicas 2 -- planted.py sums")
+    assert report.cases == 0 and findings(report)[Aspect.SUMS].step == 0

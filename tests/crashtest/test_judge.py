@@ -247,7 +247,7 @@ def elastic_restart():
 def test_restored_state_is_compared_with_the_saved_one_although_no_step_is_comparable(judged):
     lost, again = elastic_restart()
     verdict = judged([*lost, *again], Submission(137, [KILLED]), Submission())
-    assert verdict.findings == [] and verdict.exercised[Aspect.OTHER] == 1
+    assert verdict.findings == [] and verdict.exercised[Aspect.OTHER] == 2  # the steps that are redone
     again[2].other = dict(summarise_content("schedule", {"epoch": 0}))
     (finding,) = judged([*lost, *again], Submission(137, [KILLED]), Submission()).findings
     assert (finding.aspect, finding.step, finding.names) == (Aspect.OTHER, 4, ("schedule.epoch",))

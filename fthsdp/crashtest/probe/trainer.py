@@ -10,6 +10,7 @@ from contextlib import closing
 from typing import Any, ClassVar, Final
 
 import psutil
+import torch
 
 from emulator.rehearsal.settings import Rehearsal
 from emulator.rehearsal.striking import StrikingDriver
@@ -28,11 +29,11 @@ from ftruntime.train.trainer import Trainer
 
 from .. import services
 from ..log import is_for_driver
-from ..records import READ_FAILED, Attempt, Configured, Ended, Range, Saved, Update
+from ..records import READ_FAILED, Attempt, Computed, Configured, Ended, Range, Saved, Summary, Update
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
-from .tensors import random_state_digest
+from .tensors import random_state_digest, summarise
 from .training import TrainingProbe, wrap
 
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
@@ -87,6 +88,7 @@ class TrainerProbe:
             constant_batch=config.batch == "constant",
             stream_ends=config.stream_ends,
             hooks=_hooks_of(job, given),
+            rounds_sums=config.ftar.wire_dtype != "same",
         )
         self.recorder.write(configured)
 
@@ -134,6 +136,9 @@ class TrainerProbe:
             draws=self._draws,
             coarse=self._training.coarse,
         )
+        if job.trainee.place.on_cpu:
+            sizes = job.config.ftar.buckets[: len(job.trainee.groups)]
+            update.sums = [_summarise_bucket(job.trainee, *each) for each in zip(sums, sizes, strict=False)]
         self._training.applying = self._state_of(job, update)
         try:
             apply(sums, plan, *more)
@@ -141,6 +146,10 @@ class TrainerProbe:
             self._training.applying = None
         update.after = self._state_of(job, Update(index=update.index))
         self.recorder.write(update)
+
+
+def _summarise_bucket(trainee: Any, block: Any, size: int) -> Summary:
+    return summarise(trainee.place.tensor(block).view(torch.uint8)[:size].view(torch.float32))
 
 
 def _objects_of(given: Arguments) -> dict[str, Any]:
@@ -249,9 +258,26 @@ class ObservedExecution(Execution):
             base = "" if plan is None else work.base
             ObservedDriver.probe.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
             if plan is not None:
+                if self.trainee.place.on_cpu:
+                    self._record_buckets(work)
                 self._pace(plan)
                 work.began_s = time.monotonic()  # it has not computed slowly
             yield work
+
+    def _record_buckets(self, work: Work) -> None:
+        """Record the model's buckets as they are handed over, before anything is added to them."""
+        sizes = self.config.ftar.buckets[: len(self.trainee.groups)]
+        found: dict[int, Summary] = {}
+
+        def ready(report: Callable[..., None], bucket: int, *args: Any, **kwargs: Any) -> None:
+            if bucket < len(sizes) and bucket not in found:
+                found[bucket] = _summarise_bucket(self.trainee, work.grads[bucket], sizes[bucket])
+                if len(found) == len(sizes):
+                    ObservedDriver.probe.recorder.write(Computed(buckets=[found[n] for n in sorted(found)]))
+            report(bucket, *args, **kwargs)
+
+        if not self.me.missing:  # a shrunk replica cuts its gradients otherwise
+            wrap(work, "ready", ready)
 
     def _pace(self, plan: Plan) -> None:
         self._start_s = self._start_s or time.time() - psutil.Process().create_time()
