@@ -69,6 +69,7 @@ nav:
           - benchmarks/cluster/clocks.md
           - benchmarks/cluster/hangs.md
           - benchmarks/cluster/soak.md
+          - benchmarks/comparison/real_sizes.md
           - benchmarks/comparison/time_to_return.md
           - benchmarks/comparison/vs_stores.md
           - benchmarks/comparison/vs_torchft.md

@@ -1,8 +1,8 @@
-"""Compares fthsdp with torchft in one run: what a fault costs, and what a step costs without one.
+"""Compares fthsdp with torchft in one run: what a fault costs the replicas that survive it.
 
     python benchmarks/comparison/vs_torchft.py --torchft-python PATH      writes vs_torchft.md
     python benchmarks/comparison/vs_torchft.py --torchft-python PATH --defaults
-    python benchmarks/comparison/vs_torchft.py --torchft-python PATH --quick --only kill --json
+    python benchmarks/comparison/vs_torchft.py --torchft-python PATH --quick --only stop --json
     python benchmarks/comparison/vs_torchft.py --only fetch               without torchft: our side alone
 
 Three replicas of one rank train in each system, one process a rank: ours with its real driver, store and
@@ -47,13 +47,12 @@ TUNED = 2.0  # seconds of patience on both sides
 SYSTEMS: dict[str, type[Ours] | type[TorchFT]] = {"ours": Ours, "torchft": TorchFT}
 Timed = Callable[[c.Make, float, int], c.Stalls]
 STALLS: dict[str, tuple[str, Timed, int]] = {
-    "kill": ("a replica is ended by SIGKILL", c.kill, 3),
     "stop": ("a rank stops (SIGSTOP) in the all-reduce", c.stop, 1),
     "fetch": ("a joiner fetches 1 GB", lambda m, p, n: c.fetch(m, DEFAULT, n, 1000 * c.MB, 3), 2),
     "die-joining": ("a joiner dies while it joins", c.die_joining, 1),
 }
 ONCE = "split-vote"
-OVERHEAD, QUORUM, FTAR = "overhead", "quorum", "ftar"
+QUORUM, FTAR = "quorum", "ftar"
 CLIENTS = (2, 12, 64, 256, 512, 1024)
 VOTES = 64  # clients up to which a whole round with all votes is measured
 
@@ -102,29 +101,6 @@ def quiet(limit_s: float) -> None:
         continue
 
 
-def overheads(python: str, quick: bool) -> Iterator[Figure]:
-    """Time empty steps of both systems in turns, since the machine's speed varies. Each turn waits for a
-    quiet machine."""
-    for replicas in (2, 4):
-        title = f"a step of {replicas} replicas that computes nothing"
-        steps = {system: Figure(title, system, False) for system in systems(python)}
-        work = {
-            system: Figure(f"{title}: processor time, all processes", system, False)
-            for system in systems(python)
-        }
-        for _ in range(1 if quick else 3):
-            quiet(1 if quick else 3)
-            for system, kind in systems(python).items():
-                try:
-                    median, worked = c.overhead(_maker(kind, python), replicas, 1 if quick else 2)
-                except Lost as error:
-                    steps[system].problem = work[system].problem = str(error).splitlines()[0]
-                    continue
-                steps[system].seconds.append(median)
-                work[system].seconds.append(worked)
-        yield from (*steps.values(), *work.values())
-
-
 def sums(quick: bool) -> Iterator[Figure]:
     """FTAR beside torch's own all-reduce over gloo, in turns within the same processes."""
     for members in (2, 4):
@@ -165,14 +141,12 @@ def quorums(python: str, quick: bool) -> Iterator[Figure]:
 
 def measured(options: argparse.Namespace) -> Iterator[Figure]:
     python, quick = options.torchft_python, options.quick
-    wanted = options.only or [*STALLS, ONCE, OVERHEAD, FTAR, QUORUM]
+    wanted = options.only or [*STALLS, ONCE, FTAR, QUORUM]
     for name in wanted:
         if name in STALLS:
             yield from stalls(name, options)
         elif name == ONCE:
             yield from exactly_once(python)
-        elif name == OVERHEAD:
-            yield from overheads(python, quick)
         elif name == FTAR:
             yield from sums(quick)
         else:
@@ -229,7 +203,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    names = [*STALLS, ONCE, OVERHEAD, FTAR, QUORUM]
+    names = [*STALLS, ONCE, FTAR, QUORUM]
     parser.add_argument("--only", action="append", choices=names, help="may be given again; writes no page")
     parser.add_argument("--torchft-python", metavar="PATH", help="that has torchft")
     parser.add_argument("--defaults", action="store_true", help="also with the default time-outs")
