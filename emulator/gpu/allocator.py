@@ -87,6 +87,7 @@ class Allocator:
         self.allocated, self.reserved, self.requested, self.count = (Statistic() for _ in range(4))
         self.peak_bytes = self.retries = self.failures = 0  # the peak is not reset by the program
         self.peak_reserved_bytes = 0
+        self.refused_bytes = 0  # what would have been allocated in all, if the last failure had succeeded
         self.uses: dict[int, Use] = {}  # by address
         self._at_peak: list[Use] | None = None  # None while nothing has been freed since the peak
         self._free: defaultdict[Pool, list[tuple[int, int, Block]]] = defaultdict(list)
@@ -182,6 +183,7 @@ class Allocator:
 
     def _out_of_memory(self, size: int) -> MemoryError:
         self.failures += 1
+        self.refused_bytes = self.allocated.current + size
         cached = self.occupied.current - self.allocated.current
         return MemoryError(
             f"Tried to allocate {format_bytes(size)}. Of {format_bytes(self.limit_bytes)}, "

@@ -3,10 +3,19 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/ops/cat_cpu_dispatch.h>
+#include <ATen/ops/cat_meta_dispatch.h>
+#include <ATen/ops/copy_native.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/fill_cpu_dispatch.h>
 #include <ATen/record_function.h>
+#include <c10/core/CPUAllocator.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <fcntl.h>
 #include <pthread.h>
+#include <sys/mman.h>
 #include <torch/library.h>
+#include <unistd.h>
 
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
@@ -119,26 +128,39 @@ auto* pinned_allocator = new Allocator(true);
 
 // The state is a seed and an offset, as that of CUDA's generator: DTensor computes with these 16 bytes.
 struct Generator final : c10::GeneratorImpl {
-  uint64_t state[2] = {c10::default_rng_seed_val, 0};
+  struct State {
+    uint64_t seed = c10::default_rng_seed_val, offset = 0;
+  };
+  std::shared_ptr<State> state = std::make_shared<State>();
   explicit Generator(Device device) : GeneratorImpl(device, c10::DispatchKeySet(c10::DispatchKey::CUDA)) {}
-  void set_current_seed(uint64_t seed) override { state[0] = seed, state[1] = 0; }
-  void set_offset(uint64_t offset) override { state[1] = offset; }
-  uint64_t get_offset() const override { return state[1]; }
-  uint64_t current_seed() const override { return state[0]; }
-  uint64_t seed() override { return set_current_seed(c10::detail::getNonDeterministicRandom(true)), state[0]; }
+  void set_current_seed(uint64_t seed) override { *state = {seed, 0}; }
+  void set_offset(uint64_t offset) override { state->offset = offset; }
+  uint64_t get_offset() const override { return state->offset; }
+  uint64_t current_seed() const override { return state->seed; }
+  uint64_t seed() override { return set_current_seed(c10::detail::getNonDeterministicRandom(true)), state->seed; }
   void set_state(const c10::TensorImpl& given) override {
     at::detail::check_rng_state(given);
-    TORCH_CHECK(given.numel() == sizeof state, "RNG state is wrong size");
-    std::memcpy(state, given.data(), sizeof state);
+    TORCH_CHECK(given.numel() == sizeof(State), "RNG state is wrong size");
+    std::memcpy(state.get(), given.data(), sizeof(State));
   }
   c10::intrusive_ptr<c10::TensorImpl> get_state() const override {
-    auto bytes = at::detail::empty_cpu({sizeof state}, at::kByte);
-    std::memcpy(bytes.data_ptr(), state, sizeof state);
+    auto bytes = at::detail::empty_cpu({sizeof(State)}, at::kByte);
+    std::memcpy(bytes.data_ptr(), state.get(), sizeof(State));
     return bytes.getIntrusivePtr();
+  }
+  // These two share a state instead of copying it. Compiled checkpointing repeats its random numbers with them.
+  void graphsafe_set_state(const c10::intrusive_ptr<c10::GeneratorImpl>& other) override {
+    TORCH_CHECK(other->device().is_cuda(), "Expected a CUDA Generator");
+    state = static_cast<Generator*>(other.get())->state;
+  }
+  c10::intrusive_ptr<c10::GeneratorImpl> graphsafe_get_state() const override {
+    auto sharing = c10::make_intrusive<Generator>(device());
+    sharing->state = state;
+    return sharing;
   }
   Generator* clone_impl() const override {
     auto* copy = new Generator(device());
-    std::memcpy(copy->state, state, sizeof state);
+    *copy->state = *state;
     return copy;
   }
 };
@@ -238,6 +260,100 @@ void call_cpu_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
 }
 
+// Large weights are zeros on the host, and pages that nobody has written take no memory. The kernels below keep it
+// so through copies, casts and concatenations. Their results are exactly those of torch's kernels.
+constexpr size_t LARGE_BYTES = 1 << 20;
+const uintptr_t PAGE = sysconf(_SC_PAGESIZE);
+
+c10::Allocator* usual_allocator;
+auto& mapped_bytes = *new std::unordered_map<void*, size_t>;  // under ``released_mutex``, which survives a fork
+
+// Frees memory of any size, because oneDNN gives back bare addresses.
+void unmap(void* address) {
+  std::unique_lock lock(released_mutex);
+  auto mapping = mapped_bytes.extract(address);
+  lock.unlock();
+  if (mapping) munmap(address, mapping.mapped());
+  else usual_allocator->raw_deallocate(address);
+}
+
+struct HostAllocator final : c10::Allocator {
+  c10::DeleterFnPtr raw_deleter() const override { return unmap; }
+  c10::DataPtr allocate(size_t bytes) override {
+    if (bytes < LARGE_BYTES) return usual_allocator->allocate(bytes);
+    // Without MAP_NORESERVE, a process with more weights than the host has memory could not fork.
+    void* address = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (address == MAP_FAILED) return usual_allocator->allocate(bytes);
+    std::lock_guard lock(released_mutex);
+    mapped_bytes[address] = bytes;
+    return {address, address, unmap, Device(c10::kCPU)};
+  }
+  void copy_data(void* target, const void* source, size_t bytes) const override { std::memcpy(target, source, bytes); }
+};
+
+// Whether the tensor is large and lies in private anonymous pages, which read as zeros until they are written.
+bool is_anonymous(const Tensor& tensor) {
+  if (!tensor.is_cpu() || !tensor.has_storage() || tensor.nbytes() < LARGE_BYTES) return false;
+  auto deleter = tensor.storage().data_ptr().get_deleter();
+  return deleter == unmap || deleter == release;
+}
+
+bool is_zero(const char* from, const char* to) { return from >= to || (!*from && !std::memcmp(from, from + 1, to - from - 1)); }
+
+// Whether all bytes that the tensor spans are zero. Pages that are neither present nor swapped are not read.
+bool is_hollow(const Tensor& tensor) {
+  if (!is_anonymous(tensor) || tensor.is_neg() || tensor.is_conj()) return false;
+  auto* begin = static_cast<const char*>(tensor.const_data_ptr());
+  auto* end = begin + at::detail::computeStorageNbytes(tensor.sizes(), tensor.strides(), tensor.itemsize(), 0);
+  int pages = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
+  constexpr uint64_t IN_USE = 3ull << 62;
+  uint64_t entries[512];
+  bool zero = true;
+  for (auto* at = begin - uintptr_t(begin) % PAGE; zero && at < end;) {
+    bool known = pread(pages, entries, sizeof entries, uintptr_t(at) / PAGE * 8) == sizeof entries;
+    for (size_t index = 0; zero && at < end && index < std::size(entries); ++index, at += PAGE)
+      if (!known || entries[index] & IN_USE) zero = is_zero(std::max(at, begin), std::min(at + PAGE, end));
+  }
+  if (pages >= 0) close(pages);
+  return zero;
+}
+
+// Zeroes a tensor by giving its pages back to the system, if it can.
+bool hollow_out(const Tensor& tensor) {
+  if (!is_anonymous(tensor) || !tensor.is_non_overlapping_and_dense()) return false;
+  if (tensor.scalar_type() == at::kFloat8_e8m0fnu) return false;  // its zero bits do not mean zero
+  auto *begin = static_cast<char*>(tensor.mutable_data_ptr()), *end = begin + tensor.nbytes();
+  auto *first = begin + -uintptr_t(begin) % PAGE, *last = end - uintptr_t(end) % PAGE;
+  if (madvise(first, last - first, MADV_DONTNEED)) return false;
+  std::memset(begin, 0, first - begin);
+  std::memset(last, 0, end - last);
+  return true;
+}
+
+Tensor& host_copy(Tensor& self, const Tensor& source, bool non_blocking) {
+  bool plain = source.scalar_type() != at::kFloat8_e8m0fnu && self.sizes() == source.sizes();
+  if (plain && is_hollow(source) && hollow_out(self)) return self;
+  return at::native::copy_(self, source, non_blocking);
+}
+
+Tensor& host_zero(Tensor& self) { return hollow_out(self) ? self : at::cpu::fill_(self, 0); }
+
+// Joins large parts by ``host_copy``, as FSDP's flat parameters and fused experts need.
+Tensor host_cat(const at::ITensorListRef& given, int64_t dim) {
+  std::vector<Tensor> parts(given.begin(), given.end()), shapes;
+  if (std::none_of(parts.begin(), parts.end(), is_hollow)) return at::cpu::cat(given, dim);
+  for (auto& part : parts) shapes.push_back(part.to(at::kMeta));
+  auto shape = at::meta::cat(shapes, dim);
+  auto whole = at::empty(shape.sizes(), shape.options().device(c10::kCPU), shape.suggest_memory_format());
+  int64_t offset = 0;
+  for (auto& part : parts) {
+    if (!part.numel()) continue;
+    whole.narrow(dim, offset, part.size(dim)).copy_(part);
+    offset += part.size(dim);
+  }
+  return whole;
+}
+
 // A CUDA build warns that its kernels are replaced.
 struct Quiet final : c10::WarningHandler {
   c10::WarningUtils::WarningHandlerGuard guard{this};
@@ -272,6 +388,10 @@ void mock_install(int count, decltype(callback) handler) {
   aten = new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CUDA, __FILE__, __LINE__);
   aten->impl("empty.memory_format", empty).impl("empty_strided", empty_strided);
   aten->impl("resize_", resize).impl("set_.source_Storage_storage_offset", set_storage);
+  usual_allocator = c10::GetCPUAllocator();
+  c10::SetCPUAllocator(new HostAllocator, UINT8_MAX);
+  auto* host = new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CPU, __FILE__, __LINE__);
+  host->impl("copy_", host_copy).impl("zero_", host_zero).impl("cat", host_cat);
   auto* own = new torch::Library(torch::Library::DEF, "mock_gpu", std::nullopt, __FILE__, __LINE__);
   own->def("host_view(Tensor tensor) -> Tensor", host_view);
   own->def("note_collective(str title, Tensor[] inputs) -> ()", note_collective);

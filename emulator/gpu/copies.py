@@ -71,5 +71,5 @@ def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
         into.block.constant = None if placeholders.is_inexact(into.tensor) else constant
         return None
     if not into.tensor.is_cuda and into.tensor.nbytes > machine.compute_bytes and not constant:
-        return partial(placeholders.clear, into.tensor)
+        return into.tensor.zero_  # which returns its pages to the system
     return partial(placeholders.fill, host_view(into.tensor), constant)

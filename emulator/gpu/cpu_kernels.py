@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch._decomp import decomposition_table
+from torch._prims_common import suggest_memory_format
 
 from . import attention, sync_batch_norm
 from .calls import Call, leaves
@@ -101,10 +102,19 @@ def meta_kernel(op: Any) -> Callable[..., Any]:
     """Gives the results' shapes and types, from meta tensors."""
     if op._opname.startswith("_amp_") and op._schema.is_mutable:  # in place, and torch has no meta kernels
         return lambda *args: None
+    if op is aten.convolution.default:
+        return _convolution_shape
     if functional := _without_out(op):
         return partial(_resize_outs, op, functional)
     kernel: Callable[..., Any] = WITH_SHAPES.get(op, op)
     return kernel
+
+
+def _convolution_shape(given: Tensor, weight: Tensor, *options: Any) -> Tensor:
+    """cuDNN's result has its channels last if the input or the weight has; the meta kernel's never has."""
+    result: Tensor = aten.convolution.default(given, weight, *options)
+    formats = {suggest_memory_format(given), suggest_memory_format(weight)} - {torch.contiguous_format}
+    return result.contiguous(memory_format=formats.pop()) if formats else result
 
 
 def _without_out(op: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import zlib
 from datetime import timedelta
@@ -15,7 +16,7 @@ import torch.distributed as dist
 from .calls import leaves
 from .collectives import encode
 from .cuda_module import refused, replace
-from .exchange import Exchange
+from .exchange import REAL_RANKS, Exchange
 from .machine import Machine, Unsupported
 from .process_group import MockGroup
 
@@ -65,8 +66,20 @@ def patch_distributed(machine: Machine) -> None:
     )  # fmt: skip
     replace(dist, ProcessGroupNCCL=nccl, split_group=refused("dist.split_group"))
     replace(torch._C._distributed_c10d, _hash_tensors=_hash_tensors)
+    _skip_store_barrier_if_folded()
     _keep_work_of_join()
     _refuse_cuda_in_plain_gloo()
+
+
+def _skip_store_barrier_if_folded() -> None:
+    """With TORCH_DIST_INIT_BARRIER, a new group waits in the store for ranks that are folded."""
+    wait_for_all = c10d._store_based_barrier
+
+    def barrier(*args: Any, **kwargs: Any) -> None:
+        if not os.getenv(REAL_RANKS):
+            wait_for_all(*args, **kwargs)
+
+    replace(c10d, _store_based_barrier=barrier)
 
 
 def _keep_work_of_join() -> None:

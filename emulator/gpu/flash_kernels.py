@@ -19,7 +19,7 @@ from .attention import FLASH_HEAD_SIZE
 from .cuda_module import refused, replace
 from .machine import Machine, PlainTorch
 from .triton_kernels import skip_kernel
-from .workloads import attention_flops
+from .workloads import attention_flops, attention_kind
 
 MODULE = "flash_attn_2_cuda"
 
@@ -51,8 +51,10 @@ def skip_attention(
     sparse = min(1, 2 * share) if share is not None else 1  # MFU counts a causal mask as none
     with machine.lock, PlainTorch():
         accesses = [machine.access(t) for t in read] + [machine.access(t, True) for t in written]
-        machine.count_flops(round(sparse * attention_flops(*shape, backward=kind.endswith("backward"))))
-        skip_kernel(machine, kind, accesses, attention(kind, kind, *shape, causal, share))
+        backward = kind.endswith("backward")
+        machine.count_flops(round(sparse * attention_flops(*shape, backward)))
+        timed_as = attention_kind(kind.removesuffix("_backward"), read[0], backward)
+        skip_kernel(machine, kind, accesses, attention(kind, timed_as, *shape, causal, share))
 
 
 class _Kernels:
@@ -107,7 +109,7 @@ class _Kernels:
         if 0 <= window < keys // 2:
             keys = window * (1 if causal else 2)
             causal = False
-        self._machine.substitute("flash-attn", "skipped, so its results are placeholders")
+        self._machine.substitute("flash-attn", "skipped; packed sequences were timed as equally long")
         skip_attention(
             self._machine, kind, tensors, ((sequences, q.size(-2), length, q.size(-1)), keys), causal
         )

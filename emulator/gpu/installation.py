@@ -10,16 +10,17 @@ import torch
 
 from ftruntime.protocol.errors import ConfigError
 
-from . import operators, placeholders
+from . import operators
 from .compilers import patch_compilers
 from .cuda_module import patch_cuda, replace
 from .distributed import patch_distributed
 from .flash_kernels import provide_flash_kernels
+from .foreign_operators import adopt_foreign_operators
 from .graphs import patch_graphs
 from .legacy_types import patch_legacy_types
 from .machine import Machine
 from .management import load_nvml
-from .models import COMPUTE_BYTES, VISIBLE_DEVICES, parse_gpus
+from .models import COMPUTE_BYTES, EXPERT_SKEW, VISIBLE_DEVICES, parse_gpus
 from .steps import watch_optimizers
 
 _installed: list[tuple[Machine, torch.library.Library]] = []
@@ -32,6 +33,7 @@ def install(
     compute_bytes: int = COMPUTE_BYTES,
     order_seed: int | None = None,
     eager: bool = False,
+    expert_skew: float = EXPERT_SKEW,
 ) -> Machine:
     """Make ``cuda`` a mock device for the rest of this process. Call it before the first backward pass.
 
@@ -40,6 +42,7 @@ def install(
     compute_bytes:  larger floating-point allocations have no values, and operations on them are skipped
     order_seed:     delay work and interleave streams in an order drawn from this seed
     eager:          ignore ``torch.compile``, so that compiled code has eager mode's memory
+    expert_skew:    the busiest eighth of a router's experts gets this multiple of its even share
     Raises ConfigError, and BuildError if the C++ part cannot be compiled.
     """
     model, count = parse_gpus(gpus)
@@ -48,9 +51,11 @@ def install(
     os.environ.pop(VISIBLE_DEVICES, None)  # it names this machine's own GPUs
     model = model._replace(memory_bytes=memory_bytes or model.memory_bytes)
     machine = Machine(model, count, compute_bytes, order_seed)
+    machine.expert_skew = expert_skew
     _installed.append((machine, operators.register(machine)))
     for patch in (patch_cuda, patch_graphs, patch_distributed, provide_flash_kernels, watch_optimizers):
         patch(machine)
+    adopt_foreign_operators(machine)
     patch_compilers(machine, eager)
     load_nvml(model, count, machine.used_bytes)
     patch_legacy_types()
@@ -70,5 +75,5 @@ def _initialize(parameter: torch.Tensor, machine: Machine, name: str, *args: Any
     if not parameter.is_cpu or 2 * parameter.numel() <= machine.compute_bytes:
         return getattr(torch.Tensor, name)(parameter, *args, **kwargs)
     machine.skipped += 1
-    placeholders.clear(parameter)
+    parameter.detach().zero_()
     return parameter

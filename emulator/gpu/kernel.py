@@ -32,6 +32,8 @@ FLOATS_DECIDE_SHAPES = re.compile(r"range|upsample")
 KEEPS_A_CONSTANT = re.compile(r"(all|any|a?max|a?min|fill_|zero_|cat|tril|triu|flip|roll)$")
 FILLS = ("fill_", "zero_", "normal_", "uniform_")
 GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
+CHOOSES = ("topk", "argmax", "max")  # A router chooses its experts with one of these.
+MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 
 
 class Shapes(NamedTuple):
@@ -66,6 +68,7 @@ class Kernel:
         self._tensor_positions = [at for at, a in enumerate(arguments) if str(a.type) == "Tensor"]
         self._takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
         self._cpu = cpu_kernel(op)
+        self._foreign = op.namespace != "aten"
         self._shapes: dict[Any, Shapes | None] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -111,13 +114,20 @@ class Kernel:
         (machine.capturing(stream) or machine).flops += shapes.work.flops
         checks = list(self._index_checks(named))
         action: Action | None
-        if all(access.has_values for access in accesses):
+        computable = all(access.has_values for access in accesses) and not (self._foreign and not self._cpu)
+        if self._routes(named, accesses):
+            machine.skipped += 1
+            action = self._route(named, accesses)
+        elif computable:
             machine.computed += 1
             targets = leaves(map_tensors(host_view, result))
             action = partial(self._compute, call.on("cpu", _argument), targets, self._seeds(named, device))
         else:
             machine.skipped += 1
             action = self._skip(call, named, accesses)
+            for _, block, writes in accesses:
+                if block is not None:
+                    block.invented |= writes
         machine.count_flops(shapes.model_flops)
         machine.enqueue(self._name, stream, accesses, workloads.as_configured(shapes.work, machine.model))
         if self._name in ("fill_", "zero_") and not read:
@@ -135,7 +145,11 @@ class Kernel:
                 refusals.check_overlap(target, source, same_is_safe=self._pointwise or updated)
 
     def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
-        """Large results keep their values only if no broadcast has made them, as it makes masks."""
+        """Return one ``Access`` for each tensor that the operator reads or writes.
+
+        A result is exact only if all inputs are, and it has at most twice their elements: a broadcast, as of
+        a mask, would be too large to compute.
+        """
         inputs = [self._machine.access(tensor) for tensor in read]
         exact = all(access.exact for access in inputs)
         most = 2 * sum(tensor.numel() for tensor in read) if read else math.inf
@@ -188,7 +202,7 @@ class Kernel:
             except Exception as error:
                 refusals.check_arguments(self._op, named, None)
                 no_meta_kernel = "meta" in str(error).lower()
-                if self._dynamic or no_meta_kernel:
+                if self._dynamic or no_meta_kernel or (self._foreign and self._cpu):
                     self._shapes[signature] = None
                 elif not all(self._machine.access(tensor).has_values for tensor in tensors):
                     if isinstance(error, AssertionError | ValueError):  # torch's kernels raise neither
@@ -205,10 +219,13 @@ class Kernel:
         result = call.apply(meta_kernel(self._op))
         named = dict(zip(self._names, call.args, strict=False), **call.kwargs)
         read, written = self._tensors(named)
-        count = flop_registry.get(self._op.overloadpacket) if "conv" in self._name else None
+        count = flop_registry.get(self._op.overloadpacket) if self._foreign else None
         flops = call.apply(partial(count, out_val=result)) if count else 0
         made = [] if self._returned else [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
-        work, model_flops = workloads.describe(self._name, named, read, written + made, flops)
+        if self._foreign:
+            work, model_flops = workloads.foreign_work(self._op.name(), read, written + made, flops)
+        else:
+            work, model_flops = workloads.describe(self._name, named, read, written + made)
         return Shapes(result, written, work, model_flops)
 
     # -- values --------------------------------------------------------------------------------
@@ -225,7 +242,8 @@ class Kernel:
 
     def _on_cpu(self, call: Call, seeds: list[int]) -> Any:
         if self._cpu is None:
-            raise Unsupported(f"the operator {self._op}, which has no CPU kernel,")
+            lacks = "neither a meta nor a CPU kernel" if self._foreign else "no CPU kernel"
+            raise Unsupported(f"the operator {self._op}, which has {lacks},")
         if not seeds:
             return call.apply(self._cpu)
         before = torch.default_generator.get_state()
@@ -247,8 +265,10 @@ class Kernel:
         machine = self._machine
         read, written = self._tensors(named)
         accesses = [machine.access(tensor) for tensor in read + written]
-        machine.enqueue(self._name, stream, accesses)
+        machine.enqueue(self._name, stream, accesses, self._work_of_inputs(named, read + written))
         machine.sync_stream(stream)
+        if self._dynamic and not all(access.exact for access in accesses):
+            machine.substitute(f"the size of the result of {self._name}", "it followed from placeholders")
         copies = {id(tensor): self._readable(tensor).clone() for tensor in written}
         on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._stand_in(t))
         result = self._on_cpu(on_cpu, self._seeds(named, device))
@@ -258,6 +278,12 @@ class Kernel:
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         spread_invented(accesses + [machine.access(tensor, True) for tensor in written + made])
         return result
+
+    def _work_of_inputs(self, named: dict[str, Any], tensors: list[Tensor]) -> Work | None:
+        """Describe a call whose results are not known yet. None: it only moves its tensors."""
+        if self._foreign:
+            return workloads.foreign_work(self._op.name(), tensors, [], 0)[0]
+        return workloads.computing_work(self._name, named, tensors, [])
 
     def _readable(self, tensor: Tensor) -> Tensor:
         access = self._machine.access(tensor)
@@ -269,6 +295,37 @@ class Kernel:
             return torch.eye(*tensor.shape[-2:], dtype=tensor.dtype, device="cpu").expand(tensor.shape)
         return self._readable(tensor)
 
+    def _routes(self, named: dict[str, Any], accesses: list[Access]) -> bool:
+        """Return whether many rows of placeholders choose among few columns, as tokens do among experts."""
+        if self._name not in CHOOSES or self._foreign or len(accesses) < 2:
+            return False
+        scores, chosen = accesses[0], accesses[-1]
+        dim = named.get("dim", -1 if self._name == "topk" else None)
+        if scores.exact or scores.tensor.ndim < 2 or dim not in (-1, scores.tensor.ndim - 1):
+            return False
+        experts = scores.tensor.size(-1)
+        few = 1 < experts <= min(MOST_EXPERTS, scores.tensor.shape[:-1].numel())
+        return few and scores.tensor.is_floating_point() and chosen.has_values
+
+    def _route(self, named: dict[str, Any], accesses: list[Access]) -> Action:
+        """Return what writes the choice of each row, and placeholders for its scores."""
+        skew = self._machine.expert_skew
+        self._machine.substitute(
+            "top-k choices, such as the routing to experts",
+            f"made up; the busiest eighth got {skew:g} times its even share (--expert-skew)",
+        )
+        scores, *results, chosen = accesses
+        kept = [host_view(each.tensor) for each in results if each.has_values]
+        target = host_view(chosen.tensor)
+        rows, experts = scores.tensor.shape[:-1].numel(), scores.tensor.size(-1)
+
+        def write() -> None:
+            target.copy_(placeholders.routing(rows, named.get("k", 1), experts, skew).view(target.shape))
+            for values in kept:
+                placeholders.fill(values)
+
+        return write
+
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
         """What writes the placeholders. A tensor that is updated in place keeps the values that it has."""
         fills: list[Action] = []
@@ -278,8 +335,8 @@ class Kernel:
                 continue
             exact = not placeholders.is_inexact(tensor)
             constant = self._constant(call, tensor) if exact else self._expected_value(named)
-            if tensor.dtype == torch.bool and not self._returned and tensor.nbytes > limit_bytes:
-                block.has_values = False  # or each use of a large constant mask would be computed
+            if tensor.itemsize == 1 and not self._returned and tensor.nbytes > limit_bytes:
+                block.has_values = False  # or large masks and quantized weights would be kept and computed
             if not block.has_values:
                 block.constant = constant
             elif tensor.dtype == torch.int64 and GIVES_INDICES.match(self._name):

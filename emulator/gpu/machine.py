@@ -17,11 +17,12 @@ import torch
 from torch import Tensor
 
 from ..timing import recording
+from ..timing.recording import MAX_DEVICES
 from ..timing.work import Work
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
 from .in_flight import InFlight
-from .models import MAX_DEVICES, Model, visible_gpus
+from .models import EXPERT_SKEW, Model, visible_gpus
 from .origins import in_backward, origin
 from .places import program_place
 from .races import Operation, Race, Region
@@ -127,6 +128,9 @@ class Machine:
         self.communicators: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
+        self.expert_skew = EXPERT_SKEW
+        self.before_allocation: Action = lambda: None
+        self.on_out_of_memory: Action = lambda: None
         handlers = Handlers(
             self._allocate, self._move, self._is_pinned, self.record_stream, self._record, self._wait,
             self._sync_event, self.sync_stream, self.sync_device, self._elapsed_ns,
@@ -172,6 +176,7 @@ class Machine:
     def _allocate(self, size: int, stream: Stream) -> int:
         with self.lock:
             self.collect()
+            self.before_allocation()
             if stream == HOST:
                 block = self._host.allocate(size, HOST)
                 block.has_values, self._pinned[block.address] = True, block
@@ -182,9 +187,12 @@ class Machine:
             if not allocator.peak_bytes:  # programs set these until their first allocation
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
+                if allocator.expandable:
+                    self.substitute("expandable segments", "taken to end all fragmentation")
             try:
                 block = allocator.allocate(size, stream, capture.pool if capture else 0, origin(size))
             except MemoryError as error:
+                self.on_out_of_memory()
                 where = f"Rank {os.getenv('RANK', '0')}, GPU {device}, at {program_place()}"
                 raise MemoryError(f"CUDA out of memory. {error} {where}") from None
             self._blocks[block.address] = block

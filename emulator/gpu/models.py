@@ -9,14 +9,16 @@ from typing import NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
+from ..timing.recording import MAX_DEVICES
+
 MIB, GIB = 1 << 20, 1 << 30
-MAX_DEVICES = 128  # as in backend.cpp
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 COMPUTE_BYTES = MIB  # the largest floating-point allocation that has values, by default
+EXPERT_SKEW = 2.0  # the busiest eighth of the experts gets this multiple of its even share, by default
 
 
 class Model(NamedTuple):
-    """Approximate figures. ``peak_flops`` is for dense 16-bit matrix products."""
+    """Approximate figures. ``peak_flops`` is for dense 16-bit matrix products, summed in 32 bits."""
 
     name: str
     memory_bytes: int
@@ -32,7 +34,17 @@ MODELS = {
     "h100-96gb": Model("NVIDIA H100", 95 * GIB, (9, 0), 132, 989e12),  # HBM2e at 2.4 TB/s, and 500 W
     "h200": Model("NVIDIA H200", 139 * GIB, (9, 0), 132, 989e12),
     "b200": Model("NVIDIA B200", 178 * GIB, (10, 0), 148, 2250e12),
+    "a10": Model("NVIDIA A10", 22 * GIB, (8, 6), 72, 125e12),
+    "l4": Model("NVIDIA L4", 22 * GIB, (8, 9), 58, 121e12),
+    "l40s": Model("NVIDIA L40S", 44 * GIB, (8, 9), 142, 362e12),
+    "rtx4090": Model("NVIDIA GeForce RTX 4090", 47 * GIB // 2, (8, 9), 128, 165e12),
+    "rtx5090": Model("NVIDIA GeForce RTX 5090", 31 * GIB, (12, 0), 170, 210e12),
 }
+
+
+def model_name(text: str) -> str:
+    """Return the key in ``MODELS`` of ``MODEL`` or ``MODEL:COUNT``."""
+    return text.lower().partition(":")[0]
 
 
 def parse_gpus(text: str) -> tuple[Model, int]:

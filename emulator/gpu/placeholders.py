@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
-import mmap
-from functools import cache
+import math
+from functools import cache, lru_cache
 
 import torch
 from torch import Tensor
@@ -39,6 +38,23 @@ def fill_indices(target: Tensor, dim: int, choices: int) -> None:
     rows.copy_(torch.arange(target.numel()).remainder_(choices).view(rows.shape))
 
 
+@lru_cache(maxsize=8)
+def routing(tokens: int, chosen: int, experts: int, skew: float) -> Tensor:
+    """Return ``chosen`` distinct experts for each token. The first eighth gets ``skew`` times its even share.
+
+    The load falls with the expert's number by a power law. So rank 0 has the busiest experts in any layout.
+    """
+    power = 1 - math.log(skew, 8)
+    edges = torch.linspace(0, 1, experts + 1, dtype=torch.float64) ** power * tokens * chosen
+    counts = []
+    given = 0
+    for edge in edges[1:].round().int().tolist():
+        counts.append(min(tokens, edge - given))  # No token chooses an expert twice: the rest moves on.
+        given += counts[-1]
+    # Column by column, so that the at most ``tokens`` choices of one expert lie in different rows.
+    return torch.arange(experts).repeat_interleave(torch.tensor(counts)).view(chosen, tokens).T.contiguous()
+
+
 def uniform(access: Access) -> Tensor:
     """A CPU tensor that stands for one without values, and takes no memory."""
     tensor, block, _ = access
@@ -48,17 +64,3 @@ def uniform(access: Access) -> Tensor:
 
 def is_inexact(tensor: Tensor) -> bool:
     return tensor.dtype.is_floating_point or tensor.dtype.is_complex
-
-
-def clear(tensor: Tensor) -> None:
-    """Zero a large CPU tensor, where possible by returning its pages to the system."""
-    start, end = tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes
-    first, last = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
-    private = tensor.untyped_storage().resizable() and not tensor.is_shared()
-    if private and tensor.is_contiguous() and first < last:
-        pages = ctypes.c_void_p(first), ctypes.c_size_t(last - first)
-        if ctypes.CDLL(None).madvise(*pages, mmap.MADV_DONTNEED) == 0:
-            ctypes.memset(start, 0, first - start)
-            ctypes.memset(last, 0, end - last)
-            return
-    tensor.detach().zero_()

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from .streams import Stream, Streams, stream_name
+from ..timing.recording import stream_name
+from .streams import Stream, Streams
 
 MAX_REGIONS = 4096  # remembered for each allocation and stream
 MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1

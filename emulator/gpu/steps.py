@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
@@ -9,9 +10,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch._subclasses import FakeTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from ..timing.recording import LAUNCH
+from ..timing.work import Work
 from .calls import leaves
 from .machine import Machine, PlainTorch
 from .origins import in_backward
@@ -25,16 +29,46 @@ def watch_optimizers(machine: Machine) -> None:
     def stepped(optimizer: torch.optim.Optimizer, *arguments: Any) -> None:
         if not machine.user_pid:
             return
-        if optimizer not in numbers:
+        first = optimizer not in numbers
+        if first:
             numbers[optimizer] = next(count)
         owned = list(_owned(optimizer)) if machine.recorder.active else []
         with machine.lock, PlainTorch():
+            if first:
+                _name_weights(machine, frozen_only=True)
             for purpose, tensor in owned:
-                machine.name_memory(tensor, purpose)
-            machine.recorder.optimizer_stepped(machine.backend.current_stream(-1), numbers[optimizer])
+                if tensor.is_cuda:
+                    machine.name_memory(tensor, purpose)
+            stream = machine.backend.current_stream(-1)
+            if moved := _moved_on_host(owned):
+                machine.substitute(
+                    "optimizer on the host", "its time is guessed from the bytes that it moves"
+                )
+                machine.recorder.add_work(
+                    LAUNCH, stream, Work("host's optimizer", "host_compute", bytes=moved)
+                )
+            machine.recorder.optimizer_stepped(stream, numbers[optimizer])
 
+    machine.on_out_of_memory = lambda: _name_weights(machine, frozen_only=False)
     disable: Any = torch.compiler.disable
     register_optimizer_step_post_hook(disable(stepped))
+
+
+def _name_weights(machine: Machine, frozen_only: bool) -> None:
+    """Name the memory of the weights that no optimizer has named. Only the garbage collector knows them."""
+    with PlainTorch():
+        # ``isinstance`` would wake up lazy proxies of other libraries.
+        for weight in [each for each in gc.get_objects() if issubclass(type(each), Tensor)]:
+            if isinstance(weight, torch.nn.Parameter) and not (frozen_only and weight.requires_grad):
+                for part in _local_parts(weight):
+                    if part.is_cuda:
+                        machine.name_memory(part, "parameters" if weight.requires_grad else "frozen weights")
+
+
+def _moved_on_host(owned: list[tuple[str, Tensor]]) -> int:
+    """Return the bytes that an optimizer reads and writes on the host. It only reads the gradients."""
+    on_host = [(purpose, tensor) for purpose, tensor in owned if tensor.is_cpu and tensor.ndim]
+    return sum(tensor.nbytes * (1 if purpose == "gradients" else 2) for purpose, tensor in on_host)
 
 
 def _owned(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Tensor]]:
@@ -46,14 +80,17 @@ def _owned(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Tensor]]:
             gradient = parameter.grad if parameter.is_leaf else None
             yield from (("optimizer state", part) for value in kept for part in _local_parts(value))
             yield from (("gradients", part) for part in _local_parts(gradient))
-            yield from (("parameters", part) for part in _local_parts(parameter))
+            if parameter.requires_grad or gradient is not None or kept:
+                yield from (("parameters", part) for part in _local_parts(parameter))
 
 
 def _local_parts(value: Any) -> list[Tensor]:
     """Return the plain tensors in a value, such as the shard of a DTensor."""
+    if isinstance(value, FakeTensor):  # torch.compile keeps some, and they have no memory
+        return []
     if is_traceable_wrapper_subclass(value):
         return [part for name in value.__tensor_flatten__()[0] for part in _local_parts(getattr(value, name))]
-    return [value] if isinstance(value, Tensor) and value.is_cuda else []
+    return [value] if isinstance(value, Tensor) else []
 
 
 class Embedding:

@@ -11,17 +11,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from .models import MAX_DEVICES
-
 Stream: TypeAlias = int  # stream id * MAX_DEVICES + device
 Clock: TypeAlias = dict[Stream, int]  # how many operations of each stream come before
 Action: TypeAlias = Callable[[], object]
 MAX_QUEUED = 4096  # operations of one stream
-
-
-def stream_name(stream: Stream) -> str:
-    number, device = divmod(stream, MAX_DEVICES)
-    return f"stream {number} of cuda:{device}" if number else f"the default stream of cuda:{device}"
 
 
 def join(target: Clock, other: Clock) -> None:

@@ -17,9 +17,11 @@ from . import placeholders
 from .calls import leaves, map_tensors
 from .cuda_module import replace
 from .machine import Access, Machine, PlainTorch, host_view
+from .triton_products import launch_flops
 from .workloads import distinct_bytes
 
-SHARED_MEMORY_BYTES = {8: 163 << 10, 9: 227 << 10, 10: 227 << 10}  # for a block, by major capability
+# For one block, by capability. The smaller GPUs have the default.
+SHARED_MEMORY_BYTES = {(8, 0): 163 << 10, (9, 0): 227 << 10, (10, 0): 227 << 10}
 
 
 def patch_triton(machine: Machine) -> None:
@@ -50,7 +52,7 @@ def _driver(machine: Machine) -> SimpleNamespace:
     target = import_module("triton.backends.compiler").GPUTarget("cuda", 10 * major + minor, 32)
     properties = {
         "multiprocessor_count": machine.model.multiprocessors,
-        "max_shared_mem": SHARED_MEMORY_BYTES[major],
+        "max_shared_mem": SHARED_MEMORY_BYTES.get((major, minor), 99 << 10),
         "max_num_regs": 65536,
         "warpSize": 32,
     }
@@ -89,6 +91,10 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
         ]
         stream = machine.backend.current_stream(-1)
         known = all(access.exact for access in accesses)
+        flops = launch_flops(kernel, tensors, grid, args, kwargs) if machine.recorder.active else 0
+        work = Work(name, "triton", flops, sum(distinct_bytes(tensor) for tensor in tensors))
+        if flops:
+            machine.count_flops(flops)
         described = any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()]))
         if known and not described and not machine.capturing(stream):
             machine.streams.execute(machine.streams.clocks[stream])
@@ -98,12 +104,12 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
                     _interpreted(kernel).run(
                         *map_tensors(host_view, args), grid=grid, warmup=False, **options
                     )
-                    machine.enqueue(name, stream, accesses)
+                    machine.enqueue(name, stream, accesses, work)
                     machine.computed += 1
                     return compiled
-        machine.substitute(f"Triton kernel {name}", "skipped, so its results are placeholders")
-        moved = sum(distinct_bytes(tensor) for tensor in tensors)
-        skip_kernel(machine, name, accesses, Work(name, "triton", bytes=moved))
+        instead = "skipped, so its results are placeholders and its time is guessed"
+        machine.substitute(f"Triton kernel {name}", instead)
+        skip_kernel(machine, name, accesses, work)
         for access in accesses:
             if access.block is not None:
                 access.block.invented = True

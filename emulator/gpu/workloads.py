@@ -14,37 +14,45 @@ from torch import Tensor
 from ..timing.work import PRODUCT_KINDS, Work, attention, product
 from .models import Model
 
-PRODUCTS = re.compile(r"(add|b|badd?b|_scaled_|_int_)?mm(_v2)?$|_addmm_activation")
+PRODUCTS = re.compile(r"(add|b|b?addb|_scaled_|_int_)?mm(_v2|_)?$|_addmm_activation")
 GROUPED_PRODUCTS = re.compile(r"_(scaled_)?grouped_mm")
 PACKED_ATTENTION = re.compile(r"_(?:flash|efficient)_attention_(forward|backward)")
 # These touch only the selected elements of their first argument.
 SELECTS = re.compile(r"(index|index_select|gather|take|nll_loss(2d)?_forward|_embedding_bag.*)$")
 UPDATES_SELECTED = re.compile(r"(_index_put_impl|index_add|index_copy|scatter|scatter_add|scatter_reduce)_$")
 OVERWRITES = ("fill_", "zero_", "normal_", "uniform_", "bernoulli_", "copy_")
+# These make one pass over their inputs for the statistics, and another for the result.
+TWO_PASSES = re.compile(r"_?native_(batch|group)_norm|_batch_norm_with_update|batch_norm_backward")
+# The operations of a factorization, for each of rows x columns x the smaller of the two. These are the orders
+# of magnitude of LAPACK's algorithms; the last line takes all others.
+FACTORIZATIONS = {
+    re.compile(r"_?linalg_(eig|svd|pinv|lstsq|matrix_exp|polar|matrix_sqrth)"): 20,
+    re.compile(r"_?linalg_(?!vector_norm|cross)|cholesky|geqrf|ormqr|triangular_solve"): 2,
+}
+NAMED_LIKE_A_PRODUCT = re.compile(r"gemm|gemv|matmul|mm(_|$)|(^|_)linear($|_[a-z])|conv(?!ert)|att(entio)?n")
+NARROWEST_GROUP = 32  # Tensor cores multiply so many channels at once, even if a group has fewer.
 CUDNN_CAPABILITIES = (9, 10)  # on these, torch prefers cuDNN's attention to FlashAttention 2
 
 
 def describe(
-    name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor], flops: int
+    name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]
 ) -> tuple[Work, int]:
     """Return the work of a call, and the operations that MFU counts for it.
 
-    ``named`` are the arguments by name, ``written`` includes the results, and ``flops`` is torch's own count
-    for a convolution. Attention is given the kind of FlashAttention.
+    ``named`` are the arguments by name, and ``written`` includes the results. ``as_configured`` chooses
+    among the kernels of one operator.
     """
     if "scaled_dot_product" in name:
         query = named["query"]
         backward = "backward" in name
-        kind = "flash_backward" if backward else "flash"
+        kind = attention_kind("efficient" if "efficient" in name else "flash", query, backward)
         work = attention(name, kind, query.shape, named["key"].size(2), bool(named.get("is_causal")))
         return work, attention_flops(query.shape, named["key"].size(2), backward)
     if found := PACKED_ATTENTION.match(name):
         return _packed_attention(name, named, backward=found[1] == "backward")
     matrices = [t for key, t in named.items() if isinstance(t, Tensor) and t.ndim > 1 and key != "out"]
     if PRODUCTS.match(name):
-        left, right = matrices[-2:] if "add" in name else matrices[:2]
-        work = product(name, PRODUCT_KINDS[left.itemsize], left.shape, right.shape, left.itemsize)
-        return work, 2 * left.numel() * right.size(-1)
+        return _product(name, *(matrices[-2:] if "add" in name else matrices[:2]))
     moved = moved_bytes(name, read, written)
     if GROUPED_PRODUCTS.match(name):
         left, right = matrices[:2]
@@ -52,9 +60,82 @@ def describe(
             2 * left.shape[-2:].numel() * right.size(-1) * (len(left) if left.ndim == right.ndim == 3 else 1)
         )
         return Work(name, PRODUCT_KINDS[left.itemsize], flops, moved), flops
-    if flops:  # cuDNN computes float32 as TF32, at half the rate of 16 bits
-        return Work(name, "convolution", flops * max(1, read[0].itemsize // 2), moved), flops
-    return memory_work(name, read, written, moved), 0
+    if name in ("convolution", "convolution_backward"):
+        return _convolution(name, named, written, moved)
+    return computing_work(name, named, read, written) or memory_work(name, read, written, moved), 0
+
+
+def computing_work(
+    name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]
+) -> Work | None:
+    """Describe a kernel that computes much more than it moves, such as a factorization, or return None."""
+    flops = _arithmetic(name, named, read, written)
+    return Work(name, "arithmetic", flops, moved_bytes(name, read, written)) if flops else None
+
+
+def _product(name: str, left: Tensor, right: Tensor) -> tuple[Work, int]:
+    """A product of complex numbers takes four of real numbers."""
+    repeats = 4 if left.is_complex() else 1
+    kind = PRODUCT_KINDS[left.dtype.to_real().itemsize]
+    work = product(name, kind, left.shape, right.shape, left.itemsize)
+    return work._replace(flops=repeats * work.flops), repeats * 2 * left.numel() * right.size(-1)
+
+
+def _convolution(name: str, named: dict[str, Any], written: Sequence[Tensor], moved: int) -> tuple[Work, int]:
+    """Describe a convolution, or the one or two that compute the gradients of its input and its weight."""
+    given, weight = named["input"], named["weight"]
+    output = named["grad_output"] if "grad_output" in named else written[0]
+    passes = sum(named.get("output_mask", [True])[:2])
+    places = (given if named["transposed"] else output).numel() // max(1, len(weight))
+    flops = passes * 2 * places * weight.numel()
+    moved = max(moved, passes * (given.nbytes + output.nbytes + weight.nbytes))
+    if named["groups"] > 1 and weight.size(1) == 1:
+        return Work(name, "depthwise", flops, moved), flops
+    if given.ndim > 2 and given.stride(1) != 1:
+        moved *= 3  # Tensor cores need the channels last, so cuDNN converts each tensor, both ways.
+    padding = max(1, NARROWEST_GROUP // max(1, weight.size(1))) if named["groups"] > 1 else 1
+    if given.dtype.to_real().itemsize == 8:
+        return Work(name, "product_64", flops, moved), flops
+    return Work(
+        name, "convolution" if given.itemsize == 2 else "convolution_32", padding * flops, moved
+    ), flops
+
+
+def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]) -> int:
+    largest = max((*read, *written), key=Tensor.numel, default=None)
+    if largest is None or not largest.numel():
+        return 0
+    for pattern, factor in FACTORIZATIONS.items():
+        if pattern.match(name) and largest.ndim > 1:
+            return factor * largest.numel() * max(min(t.shape[-2:]) for t in (largest, *read) if t.ndim > 1)
+    if name.startswith("_fft_"):
+        return round(5 * largest.numel() * math.log2(1 + math.prod(largest.size(d) for d in named["dim"])))
+    if name.startswith(("_cdist", "_pdist")):
+        points = named.get("x1", named.get("self"))
+        return 3 * points.numel() * named.get("x2", points).size(-2)
+    if name == "_trilinear":  # nn.Bilinear: each weight meets each row
+        return 2 * largest.numel() * len(read[0])
+    return guessed_product_flops([*read, *written]) if NAMED_LIKE_A_PRODUCT.search(name) else 0
+
+
+def guessed_product_flops(tensors: Sequence[Tensor]) -> int:
+    """Return the operations of a matrix product whose three matrices are the largest of ``tensors``."""
+    sizes = sorted((tensor.numel() for tensor in tensors), reverse=True)[:3]
+    return 2 * math.isqrt(math.prod(sizes)) if len(sizes) == 3 else 0
+
+
+def foreign_work(
+    name: str, read: Sequence[Tensor], written: Sequence[Tensor], flops: int
+) -> tuple[Work, int]:
+    """Describe an operator of another library. ``flops`` is the count that it has registered, or 0."""
+    if not flops and NAMED_LIKE_A_PRODUCT.search(name.partition("::")[2]):
+        flops = guessed_product_flops([*read, *written])
+    return Work(name, "triton", flops, moved_bytes(name, read, written)), flops
+
+
+def attention_kind(kernel: str, query: Tensor, backward: bool) -> str:
+    """Return the kind of work of an attention kernel. In float32 one kernel serves for all."""
+    return ("attention_32" if query.itemsize > 2 else kernel) + ("_backward" if backward else "")
 
 
 def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple[Work, int]:
@@ -65,7 +146,7 @@ def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple
     length, keys = (t.shape[:-2].numel() // sequences for t in (q, named["key"]))
     shape = sequences, q.size(-2), length, q.size(-1)
     causal = bool(named.get("is_causal", named.get("custom_mask_type")))
-    work = attention(name, "flash_backward" if backward else "flash", shape, keys, causal)
+    work = attention(name, attention_kind("flash", q, backward), shape, keys, causal)
     return work, attention_flops(shape, keys, backward)
 
 
@@ -78,12 +159,14 @@ def as_configured(work: Work, model: Model) -> Work:
     """Return the work with the kernel that torch's current settings choose on this GPU."""
     if work.kind == "product_32" and torch.backends.cuda.matmul.fp32_precision == "tf32":
         return work._replace(kind="product_tf32")
-    if work.name.startswith("_scaled_dot_product_flash") and model.capability[0] in CUDNN_CAPABILITIES:
+    if work.kind == "convolution_32" and torch.backends.cudnn.conv.fp32_precision == "ieee":
+        return work._replace(kind="product_32")
+    if work.name.startswith("_scaled_dot_product") and model.capability[0] in CUDNN_CAPABILITIES:
         preferred = (
             os.getenv("TORCH_CUDNN_SDPA_DEPRIORITIZED") != "1" or not torch._C._get_flash_sdp_enabled()
         )
         if preferred and torch._C._get_cudnn_sdp_enabled():
-            return work._replace(kind=work.kind.replace("flash", "cudnn"))
+            return work._replace(kind=re.sub("flash|efficient", "cudnn", work.kind))
     return work
 
 
@@ -95,6 +178,8 @@ def moved_bytes(name: str, read: Sequence[Tensor], written: Sequence[Tensor]) ->
         return sum(read_bytes[1:]) + 2 * written_bytes
     if UPDATES_SELECTED.match(name):
         return 3 * sum(read_bytes)
+    if TWO_PASSES.match(name):
+        return 2 * sum(read_bytes) + written_bytes
     in_place = name.endswith("_") and name not in OVERWRITES
     return sum(read_bytes) + written_bytes * (2 if in_place else 1)
 
@@ -104,8 +189,12 @@ def memory_work(name: str, read: Sequence[Tensor], written: Sequence[Tensor], mo
     tensors = [tensor for tensor in (*read, *written) if tensor.ndim]
     elementwise = all(tensor.shape == tensors[0].shape for tensor in tensors)
     alike = all(t.stride() == tensors[0].stride() and t.dtype == tensors[0].dtype for t in tensors)
-    dense = alike if elementwise else all(tensor.is_contiguous() for tensor in tensors)
+    dense = alike if elementwise else all(map(_is_dense, tensors))
     return Work(name, "memory" if dense else "strided", bytes=moved)
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.is_contiguous() or tensor.is_contiguous(memory_format=torch.channels_last)
 
 
 def distinct_bytes(tensor: Tensor) -> int:

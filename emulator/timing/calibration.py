@@ -15,13 +15,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from ftruntime.protocol.errors import ConfigError
 
-from ..gpu.models import Model
 from .costs import Costs
 from .work import FAMILY_OF, PRODUCT_KINDS, Work, attention, product
 
@@ -48,6 +47,15 @@ MIN_PREDICTED_S = 1e-3  # a family with less work in the trace keeps its costs
 PLAUSIBLE = 20  # no GPU differs from its model by a larger factor
 
 
+class Gpu(Protocol):
+    """What tells whether a trace is from the GPU that is mocked."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def capability(self) -> tuple[int, int]: ...
+
+
 class _Event(msgspec.Struct):
     name: str = ""
     cat: str = ""
@@ -62,7 +70,7 @@ class _Trace(msgspec.Struct, rename="camel"):
     device_properties: list[dict[str, Any]] = []
 
 
-def calibrated(costs: Costs, file: Path, model: Model, gpus_per_host: int) -> Costs:
+def calibrated(costs: Costs, file: Path, model: Gpu, gpus_per_host: int) -> Costs:
     """Return ``costs`` with a factor for each family that the trace has. Raises ConfigError and OSError."""
     trace = _read(file)
     for device in trace.device_properties[:1]:

@@ -38,6 +38,8 @@ class Costs(msgspec.Struct, frozen=True):
     interference:  the share of a collective's duration that other kernels of the GPU lose
     network_gbps:  the line rate between hosts, for each GPU
     factors:       multiply the durations of families of work
+    peak:          the data sheet's rates of memory and of 16-bit products, which no kernel exceeds
+    checked:       whether any published run has been compared with these coefficients
     """
 
     rates: dict[str, Rate]
@@ -47,6 +49,8 @@ class Costs(msgspec.Struct, frozen=True):
     interference: float
     network_gbps: float
     factors: dict[str, float] = {}
+    peak: Rate = Rate(0, math.inf)
+    checked: bool = True
 
     def scaled(self, factors: Mapping[str, float]) -> Costs:
         """Return the costs with the durations of some families multiplied."""
@@ -63,7 +67,13 @@ class Costs(msgspec.Struct, frozen=True):
             return self._collective_seconds(work, rate) * self.factors.get(family, 1)
         computing_s = (work.flops / rate.flops_per_s + work.scores / rate.scores_per_s) / self.sustained
         moving_s = work.bytes / rate.bytes_per_s
-        return (rate.latency_s + math.hypot(computing_s, moving_s)) * self.factors.get(family, 1)
+        seconds = (rate.latency_s + math.hypot(computing_s, moving_s)) * self.factors.get(family, 1)
+        return max(seconds, self._least_seconds(work))
+
+    def _least_seconds(self, work: Work) -> float:
+        """Return the duration at the GPU's peak rates. It also bounds the low end of an interval."""
+        flops_per_s = self.peak.flops_per_s * (2 if work.kind == "product_8" else 1)
+        return max(work.flops / flops_per_s, work.bytes / self.peak.bytes_per_s)
 
     def _collective_seconds(self, work: Work, rate: Rate) -> float:
         """Return the latency of the hops, and the transfer on the slower of NVLink and the network."""

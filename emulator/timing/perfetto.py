@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from ..gpu.streams import stream_name
 from .prediction import TypicalStep, spans_between
+from .recording import stream_name
 from .work import FAMILY_OF
 
 MICROSECONDS = 1e6

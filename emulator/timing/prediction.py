@@ -16,7 +16,18 @@ from .replay import Span, Timeline, replay
 from .work import FAMILY_OF
 
 # The interval's upper end multiplies the durations of each family by these, and its lower end divides them.
-UNCERTAINTY = {"products": 1.15, "attention": 1.25, "memory": 1.25, "collectives": 1.4, "guessed": 2, HOST: 2}
+UNCERTAINTY = {
+    "products": 1.15,
+    "attention": 1.25,
+    "memory": 1.25,
+    "collectives": 1.4,
+    "convolutions": 1.5,
+    "guessed": 2,
+    HOST: 2,
+}
+UNCHECKED = 1.3  # widens them all for a GPU that no published run has checked
+MOSTLY = 0.5  # If more of a step is guessed, only its interval is worth stating.
+WAITING = "waiting"  # the limit of a step whose slowest rank mostly waits for others, as in a pipeline
 TRAINING_PASSES = 3  # the backward pass has twice the products of the forward pass
 
 
@@ -30,6 +41,13 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     mfu: float
     exposed_communication: float
     busy_seconds: dict[str, float]
+    limit: str = ""
+    guessed_share: float = 0.0
+    guessed_seconds: dict[str, float] = {}
+
+    @property
+    def mostly_guessed(self) -> bool:
+        return self.guessed_share > MOSTLY
 
 
 class TypicalStep(NamedTuple):
@@ -107,19 +125,36 @@ def predict(
     seconds = max(slowest.seconds, costs.launch_s)
     tokens = tokens_per_gpu or max(step.after.tokens - step.before.tokens for step in steps)
     busy = defaultdict[str, float](float)
+    guessed = defaultdict[str, float](float)
     for span in spans_between(slowest.timeline, slowest.start_s, slowest.end_s):
-        busy[FAMILY_OF[span.work.kind]] += costs.seconds(span.work)
+        family = FAMILY_OF[span.work.kind]
+        busy[family] += costs.seconds(span.work)
+        if family == "guessed":
+            guessed[span.work.name] += costs.seconds(span.work)
     communicates = any(work.group for each in recordings for work in each.works)
     alone_s = step_seconds(recordings, costs.scaled({"collectives": 0})) if communicates else seconds
+    # The time in which a GPU waits for its host rests on an assumed cost of a launch, so it is a guess too.
+    guessed[HOST] = max(0.0, seconds - step_seconds(recordings, costs.scaled({HOST: 0})))
+    parts = busy | {"collectives": seconds - alone_s, HOST: guessed[HOST]}
+    parts[WAITING] = seconds - sum(parts.values())
+    doubt = 1 if costs.checked or costs.factors else UNCHECKED
+    slower = {family: doubt * factor for family, factor in UNCERTAINTY.items()}
     return Prediction(
         seconds=seconds,
-        low_seconds=step_seconds(recordings, costs.scaled({key: 1 / x for key, x in UNCERTAINTY.items()})),
-        high_seconds=step_seconds(recordings, costs.scaled(UNCERTAINTY)),
+        low_seconds=step_seconds(recordings, costs.scaled({key: 1 / x for key, x in slower.items()})),
+        high_seconds=step_seconds(recordings, costs.scaled(slower)),
         tokens_per_second_per_gpu=tokens / seconds if tokens else None,
         mfu=fmean(step.model_flops for step in steps) / seconds / peak_flops,
         exposed_communication=max(0.0, 1 - alone_s / seconds),
-        busy_seconds=dict(sorted(busy.items(), key=lambda item: -item[1])),
+        busy_seconds=_longest_first(busy),
+        limit=max(parts, key=parts.__getitem__),
+        guessed_share=min(1.0, sum(guessed.values()) / seconds),
+        guessed_seconds=_longest_first(guessed),
     )
+
+
+def _longest_first(seconds: dict[str, float]) -> dict[str, float]:
+    return dict(sorted((item for item in seconds.items() if item[1]), key=lambda item: -item[1]))
 
 
 def spans_between(timeline: Timeline, start_s: float, end_s: float) -> list[Span]:

@@ -19,6 +19,7 @@ from .work import Work
 FORMAT: Final = 1
 MAX_STEPS: Final = 6
 MAX_ENTRIES: Final = 3_000_000
+MAX_DEVICES: Final = 128  # as in backend.cpp; the number of a stream is its id times this, plus its device
 
 # An entry is an action, a stream, and a number whose meaning depends on the action.
 Entry: TypeAlias = tuple[int, int, int]
@@ -32,6 +33,11 @@ SYNC_EVENT: Final = 5  # the host waits for this event
 SYNC_STREAM: Final = 6  # the host waits for the stream
 STEP: Final = 7  # the optimizer step with this index ends on the stream
 GRAPH_EVENT: Final = 0  # orders a replay with its stream; torch's events count from 1
+
+
+def stream_name(stream: int) -> str:
+    number, device = divmod(stream, MAX_DEVICES)
+    return f"stream {number} of cuda:{device}" if number else f"the default stream of cuda:{device}"
 
 
 class Step(msgspec.Struct, array_like=True):

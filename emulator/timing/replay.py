@@ -13,9 +13,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from ..gpu.models import MAX_DEVICES
 from .costs import Costs
-from .recording import ARRIVE, LAUNCH, RECORD, STEP, SYNC_EVENT, SYNC_STREAM, WAIT, Recording
+from .recording import ARRIVE, LAUNCH, MAX_DEVICES, RECORD, STEP, SYNC_EVENT, SYNC_STREAM, WAIT, Recording
 from .work import Work
 
 MAX_QUEUED = 1024  # CUDA blocks the host when a stream has so many kernels waiting
@@ -116,7 +115,10 @@ class _Rank:
 
     def _compute(self, work: Work, stream: int, seconds: float) -> None:
         start_s = max(self._host_s, self._streams[stream])
-        if work.kind == "host_copy":  # a copy engine does it
+        if work.kind == "host_compute":  # the host does it itself, and queues nothing meanwhile
+            self.timeline.spans.append(Span(work, stream, self._host_s, self._host_s + seconds))
+            self._host_s += seconds
+        elif work.kind == "host_copy":  # a copy engine does it
             self._end(Span(work, stream, start_s, start_s + seconds))
         else:
             self._end(Span(work, stream, start_s, self._gpus[stream % MAX_DEVICES].occupy(start_s, seconds)))

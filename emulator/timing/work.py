@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 TILE = 128  # rows and columns of the result that one thread block computes
 BACKWARD_ATTENTION = 2.5  # products of the backward kernel, which repeats one, for each of the forward kernel
-PRODUCT_KINDS: Final = {1: "product_8", 2: "product_16", 4: "product_32", 8: "product_32"}  # by item size
+PRODUCT_KINDS: Final = {1: "product_8", 2: "product_16", 4: "product_32", 8: "product_64"}  # by item size
 
 # Each kind of work belongs to a family. Calibration and the interval scale whole families.
 FAMILIES: Final = {
@@ -15,7 +15,18 @@ FAMILIES: Final = {
     "attention": ("flash", "flash_backward", "cudnn", "cudnn_backward"),
     "memory": ("memory", "strided"),
     "collectives": ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send"),
-    "guessed": ("convolution", "flex", "flex_backward", "triton", "host_copy"),
+    "convolutions": ("convolution", "convolution_32", "depthwise"),
+    "guessed": (
+        *(
+            "flex",
+            "flex_backward",
+            "efficient",
+            "efficient_backward",
+            "attention_32",
+            "attention_32_backward",
+        ),
+        *("product_64", "triton", "arithmetic", "host_copy", "host_compute"),
+    ),
 }
 FAMILY_OF: Final = {kind: family for family, kinds in FAMILIES.items() for kind in kinds}
 
@@ -23,7 +34,7 @@ FAMILY_OF: Final = {kind: family for family, kinds in FAMILIES.items() for kind 
 class Work(NamedTuple):
     """One kernel or collective.
 
-    flops:     the floating-point operations that it executes on tensor cores
+    flops:     the floating-point operations that it executes, if they can limit it
     bytes:     what a kernel reads and writes; for a collective, the size of the whole buffer
     scores:    the pairs of a query and a key that attention visits
     group:     names the communicator of a collective, or the sender and the receiver of a send
@@ -53,7 +64,7 @@ def product(name: str, kind: str, left: Sequence[int], right: Sequence[int], ite
 def attention(
     name: str, kind: str, query: Sequence[int], keys: int, causal: bool, share: float | None = None
 ) -> Work:
-    """Describe fused attention in 16 bits. ``query`` is the shape: batch, heads, length and head size.
+    """Describe fused attention. ``query`` is the shape: batch, heads, length and head size.
 
     ``share`` is that of the scores which a block mask visits, if it is known.
     """
@@ -64,7 +75,8 @@ def attention(
     elif causal:  # the tiles on the diagonal are computed whole
         scores = min(scores, batch * heads * length * (min(keys, length) + TILE) // 2)
     repeats = BACKWARD_ATTENTION if kind.endswith("backward") else 1
-    moved = 2 * 2 * batch * heads * size * (length + keys)
+    item_bytes = 4 if kind.startswith("attention_32") else 2
+    moved = item_bytes * 2 * batch * heads * size * (length + keys)
     return Work(name, kind, int(repeats * 4 * scores * size), int(repeats * moved), int(repeats * scores))
 
 

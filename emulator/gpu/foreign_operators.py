@@ -1,0 +1,93 @@
+"""Runs the operators of other libraries, such as torchvision's, by their meta and CPU kernels.
+
+A kernel that a library has written in Python stays, because it calls torch or Triton, which are mocked. One
+that was compiled would call the real CUDA runtime, so it is replaced as torch's own are.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import torch
+
+from .cuda_module import replace
+from .kernel import Kernel
+from .machine import Machine
+
+CALL_CUDA_FROM_PYTHON = ("bitsandbytes",)  # through ctypes
+# At the sizes of training, its CUDA kernel does what its portable one does: it dequantizes, and multiplies.
+COMPOSED = ("bitsandbytes::gemm_4bit",)
+
+
+class _ForeignOperators:
+    """Replaces the CUDA kernels of libraries as these are imported. torch has no hook for a new kernel, so
+    the dispatcher's list is read again whenever the number of loaded modules has changed."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._library = torch.library.Library("_", "IMPL")
+        self._libraries: dict[str, torch.library.Library] = {}
+        self._kernel = cache(partial(Kernel, machine))
+        self._loaded = 0
+        # What is registered by now is torch's own, unless a package of that name has been imported.
+        self._seen = {name for name in _with_cuda_kernel() if name.partition("::")[0] not in sys.modules}
+        # For operators that have no CUDA kernel at all, as in a library's build for the CPU.
+        self._library.fallback(self.call, "CUDA")
+
+    def call(self, op: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if op.name() in COMPOSED:
+            return op._op_dk(torch._C.DispatchKey.CompositeExplicitAutograd, *args, **kwargs)
+        instead = "ran by its meta or CPU kernel; its time is guessed, and its workspace is not counted"
+        self._machine.substitute(f"operator {op.name()}", instead)
+        return self._kernel(op)(*args, **kwargs)
+
+    def look(self) -> None:
+        """Replace the kernels that have been registered since the last call."""
+        loaded = len(sys.modules) + len(torch.ops.loaded_libraries)
+        if loaded == self._loaded:
+            return
+        self._loaded = loaded
+        new = set(_with_cuda_kernel()) - self._seen
+        self._seen |= new
+        for qualified in sorted(new):
+            namespace, _, name = qualified.partition("::")
+            in_python = f"{namespace}/{name}/CUDA" in torch.library._impls
+            if namespace != "aten" and (not in_python or namespace in CALL_CUDA_FROM_PYTHON):
+                self._replace(namespace, name)
+
+    def _replace(self, namespace: str, name: str) -> None:
+        packet, _, overload = name.partition(".")
+        op = getattr(getattr(getattr(torch.ops, namespace), packet), overload or "default")
+        if namespace not in self._libraries:
+            self._libraries[namespace] = torch.library.Library(namespace, "IMPL")
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self._libraries[namespace].impl(name, partial(self.call, op), "CUDA", allow_override=True)
+
+
+def _with_cuda_kernel() -> list[str]:
+    return torch._C._dispatch_get_registrations_for_dispatch_key("CUDA")
+
+
+def adopt_foreign_operators(machine: Machine) -> None:
+    """Look for new kernels before each allocation, and at the first use of a foreign operator's name."""
+    foreign = _ForeignOperators(machine)
+    find: Callable[..., Any] = torch._ops._OpNamespace.__getattr__
+    load: Callable[..., Any] = torch._ops._Ops.load_library
+
+    def look_and_find(namespace: Any, name: str) -> Any:
+        if machine.user_pid and namespace.name != "aten":
+            foreign.look()
+        return find(namespace, name)
+
+    def load_and_look(ops: Any, path: str) -> None:
+        load(ops, path)
+        foreign.look()
+
+    machine.before_allocation = foreign.look
+    replace(torch._ops._OpNamespace, __getattr__=look_and_find)
+    replace(torch._ops._Ops, load_library=load_and_look)
