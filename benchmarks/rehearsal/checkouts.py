@@ -18,6 +18,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -66,6 +67,7 @@ def _torchtitan(folder: Path) -> None:
     lines = (b"%s %d\n" % (base64.b64encode(word), rank) for word, rank in _vocabulary(LLAMA3_TOKENS).items())
     _write(folder / "tokenizer.model", b"".join(lines))
     _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 1024)
+    _word_tokenizer().save_pretrained(folder / "assets/words")  # which later versions read instead
     (folder / "torchtitan/__init__.py").touch()  # or an installed torchtitan would be imported instead
 
 
@@ -109,15 +111,18 @@ def _nanochat(folder: Path) -> None:
         )
 
 
-def _trl(folder: Path) -> None:
-    """Write a corpus, and an untrained Llama of two layers with its tokenizer."""
-    transformers = import_module("transformers")
+def _word_tokenizer() -> Any:
     tokenizers = import_module("tokenizers")
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"end": 0, "some": 1, "words": 2}, "end"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
+    return import_module("transformers").PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
+
+
+def _trl(folder: Path) -> None:
+    """Write a corpus, and an untrained Llama of two layers with its tokenizer."""
+    transformers = import_module("transformers")
     config = transformers.LlamaConfig(hidden_size=512, intermediate_size=1024, num_hidden_layers=2)
-    for part in (tokenizer, transformers.LlamaForCausalLM(config)):
+    for part in (_word_tokenizer(), transformers.LlamaForCausalLM(config)):
         part.save_pretrained(folder / "model")
     _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 32)
 
@@ -146,7 +151,26 @@ def _examples(folder: Path) -> None:
         )
 
 
+def _ultralytics(folder: Path) -> None:
+    """Write eight blank images with one box each, and a file in place of the font that it would download."""
+    for number in range(8):
+        _write(folder / f"boxes/labels/{number}.txt", b"0 0.5 0.5 0.4 0.4\n")
+        (folder / "boxes/images").mkdir(exist_ok=True)
+        import_module("PIL.Image").new("RGB", (320, 320)).save(folder / f"boxes/images/{number}.png")
+    _write(
+        folder / "boxes.yaml", f"{{path: {folder}/boxes, train: images, val: images, names: [box]}}".encode()
+    )
+    _write(folder / "Ultralytics/Arial.ttf", b"")
+
+
+def _olmo_core(folder: Path) -> None:
+    _write(folder / "src/data/c4-train.00000-00099.npy", _tokens(1 << 20, 50257))
+    (folder / "src/examples/__init__.py").touch()  # or this project's own examples would be imported instead
+
+
 DATA = {
+    "ultralytics": _ultralytics,
+    "allenai/OLMo-core": _olmo_core,
     "pytorch/torchtitan": _torchtitan,
     "pytorch/examples": _examples,
     "huggingface/pytorch-image-models": _mnist,

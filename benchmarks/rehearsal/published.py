@@ -60,7 +60,7 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
     allocated_gib: float | None = None
     network_gbps: float | None = None
     assumed: str = ""
-    fitted: bool = False
+    fitted: str = ""
     variables: dict[str, str] = {}
 
     @property
@@ -70,7 +70,7 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def use(self) -> str:
-        return "**fitted**" if self.fitted else "judged"
+        return f"**fitted**: {self.fitted}" if self.fitted else "judged"
 
     def on_network(self, costs: Costs) -> Costs:
         return msgspec.structs.replace(costs, network_gbps=self.network_gbps or costs.network_gbps)
@@ -106,7 +106,7 @@ def trace(run: Run, program: Program, clones: Path) -> None:
         if program.checkout:
             check_out(clones, program.checkout, folder)
         command = shlex.split(f"{program.command} {run.arguments}".replace("HERE", str(HERE)))
-        options = f"--mock-gpu {run.gpu}:8 --ranks {run.gpus} {OPTIONS} --".split()
+        options = f"--mock-gpu {run.gpu}:{min(8, run.gpus)} --ranks {run.gpus} {OPTIONS} --".split()
         log = Path(f"{run.name}.log").absolute()
         if rehearse([*options, *command], folder, log, program.variables | run.variables):
             print(f"{run.name} failed: see {log}")
@@ -125,12 +125,14 @@ def time_table(runs: Sequence[Run]) -> Iterator[str]:
     yield "| run | GPUs | published s | predicted s | interval | error | use | source | assumed |"
     yield "|---|---|---|---|---|---|---|---|---|"
     errors = []
+    of_convolutions = []
     covered = 0
     for run in runs:
         step = predict(recordings(run.name), run.on_network(costs_of(run.gpu)), MODELS[run.gpu].peak_flops)
         error = step.seconds / run.step_seconds - 1
         if run.use == "judged":
             errors.append(abs(error))
+            of_convolutions += [abs(error)] * (run.program == "convnet")
             covered += step.low_seconds <= run.step_seconds <= step.high_seconds
         yield (
             f"| {run.name} | {run.gpus} x {run.gpu} | {run.step_seconds:.3g} | {step.seconds:.3g} "
@@ -139,11 +141,14 @@ def time_table(runs: Sequence[Run]) -> Iterator[str]:
         )
     yield ""
     yield f"The {len(errors)} judged runs have {_errors(errors)}. The interval holds {covered} of them."
+    yield f"The {len(of_convolutions)} convolutional networks among them have {_errors(of_convolutions)}."
+    if waiting := [f"`{run.name}`" for run in _table().runs if run not in read_runs()]:
+        yield f"These runs have not been rehearsed yet, so their errors are not known: {', '.join(waiting)}."
 
 
 def memory_table(runs: Sequence[Run]) -> Iterator[str]:
-    yield "| run | kind | published GiB | predicted GiB | error |"
-    yield "|---|---|---|---|---|"
+    yield "| run | kind | published GiB | predicted GiB | error | use |"
+    yield "|---|---|---|---|---|---|"
     errors = []
     for run in runs:
         memory = json.loads((TRACED / f"{run.name}.json").read_bytes())["memory"]
@@ -151,10 +156,12 @@ def memory_table(runs: Sequence[Run]) -> Iterator[str]:
             if published:
                 predicted = memory[f"{kind}_bytes"] / GIB
                 error = predicted / published - 1
-                errors.append(abs(error))
-                yield f"| {run.name} | {kind} | {published:.1f} | {predicted:.1f} | {100 * error:+.1f} % |"
+                fitted = run.fitted not in ("", "sustained")  # That coefficient has no effect on memory.
+                errors += [] if fitted else [abs(error)]
+                figures = f"{published:.1f} | {predicted:.1f} | {100 * error:+.1f} %"
+                yield f"| {run.name} | {kind} | {figures} | {run.use if fitted else 'judged'} |"
     yield ""
-    yield f"The {len(errors)} runs have {_errors(errors)}. Nothing about memory is fitted."
+    yield f"The {len(errors)} judged runs have {_errors(errors)}."
 
 
 def _errors(errors: Sequence[float]) -> str:

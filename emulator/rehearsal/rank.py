@@ -28,6 +28,7 @@ from ..gpu.cuda_module import refused, replace
 from ..gpu.machine import Machine
 from ..gpu.models import VISIBLE_DEVICES
 from .deepspeed_adam import adapt_deepspeed
+from .hugging_face import adapt_hugging_face
 from .program import is_python
 from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
 from .settings import SETTINGS_VARIABLE, Rehearsal
@@ -89,6 +90,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
         compute_bytes=rehearsal.compute_bytes,
         order_seed=rehearsal.order_seed,
         eager=rehearsal.eager,
+        expert_skew=rehearsal.expert_skew,
     )
 
     def ignores(text: str) -> bool:
@@ -111,6 +113,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
             raise SystemExit(0)
 
     adapt_deepspeed(machine)
+    adapt_hugging_face(machine)
     machine.recorder.on_step = stepped
     machine.recorder.on_full = partial(_save_recording, rehearsal, machine)
     machine.ignores, machine.on_finding = ignores, found
@@ -157,6 +160,7 @@ def _report_usage(rehearsal: Rehearsal, machine: Machine) -> None:
         reserved_bytes={machine.gpu_name(device): found.peak_reserved_bytes for device, found in used},
         peak_by_purpose=fullest.peak_by_purpose(),
         communicators=len(machine.communicators),
+        refused_bytes=max(allocator.refused_bytes for allocator in machine.allocators),
     )
     if os.path.isdir(rehearsal.folder):
         note_uncompiled(machine)

@@ -38,6 +38,7 @@ class Usage(msgspec.Struct, tag=True):
     reserved_bytes: dict[str, int] = {}  # the peak on each GPU that the process used
     peak_by_purpose: dict[str, int] = {}
     communicators: int = 0  # of NCCL
+    refused_bytes: int = 0  # what the tensors would have needed at the last allocation that failed
 
 
 class RealPart(msgspec.Struct, tag=True):

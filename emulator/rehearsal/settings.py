@@ -9,6 +9,7 @@ from pathlib import Path
 
 from faultinject import AnyFault, JobShape
 
+from ..gpu.models import EXPERT_SKEW
 from ..shortcuts.position_classes import Seating, classes, combined
 from .faults import is_shared, victims
 
@@ -42,6 +43,7 @@ class Rehearsal:
     eager: bool = False
     ignored_races: tuple[str, ...] = ()
     steps: int | None = None
+    expert_skew: float = EXPERT_SKEW
 
     @property
     def shape(self) -> JobShape:

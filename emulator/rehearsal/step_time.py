@@ -8,13 +8,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..timing import perfetto
-from ..timing.costs import Costs
-from ..timing.prediction import Prediction, predict, representatives, typical_steps
+from ..timing.costs import HOST, Costs
+from ..timing.prediction import WAITING, Prediction, predict, representatives, typical_steps
 from ..timing.recording import Recording, read_recordings, write_recordings
 
 FILE = "operations.json.xz"
 _PART = "operations-of-"
-FAMILY_NAMES = {"memory": "kernels that memory limits", "guessed": "kernels whose cost is guessed"}
+FAMILY_NAMES = {
+    "products": "matrix products",
+    "memory": "kernels that memory limits",
+    "collectives": "communication",
+    "guessed": "work whose cost is guessed",
+    HOST: "the host's launching of kernels",
+    WAITING: "waiting for other ranks",
+}
+MAX_GUESSES = 4
 
 
 class Timing(NamedTuple):
@@ -50,18 +58,31 @@ def predict_step(folder: Path, timing: Timing, keep: bool) -> Prediction | None:
     return predict(recordings, timing.costs, timing.peak_flops, timing.tokens_per_gpu)
 
 
-def lines(step: Prediction | None, timing: Timing) -> Iterator[str]:
-    """Yield the summary's lines about the time of a step."""
+def duration_text(step: Prediction) -> str:
+    """Return a step's time with its interval, or only the interval if most of it is guessed."""
+    interval = f"{step.low_seconds:.3g} to {step.high_seconds:.3g} s"
+    return interval if step.mostly_guessed else f"{step.seconds:.3g} s ({interval})"
+
+
+def headline(step: Prediction | None) -> str:
+    """Return the line that says how long a step takes, what limits it, and how much of it is guessed."""
     if step is None:
-        yield "step time: not predicted, because no torch.optim.Optimizer has stepped twice on a GPU"
-        return
-    yield (
-        f"step time: {step.seconds:.3g} s predicted ({step.low_seconds:.3g} to {step.high_seconds:.3g} s), "
-        f"MFU {step.mfu:.0%}, exposed communication {step.exposed_communication:.0%}"
-    )
+        return "step time: not predicted, because no torch.optim.Optimizer has stepped twice on a GPU"
+    limit = FAMILY_NAMES.get(step.limit, step.limit)
+    return f"step time: {duration_text(step)}, limited by {limit}; {step.guessed_share:.0%} of it is guessed"
+
+
+def details(step: Prediction, timing: Timing) -> Iterator[str]:
+    """Yield the summary's further lines about the time of a step."""
+    if not step.mostly_guessed:
+        yield f"MFU {step.mfu:.0%}, exposed communication {step.exposed_communication:.0%}"
     if (tokens := step.tokens_per_second_per_gpu) is not None:
         shared = "" if timing.tokens_per_gpu else ", if each rank has its own batch (else give --tokens)"
-        yield f"{tokens:,.0f} tokens a second for each GPU{shared}"
+        slow, fast = (tokens * step.seconds / end for end in (step.high_seconds, step.low_seconds))
+        rate = f"{slow:,.0f} to {fast:,.0f}" if step.mostly_guessed else f"{tokens:,.0f}"
+        yield f"{rate} tokens a second for each GPU{shared}"
+    if guesses := list(step.guessed_seconds.items())[:MAX_GUESSES]:
+        yield f"guessed: {', '.join(f'{s:.2g} s {FAMILY_NAMES.get(name, name)}' for name, s in guesses)}"
     busy = (f"{s:.2g} s {FAMILY_NAMES.get(family, family)}" for family, s in step.busy_seconds.items())
     yield f"a step's work, which may overlap: {', '.join(busy) or 'none'}"
     if timing.costs.factors:

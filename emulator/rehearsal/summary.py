@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from conformance.journals.run_log import read_folding
 from faultinject import kind_of
 
-from ..gpu.models import MIB, format_bytes
+from ..gpu.models import MIB, format_bytes, model_name
+from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
 from .faults import struck_file, victims
 from .report import Failure, Finding, RealPart, Report, Sizes, Substitute, Usage
@@ -23,6 +25,48 @@ CONTEXT_BYTES = 551 * MIB
 COMMUNICATOR_BYTES = 392 * MIB
 FILE = "rehearsal.json"
 FORMAT = 1
+
+
+class Fit(NamedTuple):
+    """Whether the program fits into its GPUs, the bytes that it leaves, and both in a line.
+
+    ``fits`` is None if the rehearsal cannot tell.
+    """
+
+    fits: bool | None
+    spare_bytes: int | None
+    line: str
+
+
+def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
+    """Judge the memory. ``trained``: an optimizer has stepped twice, so its state was there at a peak."""
+    usages = [report for report in reports if isinstance(report, Usage)]
+    if failed and (refused := max(usages, key=lambda usage: usage.refused_bytes, default=None)):
+        needed, capacity = format_bytes(refused.refused_bytes), format_bytes(refused.capacity_bytes)
+        if refused.refused_bytes > refused.capacity_bytes:
+            return Fit(
+                False, None, f"DOES NOT FIT: rank {refused.rank} needs at least {needed} of {capacity}"
+            )
+        if refused.refused_bytes:
+            remedy = "PYTORCH_ALLOC_CONF=expandable_segments:True may help"
+            return Fit(False, None, f"DOES NOT FIT: out of memory at {needed} of {capacity}; {remedy}")
+    if not any(usage.peak_bytes for usage in usages):
+        return Fit(None, None, "NOT KNOWN whether it fits: no process that ended by itself has used a GPU")
+    # ``--memory-gib`` is for tensors alone.
+    needs = [(u.peak_bytes + (0 if rehearsal.memory_bytes else _allowance_bytes(u)), u) for u in usages]
+    needed_bytes, most = max(needs, key=lambda need: need[0])
+    spare_bytes = most.capacity_bytes - needed_bytes
+    taken = f"{format_bytes(needed_bytes)} of {format_bytes(most.capacity_bytes)}"
+    if spare_bytes < 0:
+        return Fit(False, spare_bytes, f"DOES NOT FIT: it needs {taken} with the CUDA context and NCCL")
+    if any(_overfull_gpus(reports)):
+        return Fit(False, None, "DOES NOT FIT: several ranks share a GPU")
+    if failed:
+        return Fit(None, None, f"NOT KNOWN whether it fits: the program failed, and took {taken} until then")
+    caveat = "" if trained else "; but no optimizer has stepped twice, and training may need more"
+    return Fit(
+        True, spare_bytes, f"FITS: it needs {taken}, with {format_bytes(spare_bytes)} to spare{caveat}"
+    )
 
 
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
@@ -49,8 +93,6 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         skipped = sum(usage.skipped for usage in usages)
         meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
         yield f"operations: {computed:,} computed, {skipped:,} skipped{meaning}"
-    if not any(usage.peak_bytes for usage in usages):
-        yield "no process that ended by itself has used a GPU"
     if sizes := largest_sizes(reports):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
@@ -83,9 +125,16 @@ def real_parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[str]:
 
 def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substitute]:
     """Return each part that was replaced, once, with what ran in its place."""
-    found = [Substitute("CUDA kernels", "computed on the CPU, or skipped on large tensors")]
+    found = [Substitute("CUDA kernels", "computed on the CPU or skipped; their workspaces are not counted")]
+    if rehearsal.folded:
+        found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
     if rehearsal.replicas and rehearsal.timeout_factor != 1:
         found.append(Substitute("timeouts", f"multiplied by {rehearsal.timeout_factor:g}"))
+    if not costs_of(model_name(rehearsal.gpus)).checked:
+        found.append(
+            Substitute("this GPU's speed", "no published run has checked it, so the interval is wider")
+        )
+    found.append(Substitute("data loading and the program's own Python", "ran, but take no time in a step"))
     found += [report for report in reports if isinstance(report, Substitute)]
     return list({(each.part, each.instead): each for each in found}.values())
 
@@ -102,7 +151,8 @@ def as_json(
     reports: Sequence[Report],
     found: Sequence[str],
     status: int,
-    step: Prediction | None = None,
+    step: Prediction | None,
+    memory_fit: Fit,
 ) -> bytes:
     """Return the summary as a JSON document. ``found`` are the problems, and ``status`` is the exit code."""
     usages = [report for report in reports if isinstance(report, Usage)]
@@ -112,6 +162,7 @@ def as_json(
         "reserved_bytes": _most_reserved(usages),
         "capacity_bytes": most.capacity_bytes,
         "allowance_bytes": _allowance_bytes(most),
+        "spare_bytes": memory_fit.spare_bytes,
         "rank": most.rank,
         "peak_by_purpose": most.peak_by_purpose,
     }
@@ -120,6 +171,8 @@ def as_json(
         "exit_status": status,
         "command": rehearsal.command,
         "gpus": rehearsal.gpus,
+        "answer": memory_fit.line,
+        "fits": memory_fit.fits,
         "problems": found,
         "memory": memory,
         "step": step,

@@ -61,7 +61,13 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
     status = real.run_job(options)
     reports = take_reports(options.folder)
     problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-    for line in (*summary.parts(rehearsal, reports), *summary.figures(rehearsal, reports), *problems):
+    fit = summary.fit(rehearsal, reports, failed=status != OK, trained=True)
+    for line in (
+        fit.line,
+        *problems,
+        *summary.figures(rehearsal, reports),
+        *summary.parts(rehearsal, reports),
+    ):
         click.echo(f"rehearsal: {one_line(line)}", err=True)
     if status == OK:
         status = click.get_current_context().invoke(check_run, folder=options.folder)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -13,8 +16,8 @@ from typing import Any
 import click
 import msgspec
 
-from emulator.gpu.models import COMPUTE_BYTES, GIB, MIB, MODELS, parse_gpus
-from emulator.rehearsal import step_time, summary
+from emulator.gpu.models import COMPUTE_BYTES, EXPERT_SKEW, GIB, MIB, MODELS, model_name, parse_gpus
+from emulator.rehearsal import search, step_time, summary
 from emulator.rehearsal.faults import GPU_KINDS, check_faults, draw_faults, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.planning import write_planning
@@ -23,6 +26,7 @@ from emulator.rehearsal.report import Report, take_reports
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal
 from emulator.timing.calibration import calibrated
 from emulator.timing.costs import costs_of
+from emulator.timing.prediction import Prediction
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError, dump, kind_of, load
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
@@ -32,11 +36,23 @@ from .check import check_run
 
 PATH, COUNT = click.Path(path_type=Path), click.IntRange(1)
 AMOUNT = click.FloatRange(0, 1e6, min_open=True)
+SEARCH_STEPS = 3
+VARIED = ("mock_gpu", "ranks", "tokens")  # These options may have placeholders, as the command may.
+SHOWN_LINES = 20  # of the output of a search's first rehearsal that fails
+
+
+def _count_or_placeholder(context: click.Context, option: click.Parameter, text: str | None) -> Any:
+    return text if text is None or "{" in text else COUNT.convert(text, option, context)
 
 
 @click.command("run", context_settings={"allow_interspersed_args": False})
 @click.option("--mock-gpu", required=True, metavar="MODEL[:N]", help=f"GPUs of a host: {', '.join(MODELS)}.")
-@click.option("--ranks", type=COUNT, help="World size; of each replica with --replicas.  [default: N]")
+@click.option(
+    "--ranks",
+    callback=_count_or_placeholder,
+    metavar="N",
+    help="World size; of each replica with --replicas.  [default: N]",
+)
 @click.option("--replicas", type=COUNT, help="Launch a fault-tolerant job, and check it at the end.")
 @click.option("--fold", is_flag=True, help="Run the program only at the ranks that need it.")
 @click.option(
@@ -64,13 +80,26 @@ AMOUNT = click.FloatRange(0, 1e6, min_open=True)
 @click.option("--json", "json_file", type=PATH, metavar="FILE", help="Write the summary there too, as JSON.")
 @click.option("--steps", type=COUNT, help="End the program after so many steps of an optimizer.")
 @click.option("--trace", type=PATH, metavar="FILE", help="Write the predicted step there, for Perfetto.")
-@click.option("--tokens", type=COUNT, help="Tokens in a step of all ranks, if ranks share their batches.")
+@click.option(
+    "--tokens",
+    callback=_count_or_placeholder,
+    metavar="N",
+    help="Tokens in a step of all ranks, if ranks share their batches.",
+)
 @click.option(
     "--network-gbps", type=AMOUNT, help="Each GPU's bandwidth to other hosts.  [default: 400; A100: 200]"
 )
 @click.option(
     "--calibrate", type=PATH, metavar="FILE", help="A profiler trace from a real GPU of this model."
 )
+@click.option(
+    "--expert-skew", type=click.FloatRange(1, 8), default=EXPERT_SKEW, show_default=True,
+    help="The busiest eighth of a router's experts gets this multiple of its even share.",
+)  # fmt: skip
+@click.option(
+    "--vary", multiple=True, metavar="NAME=A,B|NAME=LOW..HIGH",
+    help="Try these values for {NAME}, and list what fits. A range is searched for the largest.",
+)  # fmt: skip
 @click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE | COMMAND [ARGUMENTS]")
 def run(**options: Any) -> int:
     """Run an unchanged CUDA training program without a GPU, and report its mistakes, memory and step time.
@@ -82,12 +111,15 @@ def run(**options: Any) -> int:
     \b
     Examples:
       fthsdp run --mock-gpu h100 -- train.py
+      fthsdp run --mock-gpu l40s --vary batch=1..64 -- train.py --batch-size {batch}
       fthsdp run --mock-gpu h100:8 -- torchrun --nproc-per-node 8 train.py
       fthsdp run --mock-gpu h100:8 --ranks 1024 --fold -- train.py
       fthsdp run --mock-gpu h100:2 --replicas 2 --random-faults 2 -- examples/train_lm.py --steps 30
     """
     keep = bool(options["replicas"] or options["folder"])
     try:
+        if options["vary"]:
+            return _search(options)
         with _rehearsal(options, keep) as rehearsal:
             return _carry_out(rehearsal, _timing(options, rehearsal), options["json_file"], keep)
     except (ConfigError, ScheduleError, BuildError, OSError) as error:
@@ -97,6 +129,9 @@ def run(**options: Any) -> int:
 @contextlib.contextmanager
 def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
     check_command(o["command"])
+    for name in ("ranks", "tokens"):
+        if isinstance(o[name], str):
+            raise ConfigError(f"--{name} {o[name]} is no number: give one, or its values with --vary")
     if o["on_gpu_loss"] == "shrink":  # it reshards the real state, which placeholders and folded ranks lack
         raise ConfigError(
             "--on-gpu-loss shrink does not run on mock GPUs: give it to fthsdp launch with a small model on "
@@ -120,7 +155,7 @@ def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
         raise ConfigError(
             "--steps would end the replicas like a crash: let the Trainer's program stop itself"
         )
-    for name in ("memory_gib", "compute_mib", "slowdown", "network_gbps"):
+    for name in ("memory_gib", "compute_mib", "slowdown", "network_gbps", "expert_skew"):
         if math.isnan(o[name] or 0):
             raise ConfigError(f"--{name.replace('_', '-')} is nan: give a number")
     shape = JobShape(replicas=o["replicas"] or 1, ranks_per_replica=o["ranks"] or on_host)
@@ -135,13 +170,13 @@ def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
             o["command"], o["mock_gpu"], o["memory_gib"] and int(o["memory_gib"] * GIB),
             int(o["compute_mib"] * MIB), o["order_seed"], o["replicas"] or 0, shape.ranks_per_replica,
             real_ranks, faults, folder, o["slowdown"], eager=o["eager"], ignored_races=o["ignore_race"],
-            steps=o["steps"],
+            steps=o["steps"], expert_skew=o["expert_skew"],
         )  # fmt: skip
 
 
 def _timing(o: dict[str, Any], rehearsal: Rehearsal) -> step_time.Timing:
     model, on_host = parse_gpus(rehearsal.gpus)
-    costs = costs_of(rehearsal.gpus.lower().partition(":")[0])
+    costs = costs_of(model_name(rehearsal.gpus))
     if o["network_gbps"]:
         costs = msgspec.structs.replace(costs, network_gbps=o["network_gbps"])
     if o["calibrate"]:
@@ -194,8 +229,10 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
         reports = take_reports(rehearsal.folder)
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         step = step_time.predict_step(rehearsal.folder, timing, keep)
-        figures = [*summary.figures(rehearsal, reports), *(step_time.lines(step, timing) if reports else ())]
-        for line in (*summary.parts(rehearsal, reports), *figures, *problems):
+        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
+        answer = [fit.line, step_time.headline(step), *problems]
+        figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
+        for line in (*answer, *figures, *summary.parts(rehearsal, reports)) if reports else problems:
             click.echo(f"rehearsal: {one_line(line)}", err=True)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
@@ -206,7 +243,7 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
             click.echo(f"rehearsal: FAILED, although the check has passed: {one_line(problems[0])}", err=True)
     status = status or (WRONG if problems else OK)
     for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
-        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step))
+        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step, fit))
     return status
 
 
@@ -222,3 +259,81 @@ def _check(rehearsal: Rehearsal, reports: list[Report]) -> int:
         settings = write_emulation(rehearsal, sizes)
         click.echo(f"for stalls in virtual time: fthsdp emulate --config {settings}")
     return status
+
+
+def _search(o: dict[str, Any]) -> int:
+    """Rehearse the command for each value of ``--vary``, and list what fits."""
+    for name in ("replicas", "folder", "trace"):
+        if o[name]:
+            raise ConfigError(f"--{name} is for one rehearsal: leave it out, or --vary")
+    axes = search.parse_axes(o["vary"], [*o["command"], *(str(o[name]) for name in VARIED)])
+    for values in search.listed(axes):  # Bad input is refused before the first rehearsal takes its time.
+        with _rehearsal(_with_values(o, values), keep=False):
+            pass
+    if o["json_file"]:
+        o["json_file"].unlink(missing_ok=True)
+    found: list[search.Trial] = []
+    try:
+        for trial in search.trials(axes, lambda values: _trial(o, values, found)):
+            found.append(trial)
+    finally:  # after Ctrl-C too
+        for line in search.lines(axes, found) if found else ():
+            click.echo(line)
+        if o["json_file"] and found:
+            results = [{"values": trial.values, **trial.summary} for trial in search.ranked(found)]
+            o["json_file"].write_text(
+                json.dumps({"format": summary.FORMAT, "trials": results}, indent=2) + "\n"
+            )
+    return OK if any(trial.passed for trial in found) else WRONG
+
+
+def _with_values(o: dict[str, Any], values: search.Values) -> dict[str, Any]:
+    """Return the options of one rehearsal of a search."""
+    own = {name: search.filled(o[name], values) for name in VARIED if isinstance(o[name], str)}
+    numbers = {name: int(text) for name, text in own.items() if text.isdecimal() and int(text)}
+    command = tuple(search.filled(word, values) for word in o["command"])
+    return o | own | numbers | {"command": command, "vary": (), "steps": o["steps"] or SEARCH_STEPS}
+
+
+def _arguments(o: dict[str, Any]) -> Iterator[str]:
+    """Yield the command line that gives these options."""
+    for option in run.params:
+        value = o[option.name or ""]
+        if isinstance(option, click.Option) and value is not None and value is not False:
+            for each in value if option.multiple else [value]:
+                yield option.opts[0] if option.is_flag else f"{option.opts[0]}={each}"
+    yield from ("--", *o["command"])
+
+
+def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]) -> search.Trial:
+    """Rehearse in a new process, because mock GPUs cannot be uninstalled."""
+    with tempfile.TemporaryDirectory(prefix="fthsdp-search-") as folder:
+        file, log = Path(folder, "summary.json"), Path(folder, "output")
+        label = " ".join(f"{name}={value}" for name, value in values.items())
+        click.echo(f"rehearsing {label}", err=True)
+        command = [
+            sys.executable,
+            "-m",
+            "fthsdp",
+            "run",
+            *_arguments(_with_values(o, values) | {"json_file": file}),
+        ]
+        with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+            try:
+                process.wait()
+            except KeyboardInterrupt:
+                process.terminate()  # It then ends its own ranks.
+                raise
+        printed = log.read_text(errors="replace").splitlines()
+        last = [line for line in printed if not line.startswith("rehearsal: ")][-SHOWN_LINES:]
+        if not file.exists():
+            raise ConfigError(f"{label}: {last[-1] if last else 'the rehearsal was killed'}")
+        result = json.loads(file.read_bytes())
+    if result["fits"] is None and all(trial.summary["fits"] is not None for trial in earlier):
+        click.echo("\n".join(last), err=True)
+    verdict = (
+        result["answer"] if result["fits"] is False else "; ".join(result["problems"]) or result["answer"]
+    )
+    click.echo(f"  {one_line(verdict)}", err=True)
+    step = result["step"] and msgspec.convert(result["step"], Prediction)
+    return search.Trial(values, result, step, one_line(verdict))

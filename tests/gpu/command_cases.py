@@ -142,6 +142,49 @@ def case_an_endless_program_is_stopped_and_its_step_is_predicted():
     assert 0.5 < step["mfu"] < 0.9 and sorted(os.listdir("out")) == ["operations.json.xz", "rehearsal.json"]
 
 
+def case_a_model_that_has_only_a_config_is_fine_tuned_and_the_answer_comes_first():
+    sizes = {"hidden_size": 4096, "intermediate_size": 8192, "num_hidden_layers": 2, "vocab_size": 65536}
+    config = {"model_type": "llama", "tie_word_embeddings": True, "dtype": "bfloat16", **sizes}
+    Path(root, "model").mkdir()
+    Path(root, "model/config.json").write_text(json.dumps(config))
+    Path(root, "model/model.safetensors").write_text("version https://git-lfs.github.com/spec/v1")
+    program = f"{EXAMPLE.with_name('finetune.py')} --model {root}/model --length 64"
+    rehearse(f"--mock-gpu l4 --steps 2 --json out.json -- {program}", 0, "weights of .*model: not downloaded")
+    lines = [line for line in Path("output").read_text().splitlines() if line.startswith("rehearsal: ")]
+    assert re.match(r"rehearsal: FITS: .* to spare$", lines[0]) and "limited by" in lines[1]
+    memory = json.loads(Path("out.json").read_text())["memory"]
+    assert memory["peak_by_purpose"]["frozen weights"] // 2 // 10**6 == 604, "the embedding counts once"
+    assert sorted(os.listdir(Path(root, "model"))) == ["config.json", "model.safetensors"]
+
+
+def case_a_search_finds_the_largest_batch_that_fits():
+    Path(root, "batch.py").write_text(
+        "import sys, torch\n"
+        "layer = torch.nn.Linear(1024, 1024, device='cuda')\n"
+        "optimizer = torch.optim.SGD(layer.parameters())\n"
+        "while True:\n"
+        "    layer(torch.empty(int(sys.argv[1]) << 20, 1024, device='cuda')).sum().backward()\n"
+        "    optimizer.step()\n"
+    )
+    options = f"--ranks 1 --memory-gib 14 --vary n=1..2 --json out.json -- {root}/batch.py {{n}}"
+    rehearse(options, 0, "the largest that fits: n=1\n", "n=2: DOES NOT FIT: rank 0 needs at least 16")
+    assert [each["fits"] for each in json.loads(Path("out.json").read_text())["trials"]] == [True, False]
+
+
+def case_a_folded_job_passes_the_barrier_of_a_new_group_and_compiles_checkpointed_attention():
+    Path(root, "barrier.py").write_text(
+        "import os, torch, torch.distributed as dist\n"
+        "from torch.utils.checkpoint import checkpoint\n"
+        "os.environ['TORCH_DIST_INIT_BARRIER'] = '1'\n"
+        "dist.init_process_group('nccl', timeout=__import__('datetime').timedelta(seconds=20))\n"
+        "dist.new_group([0, 1])\n"
+        "attend = lambda q: torch.nn.functional.scaled_dot_product_attention(q, q, q).sin()\n"
+        "q = torch.empty(4, 8, 1024, 64, device='cuda', dtype=torch.half, requires_grad=True)\n"
+        "torch.compile(lambda q: checkpoint(attend, q, use_reentrant=False))(q).sum().backward()\n"
+    )
+    rehearse(f"--fold -- {root}/barrier.py", 0, "Inductor planned", "no optimizer has stepped twice")
+
+
 def case_imports_see_the_programs_arguments():
     Path(root, "datasets.py").write_text("import os, sys\nprint(sys.argv[1:], os.environ['RANK'])")
     Path(root, "train.py").write_text("import datasets")

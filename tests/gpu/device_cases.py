@@ -101,6 +101,7 @@ def case_a_large_model_takes_accounted_memory_and_gives_finite_placeholders():
     weight = nn.init.trunc_normal_(next(model.parameters()).detach(), 0, 0.01, -0.03, 0.03)
     assert weight.isfinite().all() and not weight.isnan().any()
     assert torch.cuda.memory_allocated() // GIB == 16 and torch.cuda.max_memory_allocated() // GIB == 20
+    machine.expert_skew = 1
     assert out.view(-1, 8).topk(2).indices.flatten().bincount().tolist() == [32768] * 8
     assert machine.flops == 11 * 2 * 64 * 16384**2
     with pytest.raises(torch.OutOfMemoryError, match=r"allocate 64.00 GiB.*Rank 0, GPU 0, at .*cases.py:\d+"):

@@ -24,8 +24,8 @@ RUNS = {
     "tutorial": ("--ranks 1", "--steps 2"),
     "train_lm": ("--ranks 1", "--steps 2 --width 16 --depth 1 --samples 2"),
 }
-# command_cases.py runs the first, the second is no script, and the others have tests of their own.
-ELSEWHERE = ("rehearse", "gpt_model", "megatron_gpt", "own_optimizer")
+# command_cases.py runs the first two, the third is no script, and the others have tests of their own.
+ELSEWHERE = ("rehearse", "finetune", "gpt_model", "megatron_gpt", "own_optimizer")
 
 
 def run(name):

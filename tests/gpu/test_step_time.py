@@ -12,11 +12,19 @@ from pytest import approx
 
 from benchmarks.rehearsal.published import predicted_seconds, read_runs
 from emulator.gpu.models import GIB, MAX_DEVICES, MODELS
+from emulator.rehearsal.step_time import headline
 from emulator.timing import perfetto
 from emulator.timing import recording as r
 from emulator.timing.calibration import calibrated
 from emulator.timing.costs import Costs, Rate, costs_of
-from emulator.timing.prediction import predict, representatives, step_seconds, typical_steps
+from emulator.timing.prediction import (
+    UNCERTAINTY,
+    UNCHECKED,
+    predict,
+    representatives,
+    step_seconds,
+    typical_steps,
+)
 from emulator.timing.replay import _Gpu
 from emulator.timing.work import FAMILY_OF, Work, attention, product
 from ftruntime.protocol.errors import ConfigError
@@ -168,8 +176,33 @@ def test_each_gpu_has_costs_below_its_peak_rate(gpu):
     assert 0.4 < work.flops / costs.seconds(work) / MODELS[gpu].peak_flops < 1
 
 
+@pytest.mark.parametrize("gpu", MODELS)
+def test_no_kind_of_work_is_free_or_beats_the_peak_even_at_the_low_end(gpu):
+    costs = costs_of(gpu).scaled({family: 1 / (UNCHECKED * x) for family, x in UNCERTAINTY.items()})
+    draw = random.Random(0)
+    for kind in [kind for kind, family in FAMILY_OF.items() if family != "collectives"] * 20:
+        work = Work("", kind, int(10 ** draw.uniform(0, 15)), int(10 ** draw.uniform(0, 11)))
+        peak_flops = MODELS[gpu].peak_flops * (2 if kind == "product_8" else 1)
+        assert costs.seconds(work) >= max(work.flops / peak_flops, work.bytes / costs.peak.bytes_per_s) > 0
+
+
+@pytest.mark.parametrize(
+    ("works", "launch_s", "limit", "guessed"),
+    [
+        ([kernel(9), Work("own", "triton", bytes=1)], 0, "memory", 0.1),
+        ([kernel(1), Work("adam", "host_compute", bytes=4)], 0, "guessed", 1),
+        ([kernel(1), collective(3)], 0, "collectives", 0),
+        ([kernel(1)] * 5, 4, "host", 0.75),
+    ],
+)
+def test_a_step_names_its_limit_and_has_no_figure_if_most_is_guessed(works, launch_s, limit, guessed):
+    step = predict([recorded(launching(*works))], Costs(PLAIN.rates, 1, launch_s, 0, 0, 1), 1)
+    assert (step.limit, step.guessed_share) == (limit, approx(guessed))
+    assert (" s (" in headline(step)) == (guessed < 0.5)
+
+
 def test_each_gpu_is_fitted_to_at_most_one_published_run():
-    fitted = [run.gpu for run in read_runs() if run.fitted]
+    fitted = [run.gpu for run in read_runs() if run.fitted == "sustained"]
     assert len(fitted) == len(set(fitted))
 
 

@@ -1,0 +1,173 @@
+"""Rehearses a command for several values of its placeholders, and ranks those that fit by their speed."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ftruntime.protocol.errors import ConfigError
+
+from ..gpu.models import format_bytes, model_name, parse_gpus
+from ..timing.prediction import Prediction
+from .step_time import duration_text
+
+MAX_TRIALS = 64  # of the listed values; a range adds about twice the logarithm of its length to each
+MEAN_ERROR = 0.07  # of the published runs that were not used for fitting
+AXIS = re.compile(r"([A-Za-z_][\w-]*)=(.+)")
+RANGE = re.compile(r"(\d{1,9})\.\.(\d{1,9})")
+Values = dict[str, str]
+
+
+class Trial(NamedTuple):
+    """One rehearsal of a search. ``summary`` is its JSON document, and ``verdict`` says it in a line."""
+
+    values: Values
+    summary: dict[str, Any]
+    step: Prediction | None
+    verdict: str
+
+    @property
+    def label(self) -> str:
+        return " ".join(f"{name}={value}" for name, value in self.values.items())
+
+    @property
+    def passed(self) -> bool:
+        return bool(self.summary["fits"]) and not self.summary["exit_status"]
+
+    @property
+    def speed(self) -> float:
+        """The model's operations a second on each GPU. Unlike a step's time, it compares across batches and
+        layouts. A program without matrix products has only its steps a second."""
+        if self.step is None:
+            return 0.0
+        return self.step.mfu * parse_gpus(self.summary["gpus"])[0].peak_flops or 1 / self.step.seconds
+
+
+def parse_axes(texts: Sequence[str], words: Sequence[str]) -> dict[str, Sequence[str] | range]:
+    """Return the values of each ``--vary``, whose placeholder must be in ``words``. Raises ConfigError."""
+    axes: dict[str, Sequence[str] | range] = {}
+    for text in texts:
+        if not (found := AXIS.fullmatch(text)) or found[1] in axes:
+            raise ConfigError(f"--vary {text}: name each placeholder once, as batch=1,2,4 or batch=1..64")
+        name, values = found.groups()
+        if not any(f"{{{name}}}" in word for word in words):
+            raise ConfigError(f"--vary {text}: write {{{name}}} into the command, --mock-gpu or --ranks")
+        if ends := RANGE.fullmatch(values):
+            axes[name] = range(int(ends[1]), int(ends[2]) + 1)
+        else:
+            axes[name] = list(dict.fromkeys(value.strip() for value in values.split(",")))
+        if not axes[name] or (not ends and ("" in axes[name] or ".." in values.replace("../", ""))):
+            raise ConfigError(f"--vary {text}: list values as 1,2,4, or give a rising range as 1..64")
+    if sum(isinstance(values, range) for values in axes.values()) > 1:
+        raise ConfigError("--vary: only one placeholder can have a range; list the values of the others")
+    if (count := math.prod(len(each) for each in axes.values() if not isinstance(each, range))) > MAX_TRIALS:
+        raise ConfigError(f"--vary asks for {count:,} rehearsals, and at most {MAX_TRIALS} run: list fewer")
+    return axes
+
+
+def filled(word: str, values: Mapping[str, str]) -> str:
+    """Return a word with its placeholders replaced. Other braces stay, such as those of JSON."""
+    for name, value in values.items():
+        word = word.replace(f"{{{name}}}", value)
+    return word
+
+
+def listed(axes: Mapping[str, Sequence[str] | range]) -> list[Values]:
+    """Return each combination of the listed values. A range has its first value in all of them."""
+    choices = [[str(each[0])] if isinstance(each, range) else each for each in axes.values()]
+    return [dict(zip(axes, values, strict=True)) for values in itertools.product(*choices)]
+
+
+def trials(axes: Mapping[str, Sequence[str] | range], rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
+    """Rehearse each combination of the listed values, and search a range for the largest value that fits."""
+    ranges = [(name, values) for name, values in axes.items() if isinstance(values, range)]
+    for values in listed(axes):
+        if ranges:
+            yield from _up_to_the_largest(values, *ranges[0], rehearse)
+        else:
+            yield rehearse(values)
+
+
+def _up_to_the_largest(
+    values: Values, name: str, numbers: range, rehearse: Callable[[Values], Trial]
+) -> Iterator[Trial]:
+    """Memory grows about linearly with a batch or a length, so two values that fit point at the limit."""
+    spare_bytes: dict[int, int] = {}  # of the values that fit, rising
+    too_large = numbers.stop
+    number = numbers.start
+    misses = 0
+    while True:
+        yield (trial := rehearse(values | {name: str(number)}))
+        if trial.summary["fits"] is None:
+            return  # It failed for another reason, which says nothing about larger or smaller values.
+        if trial.summary["fits"]:
+            spare_bytes[number] = trial.summary["memory"]["spare_bytes"]
+        else:
+            too_large = number
+            misses += 1
+        largest = max(spare_bytes, default=too_large)
+        if largest + 1 >= too_large:
+            return
+        number = min(max(_next_guess(spare_bytes, too_large, misses), largest + 1), too_large - 1)
+
+
+def _next_guess(spare_bytes: dict[int, int], too_large: int, misses: int) -> int:
+    *smaller, largest = spare_bytes
+    slope = (spare_bytes[smaller[-1]] - spare_bytes[largest]) / (largest - smaller[-1]) if smaller else 0
+    if misses:
+        # Fragmentation ends a program somewhat before the line does. So step back from where it ran out,
+        # twice as far each time, but no further than halving would.
+        return max(too_large - 2 ** (misses - 1) * max(1, too_large // 32), (largest + too_large) // 2)
+    return largest + int(spare_bytes[largest] / slope) if slope > 0 else 2 * largest
+
+
+def _alike(faster: Trial, slower: Trial) -> bool:
+    """Return whether the model's error could reverse the order. On one GPU, most of that error is shared."""
+    if faster.step is None or slower.step is None:
+        return False
+    if model_name(faster.summary["gpus"]) != model_name(slower.summary["gpus"]):
+        worst = faster.speed * faster.step.seconds / faster.step.high_seconds
+        return worst <= slower.speed * slower.step.seconds / slower.step.low_seconds
+    guessed = max(faster.step.guessed_share, slower.step.guessed_share)
+    return faster.speed <= slower.speed * (1 + MEAN_ERROR + guessed / 2)
+
+
+def ranked(found: Sequence[Trial]) -> list[Trial]:
+    """Return the trials that passed, fastest first, and then the others."""
+    return sorted(found, key=lambda trial: -trial.speed if trial.passed else 1)
+
+
+def lines(axes: Mapping[str, Sequence[str] | range], found: Sequence[Trial]) -> Iterator[str]:
+    """Yield the answer of a search: the largest value of a range, and then all trials."""
+    passed = [trial for trial in ranked(found) if trial.passed]
+    if not passed:
+        yield "none of them runs and fits"
+    for name, numbers in axes.items():
+        if isinstance(numbers, range):
+            yield from _largest(name, numbers, found)
+    if passed:
+        yield "these fit, with the fastest for each GPU first:"
+    for place, trial in enumerate(passed):
+        text = f"  {trial.label}: {format_bytes(trial.summary['memory']['spare_bytes'])} to spare"
+        if step := trial.step:
+            text += f", a step takes {duration_text(step)}"
+            if step.tokens_per_second_per_gpu and not step.mostly_guessed:
+                text += f", {step.tokens_per_second_per_gpu:,.0f} tokens a second for each GPU"
+        if twin := next((other for other in passed[:place] if _alike(other, trial)), None):
+            text += f"; its speed cannot be told from that of {twin.label}"
+        yield text
+    yield from (f"{trial.label}: {trial.verdict}" for trial in found if not trial.passed)
+
+
+def _largest(name: str, numbers: range, found: Sequence[Trial]) -> Iterator[str]:
+    for _, group in itertools.groupby(found, key=lambda trial: trial.values | {name: ""}):
+        tried = list(group)
+        if fitting := [trial for trial in tried if trial.summary["fits"]]:
+            best = max(fitting, key=lambda trial: int(trial.values[name]))
+            note = ", the end of the range" if int(best.values[name]) == numbers[-1] else ""
+            if tried[-1].summary["fits"] is None:
+                note = f", but the search ended because {tried[-1].label} failed"
+            yield f"the largest that fits: {best.label}{note}"
