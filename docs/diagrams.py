@@ -39,9 +39,11 @@ if str(ROOT) not in sys.path:  # so that the script runs without an installation
     sys.path.insert(0, str(ROOT))
 
 from docs import reference, variables  # noqa: E402
+from emulator.rehearsal.faults import KINDS as REHEARSED  # noqa: E402
 from faultinject import KINDS  # noqa: E402
 from faultinject.vocabulary import JOB_KINDS  # noqa: E402
 from faultinject.vocabulary.base import PLACES  # noqa: E402
+from fthsdp.crashtest.faults import SUPPORTED  # noqa: E402
 from ftruntime.protocol import advance, config, head, recovery, registry, tap  # noqa: E402
 from ftruntime.protocol import catch_up_path as way  # noqa: E402
 
@@ -228,15 +230,17 @@ def order_table() -> str:
 
 
 def kinds_table() -> str:
-    """Every kind of fault: what it may hit, which other fields it has, and what it does."""
-    lines = ["| kind | target | fields | effect |", "|---|---|---|---|"]
+    """Every kind of fault: what it may hit, which other fields it has, who injects it, and what it does."""
+    lines = ["| kind | target | fields | runs in | effect |", "|---|---|---|---|---|"]
+    commands = {"emulate": KINDS, "run": REHEARSED, "crashtest": SUPPORTED}
     for name, kind in (KINDS | JOB_KINDS).items():
         fields = [field for field in msgspec.structs.fields(kind) if field.name not in ONSET]
         targets = kind.ONE_OF or tuple(field.name for field in fields if field.name in TARGETS)
         others = [f.name + "*" * (not f.required) for f in fields if f.name not in targets]
         effect = reference.plain(_first_sentence(kind).split(". ")[0].rstrip(".:"))
         hit = ", ".join(targets).replace(", ".join(PLACES), "*place*")
-        lines.append(f"| `{name}` | {hit} | {', '.join(others)} | {effect} |")
+        runs_in = ", ".join(command for command, kinds in commands.items() if name in kinds)
+        lines.append(f"| `{name}` | {hit} | {', '.join(others)} | {runs_in} | {effect} |")
     return "\n".join(lines)
 
 

@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import importlib
+import importlib.util
 import os
 import signal
 import sys
 import threading
 from collections.abc import Sequence
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
 import click
 
-from ftruntime.compiled import NoCore
+from ftruntime.compiled import ROOT, NoCore
 from ftruntime.core_cache import cached_core
 
 OK, WRONG, BAD_INPUT, INTERRUPTED = 0, 1, 2, 130
+SHADOWED = ("faultinject", "conformance", "emulator")  # packages of ours whose names a user's may have
 USE_COMPILED_CORE = ("emulate", "replay", "validate", "sweep")  # others patch or copy the classes of the core
 
 
@@ -152,6 +154,7 @@ class Commands(click.Group):
         """As click's, with errors in one line and no usage before them. Ends in SystemExit."""
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, _as_ctrl_c)
+        _import_shadowed()
         try:
             result = super().main(args, prog_name or "fthsdp", complete_var, standalone_mode=False, **extra)
             sys.stdout.flush()  # at the interpreter's exit, a full disk would give a traceback
@@ -186,6 +189,16 @@ def _end_on_full_disk(error: OSError) -> NoReturn:
     except OSError:  # what stays in the buffer would fail again at the exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     sys.exit(BAD_INPUT)
+
+
+def _import_shadowed() -> None:
+    """Import those of our packages that a module in the working directory or on PYTHONPATH would hide."""
+    for name in SHADOWED:
+        ours = PathFinder.find_spec(name, [str(ROOT)])
+        found = None if name in sys.modules else importlib.util.find_spec(name)
+        if ours and ours.loader and found and found.origin != ours.origin:
+            sys.modules[name] = importlib.util.module_from_spec(ours)
+            ours.loader.exec_module(sys.modules[name])
 
 
 def _as_ctrl_c(number: int, frame: FrameType | None) -> None:

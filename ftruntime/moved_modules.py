@@ -14,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
+ROOT: Final = Path(__file__).resolve().parents[1]
 PACKAGES: Final = ("ftruntime.", "emulator.")
 
 
@@ -30,6 +31,8 @@ class MovedModules:
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if name.startswith(PACKAGES) and name in new_names():
+            if not Path(next(iter(path or ()), ROOT)).resolve().is_relative_to(ROOT):
+                return None  # a script has its own package of that name
             return ModuleSpec(name, self)  # type: ignore[arg-type]
         return None
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from operator import itemgetter
 
 from conformance.checker import Entry
+from faultinject.live.effects import DISOWNING_KINDS
 
 from .reboots import Life
 from .scratch import Log
@@ -39,6 +40,7 @@ class WithKills:
         self._entries = entries
         self._last: dict[Life, float] = {}  # the time of each life's last entry
         self._worked: dict[Life, dict[int, float]] = {}  # of the last work of each of its ranks
+        self._disowned: set[int] = set()  # replicas whose exits may be only the launcher's belief
         self._presumed: dict[Life, Entry] = {}  # exits, delayed behind all that their lives still did
         turns = []  # the entries at which lives begin and end
         for entry in entries:
@@ -49,13 +51,18 @@ class WithKills:
         self._added = sorted(self._kills(turns), key=itemgetter(1))
 
     def __iter__(self) -> Iterator[Entry]:
-        kept = (entry for entry in self._entries if entry[0] != "hangs" and not is_presumed(entry))
+        kept = (entry for entry in self._entries if entry[0] != "hangs" and not self._is_delayed(entry))
         presumed = sorted(self._presumed.values(), key=itemgetter(1))
         return heapq.merge(map(list, self._added), kept, map(list, presumed), key=itemgetter(1))
 
+    def _is_delayed(self, entry: Entry) -> bool:
+        return entry[0] == "exit" and (entry[2], entry[3]) in self._presumed
+
     def _note(self, entry: Entry) -> None:
         kind, time = entry[:2]
-        if is_presumed(entry):
+        if kind == "fault" and entry[2].get("kind") in DISOWNING_KINDS:
+            self._disowned.add(entry[2].get("replica"))
+        elif kind == "exit" and (is_presumed(entry) or entry[2] in self._disowned):
             self._presumed[entry[2], entry[3]] = entry
         elif kind in WRITTEN_BY_A_LIFE or kind == "over":
             life = entry[2], entry[3]

@@ -98,10 +98,9 @@ def merge(logs: Logs) -> Merged:
     conflict = max(filter(None, conflicts), key=itemgetter(0), default=None)
     if conflict and (rebooted or len(logs.store_clocks) > 1):
         return _by_causes(logs, processes, "the store's clock changed and disagrees with those of ranks")
-    placed = [*(journal for _, journal in processes), logs.launcher, logs.heads]
-    _refuse_foreign(
-        logs.noted, min(map(first_time, filter(None, placed))), max(map(last_time, filter(None, placed)))
-    )
+    placed: list[Log] = [*(journal for _, journal in processes), logs.launcher, logs.heads]
+    began_s = min(first_time(log) for log in placed if log)
+    _refuse_foreign(logs.noted, began_s, max(last_time(log) for log in placed if log))
     caveats = [SEVERAL, *([_explain(conflict)] if conflict else []), *_cut_short(processes, causes)]
     if any(entry[0] == "fault" and entry[2].get("kind") in corrupt.KINDS for entry in logs.noted):
         caveats.append("a noted corruption has no exact place among its rank's entries: equality may fail")

@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER
-from ftruntime.launch.hook import hook_variables
+from ftruntime.launch.hook import HOOK, hook_variables
 
 from ..gpu import backend, management
 from ..gpu.models import VISIBLE_DEVICES
@@ -37,7 +37,7 @@ class Children:
         self._earlier = _child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))
         (folder / management.NVML).symlink_to(nvml)
-        command = shlex.join([sys.executable, "-P", "-m", management.__name__])
+        command = shlex.join([sys.executable, "-m", f"_fthsdp.{management.__name__}"])
         (folder / "nvidia-smi").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         (folder / "nvidia-smi").chmod(0o700)
         for name in ("PATH", "LD_LIBRARY_PATH"):
@@ -62,6 +62,7 @@ class Children:
                     os.waitpid(pid, 0)
                     continue
                 self._earlier.add(pid)
+        del os.environ[HOOK]  # it needs the folder
         shutil.rmtree(self._folder, ignore_errors=True)
 
 

@@ -4,10 +4,10 @@ miniature in place of a model that is too large."""
 from __future__ import annotations
 
 import os
-import threading
 import zlib
 from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 from typing import ClassVar
 
 import torch
@@ -15,6 +15,8 @@ from msgspec.structs import asdict, replace
 
 from conformance.journals.run_log import Folding, write_folding
 from faultinject import kind_of
+from faultinject.live.effects import NETWORK_KINDS, steps
+from faultinject.live.network import Network
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.ftar import backends
@@ -28,14 +30,14 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
-from .faults import DEVICE_ERRORS, NETWORK_KINDS
+from .faults import STATE_KINDS
 from .folded_ranks import FoldedLeader
 from .miniature import CHUNK_BYTES, Miniature
-from .network import Network
 from .report import RealPart, Sizes, report
 from .settings import Rehearsal
-from .striking import StrikingDriver
+from .striking import RehearsedDriver, injector_of
 
+FLIPPED_BIT = 0x40  # of the second byte of a number
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
 
@@ -52,6 +54,8 @@ class RehearsedExecution(Execution):
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
+        self._injector = injector_of(self.rehearsal, (me.replica, me.position))
+        self._injector.on_doom = partial(setattr, self.machine, "fault", self._injector.fail_device)
         self._network_fails = any(kind_of(fault) in NETWORK_KINDS for fault in self.rehearsal.faults)
         self._sums = self._rehearsed_sums(config.ftar.sums)
         needs_host = self._sums == "ring" and not trainee.place.on_cpu
@@ -78,11 +82,11 @@ class RehearsedExecution(Execution):
         """Create a driver that injects faults. At rank 0 of a folded replica it also starts the folded
         ranks."""
         settings = replace(settings, config=self._protocol_config(settings.config))
-        kind = StrikingDriver
+        kind = RehearsedDriver
         if self.rehearsal.folded:
             seating = self.rehearsal.seating(settings.config.fan_out)
             settings = replace(settings, positions=seating.positions)
-            kind = StrikingDriver if settings.position else FoldedLeader
+            kind = RehearsedDriver if settings.position else FoldedLeader
             if self.me.journals is not None and settings.position == 0:
                 folding = Folding(seating.positions, tuple(seating.sizes), self.rehearsal.real_ranks)
                 write_folding(self.rehearsal.folder, folding)
@@ -93,13 +97,13 @@ class RehearsedExecution(Execution):
         else:
             settings = replace(settings, checkpoints=self.me.checkpoints)
             self._driver = kind(settings, self._miniature, None, self._miniature.place)
-        self._driver.arm(self.rehearsal, self._fail_device)
+        self._driver.join(self._injector)
         return self._driver
 
     def _prepare_ftar(self, replica: int, position: int) -> None:
         from .mock_ftar import MockPlatform  # needs Triton
 
-        network = Network(self.rehearsal)
+        network = Network(self._injector, self.rehearsal.shape)
         Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * (self.rehearsal.timeout_factor - UNCROWDED))
 
         def delay_s(peer: int) -> float:
@@ -115,9 +119,6 @@ class RehearsedExecution(Execution):
         parts += ["one-sided writes"] if self.config.replicas > 1 else []
         for part in parts:
             report(self.rehearsal.folder, RealPart(f"FTAR's {part}"))
-
-    def _fail_device(self, kind: str) -> None:
-        self.machine.fault = threading.Event().wait if kind == "hang" else partial(_raise_device_error, kind)
 
     def _protocol_config(self, asked: JobConfig) -> JobConfig:
         """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
@@ -157,7 +158,8 @@ class RehearsedExecution(Execution):
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         """Yield each work at the model's full size. Raises ConfigError if the first one shows that no step
         can end within the round's timeout."""
-        for work in ordered:
+        for work in steps(self._injector, ordered):
+            self._corrupt_state()
             flops = self.machine.flops
             if self._miniature is None or work.plan is None:
                 yield work
@@ -165,6 +167,16 @@ class RehearsedExecution(Execution):
                 yield self._miniature.full_size(work, self._driver.gradient_ready)
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
+
+    def _corrupt_state(self) -> None:
+        """Flip a bit of the first parameter, or of the optimizer's first tensor that is no counter."""
+        states = (state for one in self.trainee.optimizers.all for state in one.state.values())
+        moments = (each for state in states for each in state.values() if getattr(each, "ndim", 0))
+        for kind, tensors in zip(STATE_KINDS, (self.trainee.model.parameters(), moments), strict=True):
+            if self._injector.take(kind):
+                shards = (getattr(each, "_local_tensor", each).data for each in tensors)
+                for shard in islice((shard for shard in shards if shard.numel()), 1):
+                    shard.view(-1).view(torch.uint8)[1].bitwise_xor_(FLIPPED_BIT)
 
     def _measure(self, step_s: float) -> None:
         self._measured = True
@@ -176,8 +188,3 @@ class RehearsedExecution(Execution):
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "
                 "the GPU: raise it, or no round will end in time"
             )
-
-
-def _raise_device_error(kind: str) -> None:
-    error = torch.OutOfMemoryError if kind == "out_of_memory" else torch.AcceleratorError
-    raise error(f"{DEVICE_ERRORS[kind]} (injected)")

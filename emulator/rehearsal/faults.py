@@ -4,34 +4,22 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from pathlib import Path
 
 import msgspec
 
-from faultinject import POINTS, AnyFault, Fault, JobShape, Phase, kind_of, loads, ranks_of
+from faultinject import POINTS, AnyFault, JobShape, kind_of, loads, ranks_of
+from faultinject.live.effects import EFFECTS, NETWORK_KINDS, STORE_KINDS
+from faultinject.live.injector import DEVICE_ERRORS
+from faultinject.live.injector import struck_file as struck_file
 from ftruntime.protocol.errors import ConfigError
 
-DEVICE_ERRORS = {
-    "gpu_lost": "CUDA error: unspecified launch failure",
-    "uncorrectable_ecc": "CUDA error: uncorrectable ECC error encountered",
-    "out_of_memory": "CUDA out of memory",
-}
-GPU_KINDS = ("hang", *DEVICE_ERRORS)
-RANK_KINDS = ("crash", "pause", *GPU_KINDS)
-NETWORK_KINDS = ("partition", "link_flap", "message_loss", "message_delay", "message_reorder")
-STORE_KINDS = ("store_away", "store_restart", "store_slow", "store_lost_answer")
-KINDS = (*RANK_KINDS, *NETWORK_KINDS, *STORE_KINDS)
-PHASE_POINTS = {
-    Phase.PLAN: "compute.launch",
-    Phase.FORWARD: "compute.launch",
-    Phase.BACKWARD: "compute.bucket",
-    Phase.FTAR: "compute.bucket",
-    Phase.VOTE: "round.reduced",
-    Phase.COMMIT: "round.measured",
-    Phase.APPLY: "apply.begin",
-    Phase.FETCH: "fetch.ask",
-    Phase.JOIN: "install.begin",
-}
+# Only the checker knows what must follow from a flipped bit in the state, so the crash test has none.
+STATE_KINDS = ("corrupt_parameter", "corrupt_optimizer")
+KINDS = (*EFFECTS, *STATE_KINDS)
+RANDOM_KINDS = ("crash", "pause", *DEVICE_ERRORS)  # hangs are left out, since each takes a whole timeout
+RANK_KINDS = (*RANDOM_KINDS, "hang")  # each ends at most one life of each replica that it hits
+# The rank at which one of these begins must run the program, and so cannot be folded.
+GPU_KINDS = tuple(kind for kind in KINDS if kind not in ("crash", "pause", *NETWORK_KINDS, *STORE_KINDS))
 STEP_POINTS = ("compute.launch", "compute.bucket", "round.measured", "apply.begin", "apply.done")
 STEPS_APART = 3
 
@@ -48,9 +36,8 @@ def check_faults(faults: Sequence[AnyFault]) -> None:
 
 
 def is_shared(fault: AnyFault) -> bool:
-    """Return whether the fault begins once for the whole job, rather than once in each replica that it
-    hits."""
-    return kind_of(fault) not in RANK_KINDS
+    """Return whether the fault hits the network or the store, rather than processes."""
+    return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)
 
 
 def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
@@ -61,26 +48,12 @@ def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
     return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
-def point_of(fault: Fault) -> str | None:
-    """Return the named point at which the fault begins, or None if it begins at a time."""
-    return PHASE_POINTS[fault.phase] if fault.phase else fault.point
-
-
-def struck_file(folder: Path, index: int, replica: int | None = None) -> Path:
-    """Return the file that marks a fault as having struck a replica, or the job if ``replica`` is None.
-
-    Restarted processes see the file and do not repeat the fault.
-    """
-    return folder / "lives" / f"fault-{index}-{'all' if replica is None else replica}"
-
-
 def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
-    """Draw ``count`` faults of ranks, at steps 1, 4, 7 and so on. Hangs are left out, since each takes a
-    whole timeout."""
+    """Draw ``count`` faults of ranks, at steps 1, 4, 7 and so on."""
     draw = random.Random(seed)
     faults = []
     for index in range(count):
-        kind = draw.choice([k for k in RANK_KINDS if k != "hang"])
+        kind = draw.choice(RANDOM_KINDS)
         rank = shape.rank_at(draw.randrange(shape.ranks))
         fault = {
             "kind": kind,

@@ -31,13 +31,13 @@ from ftruntime.observe import Observe, say
 from .report import append_line
 from .settings import Rehearsal
 from .small_shard import BUCKET_BYTES, SmallShard
-from .striking import StrikingDriver
+from .striking import RehearsalInjector, RehearsedDriver
 
 DETECTION_S = 2.0  # for the protocol to notice that the child has ended, before rank 0 exits anyway
 FINISH_S = 60.0
 
 
-class FoldedLeader(StrikingDriver):
+class FoldedLeader(RehearsedDriver):
     """The driver of rank 0 in a folded replica. It starts the process of the folded ranks, and exits if that
     process fails."""
 
@@ -81,7 +81,7 @@ class FoldedLeader(StrikingDriver):
             os._exit(status if status > 0 else AGAIN)
 
 
-class FoldedRank(StrikingDriver):
+class FoldedRank(RehearsedDriver):
     """The driver of a rank that runs the protocol but not the program.
 
     ``digests`` receives one item for each work of the program, since all ranks of a replica get the same
@@ -96,7 +96,7 @@ class FoldedRank(StrikingDriver):
         self._shard = SmallShard(position, 1)
         self.digests = SimpleQueue[int]()
         super().__init__(settings, self._shard)
-        self.arm(rehearsal)
+        self.join(FoldedInjector(rehearsal, self))
         self.watchdog.paused = True  # it waits for the program, which has its own watchdog
 
     def train(self) -> None:
@@ -111,16 +111,24 @@ class FoldedRank(StrikingDriver):
             say(traceback.format_exc())
             os._exit(OWN_FAULT)
 
+
+class FoldedInjector(RehearsalInjector):
+    """Strikes a rank that is one thread of the process."""
+
+    def __init__(self, rehearsal: Rehearsal, driver: FoldedRank) -> None:
+        super().__init__(rehearsal, driver.address)
+        self._driver = driver
+
     def crash(self) -> None:
         """Kill this process with all its ranks. The launcher does not watch it, so the crash is logged
         here."""
-        me = self.rank.member.me
+        me = self._driver.rank.member.me
         if me.incarnation:
-            entry = ["crash", time.monotonic(), me.replica, me.incarnation, self.address[1], INJECTED]
+            entry = ["crash", time.monotonic(), me.replica, me.incarnation, self.address()[1], INJECTED]
             append_line(self.rehearsal.folder / FAULTS, entry)
         super().crash()
 
-    def stand_still(self, seconds: float) -> None:
+    def freeze(self, seconds: float) -> None:
         """Block this rank's thread, while the other ranks of the process go on."""
         time.sleep(seconds)
 

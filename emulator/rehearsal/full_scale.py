@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec
 
 from faultinject import AnyFault, Phase, Schedule, dump
+from faultinject.live.injector import PHASE_POINTS
 
 from ..gpu.models import GIB, MIB, parse_gpus
-from .faults import PHASE_POINTS
 from .report import Sizes
 from .settings import Rehearsal
 
 STEPS_TO_RECOVER = 50
-PHASE_OF = {point: phase for phase, point in PHASE_POINTS.items()}
+PHASE_OF = {point: Phase(phase) for phase, point in PHASE_POINTS.items()}
 
 
 def write_emulation(rehearsal: Rehearsal, sizes: Sizes) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import os
 import shutil
 import signal
@@ -13,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from conformance.journals.run_log import FAULTS
+from faultinject import kind_of
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 from ftruntime.launch.meeting import MeetingPoint
@@ -76,10 +78,7 @@ class Launch:
         rank = rehearsal.real_ranks[int(environment["RANK"])]
         replica = int(environment["FTHSDP_REPLICA"])
         life = int(environment["FTHSDP_LIFE"])
-        folder = rehearsal.folder
-        indices = range(len(rehearsal.faults))
-        struck = sum(struck_file(folder, index, replica).exists() for index in indices)
-        if rank == 0 and life > struck and not any(struck_file(folder, index).exists() for index in indices):
+        if rank == 0 and life > _excused_lives(rehearsal, replica):
             text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
             report(rehearsal.folder, Finding(f"{replica}/0", text))
         return environment | _rank_variables(rehearsal, rank)
@@ -101,6 +100,14 @@ class Launch:
         take_reports(old.folder)
         take_recordings(old.folder)
         self.rehearsal = new
+
+
+def _excused_lives(rehearsal: Rehearsal, replica: int) -> float:
+    """Return how many lives of a replica the faults so far may have ended."""
+    indices = range(len(rehearsal.faults))
+    if any(struck_file(rehearsal.folder, index).exists() for index in indices):
+        return math.inf  # a fault of the whole job
+    return sum(struck_file(rehearsal.folder, index, replica).exists() for index in indices)
 
 
 def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
@@ -129,7 +136,7 @@ def _run_replicas(rehearsal: Rehearsal) -> int:
         folder=rehearsal.folder,
         history=True,
         rest=0.1,
-        tries=1 + len(rehearsal.faults),
+        tries=1 + sum(1 + (kind_of(fault) == "hang_at_start") for fault in rehearsal.faults),
     )
     return run_job(options)
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from faultinject.live.effects import at_start
 from ftruntime.after_import import when_imported
 from ftruntime.observe import say
 
@@ -53,6 +54,10 @@ def enter(is_fork: bool) -> None:
     if not is_fork:
         sys.excepthook = partial(_report_error, rehearsal, sys.excepthook)
         return
+    if rehearsal.faults:
+        from .striking import injector_of
+
+        at_start(injector_of(rehearsal, (int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"]))))
     if not is_python(rehearsal.command):
         _become(rehearsal.command)
     if "ftruntime.train.job" in sys.modules:

@@ -68,9 +68,13 @@ class Evaluation(Fault, frozen=True, kw_only=True, tag="evaluation"):
 
 class BadNode(Fault, frozen=True, kw_only=True, tag="bad_node"):
     """The rank dies, and fails at each later start on its node with a hardware error. The operator adds a
-    node, or on one machine repairs it and revives the replica."""
+    node, or on one machine repairs it and revives the replica.
+
+    symptom: with ``hang``, each life on that node hangs in its first step instead, and only a spare helps
+    """
 
     rank: Rank
+    symptom: Literal["uncorrectable_ecc", "hang"] = "uncorrectable_ecc"
 
 
 class NodeLost(Fault, frozen=True, kw_only=True, tag="node_lost"):

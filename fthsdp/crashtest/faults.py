@@ -12,22 +12,26 @@ from typing import Any, Final, TypeAlias, get_args, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
-from emulator.rehearsal.faults import KINDS as REHEARSED_KINDS
 from faultinject import KINDS, JobShape, ScheduleError, kind_of, load
 from faultinject import vocabulary as v
 from faultinject.check import check_fault
 from faultinject.decode import decode_of_kinds, refuse_unknown
+from faultinject.live.effects import EFFECTS
+from faultinject.live.injector import START
 
 from .history import History
 from .log import TestFault
-from .records import RESTORED, SAVED, SAVING, START, Operation, Reached, Record
+from .records import RESTORED, SAVED, SAVING, Operation, Reached, Record
 from .run import Run
 
 Case: TypeAlias = tuple[TestFault, ...]
 
-ALSO_EMULATED: Final = ("drain", "disk_full", "checkpoint_damaged", "store_empty", "gpu_repaired")
+ALSO_EMULATED: Final = (
+    *"drain disk_full checkpoint_damaged store_empty store_restored_old gpu_broken gpu_repaired".split(),
+    *"launcher_down replica_lost_for_ever scale_down scale_up".split(),
+)
 SUPPORTED: Final[dict[str, Any]] = {
-    **{kind: KINDS[kind] for kind in (*REHEARSED_KINDS, *ALSO_EMULATED)},
+    **{kind: KINDS[kind] for kind in (*EFFECTS, *ALSO_EMULATED)},
     **v.JOB_KINDS,
 }
 # Each tuple lists kinds in the order in which they are drawn, so a short test has the most telling ones.
@@ -37,12 +41,29 @@ FOR_ANY_JOB: Final = (
 )
 FOR_TRAINER: Final = (
     *"all_replicas_crash order evaluation store_restart pause drain live_page second_submission".split(),
-    *"store_away store_empty store_lost_answer gpu_lost".split(),
+    *"nan_gradient loader_stuck store_away store_empty store_lost_answer gpu_lost inf_gradient".split(),
+    *"slow loader_slow loader_killed store_leader_change store_restored_old launcher_down".split(),
 )
-FOR_REPLICAS: Final = ("bad_node", "message_delay", "partition", "link_flap")
-ON_REQUEST: Final = ("hang", "node_lost", "gpu_repaired")  # they need short timeouts, nodes or shrinking
+FOR_REPLICAS: Final = (
+    *"zombie donor_lost bad_node message_delay partition link_flap corrupt_range launcher_early".split(),
+    *"message_duplicate donor_slow bandwidth_loss launcher_delay gpu_broken".split(),
+)
+# These need short timeouts, nodes or shrinking, or leave a job that is rightly not whole or not exact.
+ON_REQUEST: Final = (
+    *"hang hang_at_start node_lost gpu_repaired corrupt_gradient replica_lost_for_ever scale_down".split(),
+    "launcher_twice",
+)
+AT_A_RETURN: Final = ("donor_lost", "launcher_delay", "launcher_twice")  # of the replica that they name
+AT_A_DONOR: Final = ("donor_slow", "corrupt_range")
 MORE_TURNS: Final = ("job_killed", "order") * 3  # with a Trainer, these kinds have many variants
-ONLY_FIRST: Final = ("store_empty", "bad_node", "gpu_repaired", "order")  # they need a job that is whole
+ONLY_FIRST: Final = (
+    "store_empty",
+    "store_restored_old",
+    "bad_node",
+    "gpu_broken",
+    "gpu_repaired",
+    "order",
+)  # they need a job that is whole
 FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
 ORDERS: Final = get_args(get_type_hints(v.Order)["order"])
 AFTERMATH: Final = 4  # steps in which an operator's action takes effect
@@ -252,6 +273,11 @@ class Menu:
             return fault, v.Crash(rank=rank, **self._at(self._steps))
         if kind == "checkpoint_damaged":
             return fault, v.JobKilled(step=step, point=fault.point)
+        if kind in (*AT_A_RETURN, *AT_A_DONOR):
+            returning = (rank[0] + (kind in AT_A_DONOR)) % self.shape.replicas, rank[1]
+            return fault, v.Crash(rank=returning, **self._at(step + 1))
+        if kind == "scale_down" and draw.randrange(2):
+            return fault, v.ScaleUp(replica=rank[0], **self._at(step + 3))
         if kind == "live_page":
             return fault, v.JobKilled(**self._at(step + 2))
         if kind in ("disk_slow", "disk_full") and step + 2 < self._steps and draw.randrange(2):
@@ -295,11 +321,26 @@ class Menu:
             "store_away": {"duration": brief},
             "store_lost_answer": {"count": [1, 2]},
             "message_delay": {"replica": own, "seconds": [0.05], "duration": brief},
+            "message_duplicate": {"replica": own, "share": [0.5], "duration": brief},
+            "bandwidth_loss": {"replica": own, "factor": [100.0], "duration": brief},
+            "store_leader_change": {"duration": brief},
+            "store_restored_old": {"versions": [1, 3]},
+            "zombie": {"replica": own, "delay": brief},
+            "slow": {"rank": [rank], "part": ["compute", "link"], "factor": [3.0], "duration": brief},
+            "gpu_broken": {"rank": [rank], "duration": brief},
+            "donor_slow": {"replica": own, "factor": [100.0], "duration": [10.0]},
+            "loader_stuck": {"rank": [rank], "duration": brief},
+            "loader_slow": {"rank": [rank], "seconds": [0.1], "duration": brief},
+            "loader_killed": {"rank": [rank], "seconds": [0.2]},
+            "launcher_delay": {"replica": own, "seconds": brief},
+            "launcher_twice": {"replica": own, "seconds": brief},
+            "launcher_down": {"replica": own, "duration": brief},
             "link_flap": {"replica": own, "duration": brief},
             "partition": {"groups": [((rank[0],), (*others, "store"))], "duration": brief},
         }
-        needs_rank = "rank" in SUPPORTED[kind].__struct_fields__
-        return table.get(kind, {"rank": [rank]} if needs_rank else {})
+        targets: dict[str, Sequence[Any]] = {"rank": [rank], "replica": own}
+        named = [name for name in targets if name in SUPPORTED[kind].__struct_fields__]
+        return table.get(kind, {name: targets[name] for name in named[:1]})
 
     def simpler(self, case: Case) -> Iterator[Case]:
         """Yield cases that are simpler in one respect, the most worthwhile first."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import math
 import os
 import re
 from collections import Counter, defaultdict
@@ -33,7 +34,11 @@ UNDISTURBED: Final = "the undisturbed job"
 LOST: Final = "the steps that were lost"
 DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
 # A launched job must survive every other fault without a new submission.
-MAY_END_A_JOB: Final = v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
+MAY_END_A_JOB: Final = (
+    v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
+    | v.ReplicaLostForEver | v.ScaleDown
+)  # fmt: skip
+SPOILS_A_STEP: Final = v.NanGradient | v.InfGradient | v.CorruptGradient  # its update is rightly another
 
 
 @dataclass
@@ -136,6 +141,7 @@ class Judge:
         held: dict[Aspect, set[Step]] = defaultdict(set)
         findings = list(self._losses(run, history, verdict))
         findings += _each_once(self._differences(run, history, held))
+        findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
         checks = list(_output_and_orders(run, history)) if history.trainer else []
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in checks if problem]
@@ -219,8 +225,10 @@ class Judge:
         """Return the steps from ``first`` until an elastic job was rightly given other samples than in
         ``others``."""
         trainer = history.trainer
+        spoilt = _first_spoiling(run)
+        unspoilt = [step for step in history.steps[first:] if step.place < spoilt]
         if trainer is None:
-            return [] if history.is_elastic else history.steps[first:]
+            return [] if history.is_elastic else unspoilt
         constant = trainer.constant_batch and not _has_skipped(run)
 
         def same_plan(step: Step) -> bool:
@@ -231,7 +239,7 @@ class Judge:
                 return False
             return constant or expected.shares == step.view.first.shares
 
-        return list(takewhile(same_plan, history.steps[first:]))
+        return list(takewhile(same_plan, unspoilt))
 
     # -- what an elastic job promises ----------------------------------------------------------
 
@@ -357,6 +365,25 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
         if not names <= seen:
             yield finding
         seen |= names
+
+
+def _first_spoiling(run: Run) -> int:
+    """Return the place among the records from which a fault has spoilt a gradient, or their end."""
+    struck = ((place, each) for place, each in enumerate(run.records) if isinstance(each, Struck))
+    places = (place for place, each in struck if isinstance(run.faults[each.fault], SPOILS_A_STEP))
+    return next(places, len(run.records))
+
+
+def _not_finite(run: Run, history: History) -> Iterator[Finding]:
+    """A gradient that is not finite must never reach the weights."""
+    spoilt = _first_spoiling(run)
+    for step in (step for step in history.steps if step.place > spoilt):
+        weights = step.view.tensors("weights")
+        if names := tuple(name for name, each in weights.items() if not math.isfinite(sum(each.sketch))):
+            yield Finding(
+                Aspect.WEIGHTS, step.number, f"{names[0]} is not finite after a spoilt gradient", names
+            )
+            return
 
 
 def _has_skipped(run: Run) -> bool:

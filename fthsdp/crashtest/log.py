@@ -9,19 +9,13 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from emulator.rehearsal.faults import NETWORK_KINDS, STORE_KINDS
-from faultinject import AnyFault, kind_of
+from faultinject import AnyFault
 from faultinject.vocabulary import JobFault
 
 from .records import LOG, Batch, Record, Update, WarmedUp
 
 TestFault: TypeAlias = AnyFault | JobFault
 DECODERS: Final = {kind.__name__.encode(): msgspec.json.Decoder(kind) for kind in Record.__subclasses__()}
-
-
-def is_for_driver(fault: TestFault) -> bool:
-    """Return whether a Trainer's driver injects the fault, as it does in a rehearsal."""
-    return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)
 
 
 def read_records(folder: Path) -> list[Record]:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from faultinject import vocabulary as v
 
+from . import services
 from .checkpoints import step_of
 from .job import with_launch_options
 from .log import TestFault, read_records
@@ -30,6 +31,7 @@ POLL_S: Final = 0.05
 LOOK_S: Final = 1.0  # between two looks at the status
 PATIENCE_S: Final = 40.0  # for a command, a replica, or the news that a job is dead
 URL: Final = "memory://crashtest/run"  # it names no host, so a launcher that accepts it reaches nothing
+OF_NODES: Final = v.BadNode | v.GpuBroken | v.NodeLost
 BAD_INPUT: Final = 2
 ALIVE: Final = ("running", "stalled", "recovering")
 
@@ -61,7 +63,7 @@ class Operator:
 
     def react(self, fault: TestFault) -> None:
         """Begin the operator's part of a fault that has struck, if it has one."""
-        if isinstance(fault, v.Order | v.LivePage | v.BadNode | v.NodeLost):
+        if isinstance(fault, v.Order | v.LivePage | v.ScaleUp | OF_NODES):
             (self._folder / HOLD).touch()
             self._tasks.append(threading.Thread(target=self._work_on, args=(fault,)))
             self._tasks[-1].start()
@@ -79,6 +81,8 @@ class Operator:
         state = status.get("status")
         wanted = ("ended", "stopped") if present.status == 0 else ("ended", "stopped", "dead")
         self._check(state in wanted, f"after the job's exit with {present.status}, its status is {state}")
+        if present.has(OF_NODES):
+            self._check_hosts(status)
         if present.stopped and any(getattr(fault, "order", "") == "skip" for fault in present.struck):
             self._skip(status)
 
@@ -106,8 +110,10 @@ class Operator:
             try:
                 if isinstance(fault, v.Order):
                     self._order(fault)
-                elif isinstance(fault, v.BadNode | v.NodeLost):
-                    self._see_to_node(fault.rank[0])
+                elif isinstance(fault, OF_NODES):
+                    self._see_to_node(fault.target().replica or 0)
+                elif isinstance(fault, v.ScaleUp):
+                    self._tell("revive", "--replica", fault.replica)
                 elif self._page is None:
                     self._open_page()
             finally:
@@ -195,6 +201,13 @@ class Operator:
                 self._tell("revive", "--replica", replica)
             if given_up:
                 return
+
+    def _check_hosts(self, status: dict[str, Any]) -> None:
+        """No host may be excluded unless a fault has broken it. A node's name has its process id."""
+        for host in status.get("hosts", ()):
+            if host["excluded_by"] and host["node"]:
+                is_broken = services.bad_node_file(self._folder, host["node"].split("/")[1]).exists()
+                self._check(is_broken, f"the healthy host {host['host']} is excluded: {host['reason']}")
 
     def _has_returned(self, replica: int) -> bool:
         """Return whether a process of the replica has made its Trainer since the latest fault."""

@@ -22,8 +22,8 @@ from typing import Any, Final
 import msgspec
 
 from conformance.fork_server import Fork
-from emulator.rehearsal.faults import struck_file
 from faultinject import vocabulary as v
+from faultinject.live.injector import struck_file
 from ftruntime.launch.hook import hook_variables
 
 from . import services, submission
@@ -38,7 +38,7 @@ from .checkpoints import (
     step_of,
 )
 from .job import Job, program_of, with_launch_options, words
-from .log import TestFault, is_for_driver, read_records
+from .log import TestFault, read_records
 from .operator import Operator
 from .records import ENOUGH, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
 from .run import Run, Submission
@@ -81,8 +81,7 @@ class Scheduler:
         self._stopping = stopping
         self._seed = seed
         self._saves_optimizer = saves_optimizer
-        ordered = sorted(faults, key=lambda fault: not is_for_driver(fault))
-        self._run = Run(folder, tuple(ordered))
+        self._run = Run(folder, tuple(faults))
         self._work = folder / "files" / (job.folder.name or "root")
         self._settings = ProbeSettings(
             folder=str(folder),

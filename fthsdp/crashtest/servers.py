@@ -8,10 +8,14 @@ import select
 import signal
 import sys
 import threading
+from importlib.machinery import PathFinder
+from pathlib import Path
 
 from conformance.fork_server import Fork, ForkServer
+from ftruntime.compiled import ROOT
 from ftruntime.launch.pidfd import pidfd
 
+from ..cli import SHADOWED
 from . import submission
 
 
@@ -28,12 +32,20 @@ class Servers:
         seed = os.environ.get("PYTHONHASHSEED") or str(1 + number % 2)
         with self._lock:
             if seed not in self._servers or not self._servers[seed].lives:
-                self._servers[seed] = ForkServer(seed, self.path)
+                self._servers[seed] = ForkServer(
+                    seed, [entry for entry in self.path if not _hides_ours(entry)]
+                )
             return self._servers[seed], seed
 
     def close(self) -> None:
         while self._servers:
             self._servers.popitem()[1].close()
+
+
+def _hides_ours(folder: str) -> bool:
+    """Return whether a folder of the user's has a module with the name of one of our packages."""
+    found = (PathFinder.find_spec(name, [folder]) for name in SHADOWED)
+    return Path(folder).resolve() != ROOT and any(spec and spec.origin for spec in found)
 
 
 class Started:

@@ -5,12 +5,8 @@ Whoever starts such a process, and restarts it when it dies, registers it in the
 
 from __future__ import annotations
 
-import contextlib
-import os
 from pathlib import Path
 from typing import Final
-
-import psutil
 
 LAUNCHER: Final = "launcher"
 STORE: Final = "store"
@@ -18,6 +14,11 @@ STORE: Final = "store"
 
 def node_name(pid: int) -> str:
     return f"node-{pid}"
+
+
+def bad_node_file(run: Path, node: object) -> Path:
+    """Return the file that says how each life fails on a node, which is named by its process id."""
+    return run / f"bad-node-{node}"
 
 
 def register(run: Path, name: str, pid: int) -> None:
@@ -37,18 +38,3 @@ def pid_of(run: Path, name: str) -> int | None:
         return int((run / f"{name}.pid").read_text())
     except FileNotFoundError:
         return None
-
-
-def kill_store(run: Path, loses_data: bool = False) -> None:
-    """Kill the store of the calling rank's job. With ``loses_data``, a launcher's store loses its log."""
-    with contextlib.suppress(psutil.NoSuchProcess):
-        if pid := pid_of(run, STORE):
-            psutil.Process(pid).kill()
-            return
-        launcher = psutil.Process(pid_of(run, LAUNCHER) or os.getppid())
-        for child in launcher.children():
-            if "ftruntime.stores.serve" in child.cmdline():
-                child.suspend()
-                for log in run.glob("job*/store/*.wal") if loses_data else ():
-                    log.unlink()
-                child.kill()

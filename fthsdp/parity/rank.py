@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from emulator.rehearsal.pointed_driver import PointedDriver
+from faultinject.live.driver import PointedDriver
 from ftruntime.data import sample_ids
 from ftruntime.driver import FOR_GOOD, Settings
 from ftruntime.driver.journal import Journal

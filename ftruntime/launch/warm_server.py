@@ -98,7 +98,7 @@ def _import(statements: list[str]) -> Refusal | None:
     for statement in statements:
         with _variables_read() as read, contextlib.suppress(Exception):  # a rank will report the error
             exec(statement, {})
-        if reason := _obstacle(read):
+        if reason := _obstacle(read) or _failure_of(library_of(statement)):
             return Refusal(library_of(statement), reason)
     if not checks_by_nvml:
         del os.environ[NVML_CHECK]
@@ -130,6 +130,14 @@ def _obstacle(read: set[str]) -> str:
     if threading.active_count() > 1 or _has_native_threads():
         return "starts a thread"
     return "initialises the GPU driver" if _uses_gpu() else ""
+
+
+def _failure_of(library: str) -> str:
+    """A library whose import has failed half-way would fail otherwise when a fork imports it again."""
+    has_parts = library not in sys.modules and any(
+        name.startswith(f"{library}.") for name in list(sys.modules)
+    )
+    return "fails" if has_parts else ""
 
 
 def _has_native_threads() -> bool:

@@ -17,7 +17,7 @@ from fthsdp.crashtest.faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, S
 from fthsdp.crashtest.findings import PARTS, Aspect, Finding
 from fthsdp.crashtest.history import History, history_of
 from fthsdp.crashtest.job import Job
-from fthsdp.crashtest.judge import Verdict, newest_save, why_unfinished
+from fthsdp.crashtest.judge import SPOILS_A_STEP, Verdict, newest_save, why_unfinished
 from fthsdp.crashtest.log import TestFault
 from fthsdp.crashtest.run import Run
 from fthsdp.crashtest.servers import Servers
@@ -36,14 +36,16 @@ EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
 HARMLESS: Final = ("evaluation", "store_lost_answer", "message_delay", "disk_slow")  # no replica leaves
 READ_AHEAD: Final = ("source", "workers")  # these feeds must read past the samples that an operator skips
+LOSING_DATA: Final = ("store_empty", "store_restored_old")
+OF_THE_LAUNCHER: Final = ("bad_node", "gpu_broken", "zombie", "launcher_early", "launcher_down")
 # The kinds that each cluster cannot have, and those that only it can show.
 IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
-    "tcp": ("store_empty", "second_submission"),
-    "etcd": ("store_empty", "second_submission"),
+    "tcp": (*LOSING_DATA, "second_submission"),
+    "etcd": (*LOSING_DATA, "second_submission"),
     "nodes": ("second_submission",),
     "spare": ("second_submission",),
-    "torchrun": (*ENDING[1:], "store_empty", "second_submission", "bad_node", "drain"),
-    "warm": (*ENDING, "bad_node", "second_submission"),  # each launcher imports torch anew
+    "torchrun": (*ENDING[1:], *LOSING_DATA, *OF_THE_LAUNCHER, "second_submission", "drain"),
+    "warm": (*ENDING, *OF_THE_LAUNCHER, "second_submission"),  # each launcher imports torch anew
     "none": tuple(SUPPORTED),
 }
 TELLING: Final[dict[str, tuple[str, ...]]] = {
@@ -102,11 +104,19 @@ class Trial(CrashTest):
         """Return the faults that this job can have and is promised to survive."""
         recipe = self.recipe
         wanted = {"hang": recipe.hasty, "node_lost": recipe.has_nodes, "gpu_repaired": recipe.shrinks}
-        without = [*IMPOSSIBLE.get(recipe.cluster, ()), *(kind for kind in ON_REQUEST if not wanted[kind])]
+        without = [
+            *IMPOSSIBLE.get(recipe.cluster, ()),
+            *(kind for kind in ON_REQUEST if not wanted.get(kind)),
+        ]
         without += ENDING * (recipe.habit == "early_stop")  # a new launch would continue the job
         # A replica that is away when the others leave their loops has nobody to catch up with.
         without += [kind for kind in SUPPORTED if kind not in HARMLESS and recipe.habit == "break"]
-        without += ("order", "bad_node", "live_page") * recipe.hasty  # nobody waits for the operator
+        without += (
+            "order",
+            "bad_node",
+            "gpu_broken",
+            "live_page",
+        ) * recipe.hasty  # nobody waits for the operator
         return self.menu(SUPPORTED, without)
 
     def _telling_kinds(self) -> tuple[str, ...]:
@@ -129,6 +139,8 @@ class Trial(CrashTest):
         def fitted(fault: TestFault) -> TestFault:
             if isinstance(fault, v.Pause) and self.recipe.hasty:
                 return msgspec.structs.replace(fault, duration=LONG_PAUSE_S)
+            if isinstance(fault, v.Hang) and self.recipe.cluster == "spare":  # it stays with its host
+                return v.BadNode(rank=fault.rank, step=fault.step, point=fault.point, symptom="hang")
             if isinstance(fault, v.JobKilled) and self.recipe.cluster in ("etcd", "torchrun"):
                 return msgspec.structs.replace(fault, folder="same")
             if isinstance(fault, v.Order) and self.recipe.cluster in ("etcd", "tcp"):
@@ -147,7 +159,9 @@ class Trial(CrashTest):
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
         if verdict.findings or not (self._is_right_undisturbed and history.steps):
             return verdict
-        verdict.findings = self._miscounted(run, history) or self._unlike_plain_loop(history)
+        verdict.findings = self._miscounted(run, history)
+        if not (verdict.findings or any(isinstance(fault, SPOILS_A_STEP) for fault in run.faults)):
+            verdict.findings = self._unlike_plain_loop(history)
         verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
 

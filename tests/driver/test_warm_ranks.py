@@ -171,6 +171,13 @@ def test_a_library_that_a_fork_must_not_inherit_is_imported_by_the_rank(host, ca
     assert seen["imported_by"] == process.pid and said in capsys.readouterr().err
 
 
+def test_a_library_whose_import_fails_half_way_is_left_to_the_rank(host, capsys):
+    host.library.unlink()
+    failing = "from . import part\nassert 'FTHSDP_ROOM' not in __import__('os').environ\n" + LIBRARY.format(1)
+    found(host.library.parent, slow____init__=failing, slow__part="")
+    assert host.run()[1]["value"] == 1 and "importing slow fails" in capsys.readouterr().err
+
+
 def test_a_spawned_worker_can_return_an_object_of_the_scripts_own_class(host):
     host.script.write_text(SPAWNS)
     assert host.run()[1] == "Batch"

@@ -12,7 +12,7 @@ import time
 
 import msgspec
 
-from emulator.rehearsal.pointed_driver import PointedDriver
+from faultinject.live.driver import PointedDriver
 from ftruntime.driver.journal import Journal
 
 

@@ -101,6 +101,27 @@ def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     assert not check([e for e in log if not (e[0] == "computed" and e[4] == 33)]).ok
 
 
+def case_a_zombie_is_fenced_and_a_spoilt_gradient_and_a_stuck_loader_do_no_harm():
+    rehearse(
+        f"--replicas 2 --ranks 1 --faults faults.json -- {EXAMPLE} --width 8 --length 4 --steps 8",
+        0, "zombie strikes rank 1/0", "replica 1, life 1: done", r"fencing +[1-9]\d* +0 +held",
+        faults=[
+            {"kind": "nan_gradient", "rank": [0, 0], "step": 1, "phase": "forward"},
+            {"kind": "zombie", "replica": 1, "step": 3, "phase": "backward", "delay": 1},
+            {"kind": "loader_stuck", "replica": 0, "step": 5, "phase": "forward", "duration": 3},
+        ],
+    )  # fmt: skip
+
+
+def case_a_flipped_bit_in_the_state_shows_in_the_journals():
+    rehearse(
+        f"--replicas 2 --ranks 1 --faults faults.json --folder job -- {EXAMPLE} --width 8 --steps 4",
+        0, "corrupt_parameter strikes rank 1/0",
+        faults=[{"kind": "corrupt_parameter", "rank": [1, 0], "step": 1, "phase": "forward"}],
+    )  # fmt: skip
+    assert check(whole_log(Path("job"))).corruptions_seen
+
+
 def case_ranks_on_one_gpu_are_refused_by_nccl():
     rehearse(f"--json out.json -- {HERE / 'join_program.py'} forget", 1, "failed: .*Duplicate GPU detected")
     summary = json.loads(Path("out.json").read_text())

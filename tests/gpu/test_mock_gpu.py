@@ -15,11 +15,13 @@ from click.testing import CliRunner
 from emulator.gpu import management
 from emulator.gpu.allocator import Allocator
 from emulator.gpu.models import GIB, MIB, gpu_uuid, visible_gpus
-from emulator.rehearsal.faults import PHASE_POINTS, STEP_POINTS, check_faults, draw_faults, struck_file
-from emulator.rehearsal.network import STORE, DelayLines, Network
+from emulator.rehearsal.faults import STEP_POINTS, check_faults, draw_faults
 from emulator.rehearsal.settings import Rehearsal
+from emulator.rehearsal.striking import RehearsalInjector
 from faultinject import POINTS, JobShape, Phase
 from faultinject import vocabulary as v
+from faultinject.live.injector import PHASE_POINTS, struck_file
+from faultinject.live.network import STORE, DelayLines, Network
 from fthsdp.cli import main
 from ftruntime.protocol.tree import parent
 from ftruntime.wire import Loop
@@ -116,13 +118,15 @@ def test_folded_protocol_ranks_form_a_tree_and_represent_all_ranks(ranks, fan_ou
         (v.LinkFlap(link=((0, 0), (1, 0)), duration=99), "ac ca"),
         (v.MessageDelay(host=(0, 1), seconds=1, duration=99), "ba bc"),
         (v.MessageLoss(replica=1, share=1, duration=99), "ca cb"),
+        (v.BandwidthLoss(replica=1, factor=2, duration=99), "ca cb"),
         (v.StoreSlow(factor=2, duration=99), "as bs cs sa sb sc"),
         (v.StoreAway(duration=0), ""),
     ],
 )
 def test_a_fault_delays_only_its_own_links_from_its_onset(fault, delayed, tmp_path):
     parties = {"a": (0, 0), "b": (0, 8), "c": (1, 0), "s": STORE}
-    network = Network(rehearsal_of([fault], 16, tmp_path))
+    rehearsal = rehearsal_of([fault], 16, tmp_path)
+    network = Network(RehearsalInjector(rehearsal, (0, 0)), rehearsal.shape)
 
     def late():
         return " ".join(x + y for x, y in permutations(parties, 2) if network.delay_s(parties[x], parties[y]))
@@ -171,13 +175,13 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 --random-faults 1 -- a.py", "give --replicas"),
         ("h100:2 --replicas 2 --on-gpu-loss shrink -- a.py", "give it to fthsdp launch"),
         ("h100 --replicas 2 --folder . -- a.py", "not empty"),
-        ("h100 --replicas 2 --faults f.json -- a.py", "zombie needs fthsdp emulate"),
+        ("h100 --replicas 2 --faults f.json -- a.py", "clock_jump needs fthsdp emulate"),
     ],
 )
 def test_bad_input_gives_a_one_line_error(arguments, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.py").touch()
-    zombie = {"kind": "zombie", "replica": 0, "at": 1, "delay": 1}
-    Path("f.json").write_text(json.dumps({"schema": 1, "faults": [zombie]}))
+    jump = {"kind": "clock_jump", "rank": [0, 0], "at": 1, "jump": 1}
+    Path("f.json").write_text(json.dumps({"schema": 1, "faults": [jump]}))
     result = CliRunner().invoke(main, ["run", "--mock-gpu", *arguments.split()])
     assert result.exit_code == 2 and message in result.output and result.output.count("\n") == 1

@@ -1,174 +1,187 @@
-"""Injects the faults that begin in this process, when it reaches their step and point."""
+"""The injector in a tested job's process, with the effects that need a scheduler or an operator."""
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
-import threading
+import subprocess
 import time
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-import torch
-
-from emulator.rehearsal.faults import DEVICE_ERRORS, point_of, struck_file
-from faultinject import kind_of
-from faultinject import vocabulary as v
+from faultinject.live import effects, injector
+from faultinject.live.effects import NETWORK_KINDS, STORE_KINDS, nothing_yet
+from faultinject.live.injector import Effects, Written, struck_file
+from ftruntime.exit_status import FOR_GOOD
 
 from .. import services
-from ..log import TestFault, is_for_driver
-from ..records import ENOUGH, HOLD, REPAIRED, START, Reached, Struck
+from ..records import ENOUGH, HOLD, REPAIRED, Reached, Struck
 from .recorder import Recorder
 
-KILLS: Final = v.JobKilled | v.LauncherKilled | v.AllReplicasCrash  # the scheduler carries these out
 FREEZE_S: Final = 600.0  # a frozen process is killed long before
 HOLD_S: Final = 4.0  # for which one step waits for an operator
 GROWING_S: Final = 1.5  # for the launcher to notice a repaired GPU
 POLL_S: Final = 0.05
 SIGNAL_S: Final = 0.3  # for the scheduler to see a notice, so that a fast job does not outrun it
+SUBMISSION_S: Final = 1e8  # a new submission makes the markers of earlier faults older than this
 
 
-class Injector:
-    """Strikes each fault once in a run. A marker file tells the other processes, and later ones, of it."""
+class Injector(injector.Injector):
+    """Records the points that this process reaches, and the faults that strike it."""
+
+    has_driver = False  # only a Trainer's driver has a network and a store
 
     def __init__(self, recorder: Recorder) -> None:
+        super().__init__(recorder.settings.faults, recorder.folder, recorder.address, EFFECTS)
         self._recorder = recorder
-        self.faults = dict(enumerate(msgspec.convert(recorder.settings.faults, list[TestFault])))
         self._reached: set[tuple[str, int]] = set()
-        self._device_fault = ""
 
     def start(self) -> None:
         """Inject the faults that are due when a rank is started. Raises the error of a bad node."""
         if "FTHSDP_REPLICA" not in os.environ:
             return
-        for index, fault in self.due(START, 0):
-            if self._claim(index, START, 0):
-                self._strike(fault)
-        is_repaired = (self._recorder.folder / REPAIRED).exists() and self._node() is None
-        if self._bad_node_file().exists() and not is_repaired:
-            raise torch.AcceleratorError(f"{DEVICE_ERRORS['uncorrectable_ecc']} (injected)")
+        effects.at_start(self)
+        if self._lasts("scale_down") and not self._lasts("scale_up"):
+            os._exit(FOR_GOOD)
+        if (symptom := self._symptom()) not in ("", "hang"):
+            self.doom_device(symptom)
+            self.fail_device()
 
     def reached(self, point: str, step: int, operation: int = 0) -> None:
-        """Inject the faults that are due here. All are marked before one of them can end the process."""
         if not (self.faults or operation) and (point, step) not in self._reached:
             self._reached.add((point, step))
             self._recorder.write(Reached(point=point, step=step))
-        due = self.due(point, step, operation)
-        for fault in [fault for index, fault in due if self._claim(index, point, step)]:
-            self._strike(fault)
+        if point == "compute.launch" and self._symptom() == "hang":
+            self.doom_device("hang")
+        super().reached(point, step, operation)
 
-    def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, TestFault]]:
-        """Yield the faults that would strike this process at the point, with their indices.
+    def begins_here(self, index: int) -> bool:
+        kind = self.faults[index].kind
+        if kind == "evaluation" or (kind in (*NETWORK_KINDS, *STORE_KINDS) and not self.has_driver):
+            return False
+        return kind == "scale_up" or super().begins_here(index)  # its own replica does not run
 
-        operation: the number of a file operation in its step, at which only faults that name it strike
-        """
-        for index, fault in self.faults.items():
-            by_driver = is_for_driver(fault) or isinstance(fault, v.Evaluation)
-            if getattr(fault, "operation", 0) != operation:
-                continue
-            if point_of(fault) == point and step >= (fault.step or 0) and not by_driver:
-                if self._hits(fault) and not struck_file(self._recorder.folder, index).exists():
-                    yield index, fault
-
-    def active(self, kind: str) -> list[Any]:
-        """Return the faults of a kind that hit this process and whose duration is not over."""
-        found = []
-        for index, fault in self.faults.items():
-            marker = struck_file(self._recorder.folder, index)
-            if kind_of(fault) == kind and self._hits(fault) and marker.exists():
-                if time.time() < marker.stat().st_mtime + getattr(fault, "duration", 0.0):
-                    found.append(fault)
-        return found
+    def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
+        if struck_file(self.folder, index, part).exists():
+            return False
+        self._recorder.write(Struck(fault=index, point=point, step=step))  # first: the marker may kill us
+        return super().claim(index, point, step, part)
 
     def evaluation_seconds(self, step: int) -> float:
         """Return the length of the evaluations that are due in this step, at every rank of a replica."""
         seconds = 0.0
         for index, fault in self.faults.items():
-            if isinstance(fault, v.Evaluation) and self._hits(fault) and step >= (fault.step or 0):
-                if self._claim(index, "compute.launch", step, self._recorder.address()[1] or None):
+            if fault.kind == "evaluation" and fault.hits(self.address()) and step >= (fault.step or 0):
+                if self.claim(index, "compute.launch", step, self.address()[1] or None):
                     seconds += fault.duration
         return seconds
-
-    def fail_device(self) -> None:
-        """Called at each forward pass: raise the error of a GPU that has failed, or hang."""
-        if self._device_fault == "hang":
-            threading.Event().wait()
-        if kind := self._device_fault:
-            self._device_fault = ""
-            error = torch.OutOfMemoryError if kind == "out_of_memory" else torch.AcceleratorError
-            raise error(f"{DEVICE_ERRORS[kind]} (injected)")
 
     def stop_if_enough(self, step: int) -> None:
         """Ask the scheduler to end the job if ``step`` is beyond those that are tested."""
         if step >= self._recorder.settings.steps:
-            (self._recorder.folder / ENOUGH).touch()
+            (self.folder / ENOUGH).touch()
             time.sleep(FREEZE_S)
 
     def wait_for_operator(self) -> None:
         """Wait for a while if an operator is at work, because a test's job would otherwise end too soon."""
         end = time.monotonic() + HOLD_S
-        while (self._recorder.folder / HOLD).exists() and time.monotonic() < end:
+        while (self.folder / HOLD).exists() and time.monotonic() < end:
             time.sleep(POLL_S)
 
-    def _node(self) -> int | None:
+    def launcher(self) -> int:
+        return services.pid_of(self.folder, services.LAUNCHER) or self.parent
+
+    def store(self) -> int | None:
+        return services.pid_of(self.folder, services.STORE) or super().store()
+
+    def node(self) -> int | None:
         """Return the process id of the ``fthsdp node`` that has started this rank, if one has."""
-        return services.pid_of(self._recorder.folder, services.node_name(os.getppid()))
+        return services.pid_of(self.folder, services.node_name(self.parent))
 
-    def _bad_node_file(self) -> Path:
+    def bad_node_file(self) -> Path:
         """Without nodes, the GPUs of one replica under one launcher stand for a node."""
-        node = self._node() or f"{os.getppid()}-{self._recorder.address()[0]}"
-        return self._recorder.folder / f"bad-node-{node}"
+        return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
-    def _hits(self, fault: TestFault) -> bool:
-        name, value = fault.target()
-        address = self._recorder.address()
-        return bool(value == address if name == "rank" else name != "replica" or value == address[0])
-
-    def _claim(self, index: int, point: str, step: int, part: int | None = None) -> bool:
-        marker = struck_file(self._recorder.folder, index, part)
-        if marker.exists():
-            return False
-        self._recorder.write(Struck(fault=index, point=point, step=step))  # first: the marker may kill us
+    def _symptom(self) -> str:
+        """Return how this rank's host fails every life, or "" if it is healthy."""
         try:
-            marker.touch(exist_ok=False)
-        except FileExistsError:
-            return False
-        return True
+            symptom, until = self.bad_node_file().read_text().split()
+        except (FileNotFoundError, ValueError):
+            return ""
+        is_repaired = (self.folder / REPAIRED).exists() and self.node() is None
+        return "" if is_repaired or time.time() > float(until) else symptom
 
-    def _strike(self, fault: TestFault) -> None:
-        folder = self._recorder.folder
-        if isinstance(fault, v.BadNode):
-            self._bad_node_file().touch()
-            self._device_fault = "uncorrectable_ecc"
-        elif isinstance(fault, v.Crash):
-            os.kill(os.getpid(), signal.SIGKILL)
-        elif isinstance(fault, v.NodeLost | v.Drain):
-            os.kill(
-                self._node() or os.getpid(), signal.SIGTERM if isinstance(fault, v.Drain) else signal.SIGKILL
-            )
-        elif isinstance(fault, v.LauncherKilled) and (launcher := services.pid_of(folder, services.LAUNCHER)):
-            os.kill(launcher, signal.SIGKILL)
-        elif isinstance(fault, v.StoreEmpty):
-            services.kill_store(folder, loses_data=True)
-        elif isinstance(fault, v.GpuRepaired):
-            for file in folder.glob("job*/lost-gpus/*"):
-                file.unlink(missing_ok=True)
-            time.sleep(GROWING_S)
-        elif isinstance(fault, v.Pause):
-            _freeze(fault.duration)
-        elif isinstance(fault, KILLS):
-            _freeze(FREEZE_S)
-        elif isinstance(fault, v.Notice | v.SecondSubmission | v.Order | v.LivePage):
-            time.sleep(SIGNAL_S)
-        elif kind_of(fault) in ("hang", *DEVICE_ERRORS):
-            self._device_fault = kind_of(fault)
+    def _lasts(self, kind: str) -> bool:
+        return any(age_s < SUBMISSION_S and f.hits(self.address()) for _, f, age_s in self.struck(kind))
 
 
-def _freeze(seconds: float) -> None:
-    """Stop every Python thread, by sleeping in a call that keeps the interpreter lock."""
-    end = time.monotonic() + seconds
-    while (left := end - time.monotonic()) > 0:  # a signal ends the call early
-        ctypes.PyDLL(None).poll(None, 0, 1 + int(1000 * left))
+def break_host(i: Injector, fault: Written) -> None:
+    symptom = "gpu_lost" if fault.kind == "gpu_broken" else fault.symptom or "uncorrectable_ecc"
+    i.bad_node_file().write_text(f"{symptom} {time.time() + (fault.duration or SUBMISSION_S)}")
+    i.doom_device(symptom)
+
+
+def repair_gpus(i: Injector, fault: Written) -> None:
+    for file in i.folder.glob("job*/lost-gpus/*"):
+        file.unlink(missing_ok=True)
+    time.sleep(GROWING_S)
+
+
+def kill_launcher(i: Injector, fault: Written) -> None:
+    """The scheduler kills a launcher that it has started itself."""
+    if launcher := services.pid_of(i.folder, services.LAUNCHER):
+        os.kill(launcher, signal.SIGKILL)
+    else:
+        i.freeze(FREEZE_S)
+
+
+def stop_launcher(i: Injector, fault: Written) -> None:
+    """Another process lets it go on, because this one may die meanwhile."""
+    os.kill(i.launcher(), signal.SIGSTOP)
+    subprocess.Popen(["sh", "-c", f"sleep {fault.duration:f}; kill -CONT {i.launcher()}"])
+
+
+def lose_data_of_store(i: Injector, fault: Written) -> None:
+    """A launcher's store loses the end of its log, or all of it. Any other store only restarts."""
+    from ftruntime.stores.durable import register_in
+    from ftruntime.stores.wal import HEAD, each_record
+
+    def version(log: Path) -> int:
+        return head.version if (head := register_in(log.parent).head) else 0
+
+    if (store := i.store()) is None:
+        return
+    os.kill(store, signal.SIGSTOP)
+    for log in () if services.pid_of(i.folder, services.STORE) else i.folder.glob("job*/store/*.wal"):
+        if fault.versions is None:
+            log.unlink()
+            continue
+        wanted = max(0, version(log) - fault.versions)
+        records = list(each_record(log))
+        while version(log) > wanted:
+            os.truncate(log, log.stat().st_size - HEAD.size - len(records.pop()))
+    os.kill(store, signal.SIGKILL)
+
+
+EFFECTS: Final[Effects] = {
+    **effects.EFFECTS,
+    # The scheduler, the operator or the probe of files carries these out.
+    **dict.fromkeys(("job_killed", "all_replicas_crash"), lambda i, fault: i.freeze(FREEZE_S)),
+    **dict.fromkeys(
+        ("notice", "second_submission", "order", "live_page", "scale_up"), lambda i, f: time.sleep(SIGNAL_S)
+    ),
+    **dict.fromkeys(
+        ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable", "evaluation"), nothing_yet
+    ),
+    "bad_node": break_host,
+    "gpu_broken": break_host,
+    "gpu_repaired": repair_gpus,
+    "node_lost": lambda i, fault: os.kill(i.node() or os.getpid(), signal.SIGKILL),
+    "drain": lambda i, fault: os.kill(i.node() or os.getpid(), signal.SIGTERM),
+    "scale_down": lambda i, fault: os.kill(os.getpid(), signal.SIGTERM),
+    "replica_lost_for_ever": lambda i, fault: os._exit(FOR_GOOD),
+    "launcher_killed": kill_launcher,
+    "launcher_down": stop_launcher,
+    "store_empty": lose_data_of_store,
+    "store_restored_old": lose_data_of_store,
+}

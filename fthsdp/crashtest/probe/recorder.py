@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from emulator.rehearsal.faults import struck_file
+from faultinject.live.injector import struck_file
 
 from ..records import LOG, ProbeSettings, Record, append
 

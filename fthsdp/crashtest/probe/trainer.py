@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,10 +11,8 @@ from typing import Any, ClassVar, Final
 import psutil
 import torch
 
-from emulator.rehearsal.settings import Rehearsal
-from emulator.rehearsal.striking import StrikingDriver
-from faultinject import AnyFault
-from faultinject.vocabulary import StoreRestart
+from faultinject.live import effects
+from faultinject.live.driver import StrikingDriver
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
@@ -27,8 +24,6 @@ from ftruntime.train.membership.standalone import launched
 from ftruntime.train.shrink import shrunk
 from ftruntime.train.trainer import Trainer
 
-from .. import services
-from ..log import is_for_driver
 from ..records import READ_FAILED, Attempt, Computed, Configured, Ended, Range, Saved, Summary, Update
 from .files import FileProbe
 from .injector import Injector
@@ -180,7 +175,7 @@ def _plain(ranges: Ranges) -> tuple[Range, ...]:
 
 
 class ObservedDriver(StrikingDriver):
-    """The rehearsal's driver injects faults of the network and the store; the ``Injector`` has the others."""
+    """Tells the injector of its points, and records the checkpoints that the store lists."""
 
     probe: ClassVar[TrainerProbe]
 
@@ -190,28 +185,12 @@ class ObservedDriver(StrikingDriver):
         self.saving_step = 0
         self.saved = threading.Event()
         self.saved.set()
-        recorder = self.probe.recorder
-        # The scheduler sorts these kinds first, so each has the same index here as in the whole schedule.
-        own: list[Any] = [f for f in self.probe.injector.faults.values() if is_for_driver(f)]
-        rehearsal = Rehearsal(
-            command=(),
-            gpus="",
-            memory_bytes=None,
-            compute_bytes=0,
-            order_seed=None,
-            replicas=self.config.replicas,
-            ranks=self.config.ranks_per_replica,
-            real_ranks=tuple(range(self.config.ranks_per_replica)),
-            faults=tuple(own),
-            folder=recorder.folder,
-            launcher_pid=os.getpid(),  # the store may be elsewhere, so ``_begin_shared`` kills it
-        )
-        self.arm(rehearsal)
+        self.probe.injector.has_driver = True
+        self.arm(self.probe.injector)
 
     def reached(self, name: str) -> None:
         """Record a new checkpoint, and inject the faults that are due."""
         self._record_checkpoint()
-        super().reached(name)
         if name == "checkpoint.save":  # FileProbe reports this point later, when a file is open
             self.saving_step = self.device.state.step
             self.saved.clear()
@@ -220,12 +199,7 @@ class ObservedDriver(StrikingDriver):
             self.saved.set()
         if name == "restore.failed":
             (self.probe.recorder.folder / READ_FAILED).touch()
-        self.probe.injector.reached(name, self.device.state.step)
-
-    def _begin_shared(self, fault: AnyFault) -> None:
-        super()._begin_shared(fault)
-        if isinstance(fault, StoreRestart):
-            services.kill_store(self.probe.recorder.folder)
+        super().reached(name)
 
     def stop(self, seconds: float = 5.0) -> None:
         super().stop(seconds)
@@ -253,7 +227,7 @@ class ObservedExecution(Execution):
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         """Record each attempt before it begins."""
-        for work in ordered:
+        for work in effects.steps(ObservedDriver.probe.injector, ordered):
             plan = None if work.discarded else work.plan
             base = "" if plan is None else work.base
             ObservedDriver.probe.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))

@@ -46,7 +46,9 @@ class _PrivateLoader(SourceFileLoader):
 class _PrivateFinder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name.startswith(PREFIX) else None
-        if spec is not None and spec.origin:
+        if spec is not None and name == f"{PREFIX}faultinject" and not importlib.util.find_spec("msgspec"):
+            spec.loader = spec.origin = None  # its vocabulary needs that library, and ``live`` does not
+        elif spec is not None and spec.origin:
             spec.loader = _PrivateLoader(name, spec.origin)
         return spec
 

@@ -1,4 +1,4 @@
-"""Applies faults of the network and of the store to the messages of one rehearsed rank.
+"""Applies faults of the network and of the store to the messages of one real rank.
 
 Connections between ranks behave as TCP does: a message that cannot pass is sent when the fault is over, and
 order is kept. Requests to a store that cannot be reached are lost, and so are its answers.
@@ -6,63 +6,73 @@ order is kept. Requests to a store that cannot be reached are lost, and so are i
 
 from __future__ import annotations
 
-import contextlib
 import random
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final, Literal, TypeAlias
 
-from faultinject import AnyFault, JobShape
-from faultinject import vocabulary as v
+import msgspec
+
 from ftruntime.protocol.ids import Address
 from ftruntime.wire import Loop
 
-from ..cluster.link_faults import RESENT_AFTER_S
-from .faults import is_shared, struck_file
-from .settings import Rehearsal
+from .. import vocabulary as v
+from ..shape import JobShape
+from ..vocabulary import KINDS, AnyFault
+from .effects import NETWORK_KINDS
+from .injector import Injector
 
 STORE: Final = "store"
-STORE_LATENCY_S = 0.005  # what ``store_slow`` multiplies
+STORE_LATENCY_S: Final = 0.005  # what ``store_slow`` multiplies
+RESENT_AFTER_S: Final = 0.004  # the first timeout of a lost message, which doubles each time
+# Loopback has no speed of its own to lose, so factors apply to a link with these figures.
+LINK_LATENCY_S: Final = 1e-4
+LINK_BYTES_PER_S: Final = 1e9
+LASTING_KINDS: Final = (*NETWORK_KINDS, "store_away", "store_restart", "store_slow")
 Party: TypeAlias = Address | Literal["store"]
 
 
+def transfer_s(size_bytes: int, factor: float) -> float:
+    """Return how much longer a message takes on a link that is ``factor`` times slower."""
+    return max(0.0, factor - 1) * (LINK_LATENCY_S + size_bytes / LINK_BYTES_PER_S)
+
+
 class Network:
-    """Tells one rank which of its messages the active faults delay or drop.
+    """Tells one rank which of its messages the active faults delay, double or drop."""
 
-    A fault begins for all processes when one of them creates its ``struck_file``.
-    """
-
-    def __init__(self, rehearsal: Rehearsal) -> None:
-        self._shape = rehearsal.shape
+    def __init__(self, injector: Injector, shape: JobShape) -> None:
+        self._injector = injector
+        self._shape = shape
         self._random = random.Random(0)
         self._faults = {
-            struck_file(rehearsal.folder, index): fault
-            for index, fault in enumerate(rehearsal.faults)
-            if is_shared(fault)
+            index: msgspec.convert(dict(fault), KINDS[fault.kind])
+            for index, fault in injector.faults.items()
+            if fault.kind in LASTING_KINDS
         }
 
-    def _active(self) -> Iterator[tuple[Any, float]]:
-        """Yield each active fault with the seconds that it has left."""
-        for file, fault in list(self._faults.items()):
-            if hasattr(fault, "duration") and file.exists():
-                if (left_s := file.stat().st_mtime + fault.duration - time.time()) > 0:
-                    yield fault, left_s
-                else:
-                    del self._faults[file]
+    def _hitting(self, source: Party, target: Party) -> Iterator[tuple[Any, float]]:
+        """Yield each active fault that hits these messages, with the seconds that it has left."""
+        for kind in LASTING_KINDS if self._faults else ():
+            for index, written, age_s in self._injector.struck(kind):
+                if age_s < written.duration and affects(self._faults[index], self._shape, source, target):
+                    yield self._faults[index], written.duration - age_s
 
-    def delay_s(self, source: Party, target: Party) -> float:
+    def delay_s(self, source: Party, target: Party, size_bytes: int = 0) -> float:
         """Return the longest delay, in seconds, that an active fault adds to a message from ``source`` to
         ``target``."""
-        hits = ((f, left_s) for f, left_s in self._active() if affects(f, self._shape, source, target))
-        return max((self._delay_s(fault, left_s) for fault, left_s in hits), default=0.0)
+        hits = self._hitting(source, target)
+        return max((self._delay_s(fault, left_s, size_bytes) for fault, left_s in hits), default=0.0)
 
-    def _delay_s(self, fault: AnyFault, left_s: float) -> float:
+    def _delay_s(self, fault: AnyFault, left_s: float, size_bytes: int) -> float:
         match fault:
             case v.MessageDelay():
                 return fault.seconds
             case v.MessageReorder():
                 return self._random.uniform(0, fault.seconds)
+            case v.MessageDuplicate():
+                return 0.0
+            case v.BandwidthLoss():
+                return transfer_s(size_bytes, fault.factor)
             case v.StoreSlow():
                 return STORE_LATENCY_S * fault.factor / 2
             case v.MessageLoss():
@@ -72,24 +82,14 @@ class Network:
                 return min(late_s, left_s)
         return left_s
 
+    def duplicates(self, source: Address, target: Address) -> bool:
+        """Return whether a message arrives twice. Only those between replicas do."""
+        faults = (fault for fault, _ in self._hitting(source, target) if source[0] != target[0])
+        return any(isinstance(f, v.MessageDuplicate) and self._random.random() < f.share for f in faults)
+
     def cut(self, source: Party, target: Party) -> bool:
         """Return whether an active fault drops a request to the store, or an answer from it."""
-        outages = (fault for fault, _ in self._active() if not isinstance(fault, v.StoreSlow))
-        return any(affects(fault, self._shape, source, target) for fault in outages)
-
-    def loses_answer(self) -> bool:
-        """Return whether the store's answer to a write is lost.
-
-        All leaders share the count of lost answers by creating one file for each.
-        """
-        for file, fault in list(self._faults.items()):
-            if isinstance(fault, v.StoreLostAnswer) and file.exists():
-                for number in range(fault.count):
-                    with contextlib.suppress(FileExistsError):
-                        file.with_suffix(f".{number}").touch(exist_ok=False)
-                        return True
-                del self._faults[file]
-        return False
+        return any(not isinstance(fault, v.StoreSlow) for fault, _ in self._hitting(source, target))
 
 
 def affects(fault: AnyFault, shape: JobShape, source: Party, target: Party) -> bool:

@@ -1,0 +1,117 @@
+"""Drivers of real ranks that report the named points which they reach, and whose messages faults can hit."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from ftruntime.driver import Driver
+from ftruntime.protocol import effects as f
+from ftruntime.protocol import events as e
+from ftruntime.protocol import messages as m
+from ftruntime.protocol.ids import Address
+from ftruntime.protocol.store import Cas, CasDone, Put
+from ftruntime.wire import Frame
+from ftruntime.wire.frames import HEADER
+
+from ..recognise import point_of_effect, point_of_event
+from ..shape import JobShape
+from .effects import slowdown
+from .injector import Injector
+from .network import STORE, DelayLines, Network, transfer_s
+
+POLL_S: Final = 0.05
+
+
+class PointedDriver(Driver):
+    """A driver that calls ``reached`` before it acts on a named point. Subclasses override ``reached``."""
+
+    def reached(self, name: str) -> None:
+        """Called just before the rank acts on the point ``name``. The base class does nothing."""
+
+    def handle(self, event: e.Event) -> None:
+        """Report the point that corresponds to the event, if there is one, and then handle the event."""
+        if name := point_of_event(self.rank, event):
+            self.reached(name)
+        super().handle(event)
+
+    def _carry_out(self, effects: Sequence[f.Effect]) -> None:
+        """Carry out the effects one by one, so that at a point all earlier effects have happened and no later
+        one has."""
+        for effect in effects:
+            if name := point_of_effect(self.rank, effect):
+                self.reached(name)
+            super()._carry_out([effect])
+
+
+class StrikingDriver(PointedDriver):
+    """A driver that tells an ``Injector`` of its points, and delays or spoils messages as the faults say."""
+
+    def arm(self, injector: Injector) -> None:
+        """Call it before ``start``."""
+        self.injector = injector
+        shape = JobShape(replicas=self.config.replicas, ranks_per_replica=self.config.ranks_per_replica)
+        self.network = Network(injector, shape)
+        self._delayed = DelayLines(self.loop)
+        links: Any = self.links
+        links.transfer = partial(self._transfer, links.transfer)
+        self._handlers[f.StoreCall] = self._ask_store
+        self._handlers[f.SendRange] = self._send_range
+
+    def reached(self, name: str) -> None:
+        self.injector.reached(name, self.device.state.step)
+
+    def stop(self, seconds: float = 5.0) -> None:
+        """Deliver the delayed messages, as the kernel would after the process has ended, and then stop."""
+        while not self._delayed.empty:
+            time.sleep(POLL_S)
+        super().stop(seconds)
+
+    def _send_range(self, effect: f.SendRange) -> None:
+        if self.injector.take("donor_lost", effect.to):
+            self.injector.crash()
+        self.states.send_range(effect)
+
+    def _transfer(self, send: Callable[..., None], to: Address, frame: Frame, bulk: bool = False) -> None:
+        factor = slowdown(self.injector, "link")
+        if bulk and self.injector.faults and _is_range(frame):
+            factor *= math.prod(fault.factor for fault in self.injector.active("donor_slow"))
+            if self.injector.take("corrupt_range"):
+                spoilt = bytearray(frame.views[-1])
+                spoilt[0] ^= 1
+                frame.views[-1] = memoryview(spoilt)
+        delay_s = self.network.delay_s(self.address, to, frame.size) + transfer_s(frame.size, factor)
+        if delay_s or not self._delayed.empty:  # its round may be over by then, and its memory reused
+            frame.views = [memoryview(bytes(view)) for view in frame.views]
+        # A payload lands in memory that the receiver has set aside for it once.
+        is_doubled = len(frame.views) == 1 and self.network.duplicates(self.address, to)
+        for each in (frame, frame.again()) if is_doubled else (frame,):
+            self._delayed.put(to, delay_s, partial(send, to, each, bulk))
+
+    def _ask_store(self, effect: f.StoreCall) -> None:
+        is_refused = isinstance(effect.request, Cas | Put) and self.injector.active("store_leader_change")
+        if not (is_refused or self.network.cut(self.address, STORE)):
+            delay_s = self.network.delay_s(self.address, STORE)
+            self._delayed.put("to the store", delay_s, partial(self.store.store_call, effect))
+
+    def handle(self, event: e.Event) -> None:
+        if not isinstance(event, e.StoreAnswer | e.Watched):
+            super().handle(event)
+        elif not (isinstance(event, e.StoreAnswer) and self._is_lost(event.answer)):
+            delay_s = self.network.delay_s(STORE, self.address)
+            self._delayed.put("from the store", delay_s, partial(super().handle, event))
+
+    def _is_lost(self, answer: object) -> bool:
+        if self.network.cut(STORE, self.address):
+            return True
+        return isinstance(answer, CasDone) and self.injector.take("store_lost_answer") is not None
+
+
+def _is_range(frame: Frame) -> bool:
+    tag, *_ = msgspec.msgpack.decode(frame.views[0][HEADER.size :])
+    return len(frame.views) > 1 and tag == m.RangeData.__struct_config__.tag

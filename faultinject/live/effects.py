@@ -1,0 +1,123 @@
+"""What each kind of fault does to a real process.
+
+``EFFECTS`` says what happens at the onset. Some kinds only leave their marker then, and act later: at the
+start of a process (``at_start``), before a step (``steps``), or on a rank's messages (``driver.py``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import multiprocessing
+import os
+import random
+import signal
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+from . import stand_in
+from .injector import DEVICE_ERRORS, START, Effects, Injector, Written
+
+NETWORK_KINDS: Final = (
+    *"partition link_flap message_loss message_delay message_reorder message_duplicate".split(),
+    "bandwidth_loss",
+)
+STORE_KINDS: Final = ("store_away", "store_restart", "store_slow", "store_lost_answer", "store_leader_change")
+LATER_KINDS: Final = (
+    *"slow loader_stuck loader_slow loader_killed donor_lost donor_slow corrupt_range".split(),
+    *"launcher_delay launcher_twice".split(),
+)
+DISOWNING_KINDS: Final = ("zombie", "launcher_early", "launcher_twice")
+FLIPPED: Final = 1 + 2**-6  # 1.0 with one bit of its mantissa flipped, also in bfloat16
+T = TypeVar("T")
+
+
+def nothing_yet(i: Injector, fault: Written) -> None:
+    """The effect of a kind whose marker is all that it needs."""
+
+
+def restart_store(i: Injector, fault: Written) -> None:
+    if pid := i.store():
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def zombie(i: Injector, fault: Written) -> None:
+    """Without a delay, the life runs on beside its successor."""
+    stand_in.disown(i, fault.delay or 0.0)
+
+
+def spoil_gradient(i: Injector, fault: Written) -> None:
+    """Scale the next backward pass of the script, or with a ``probability`` any later one."""
+    import torch
+
+    factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
+    autograd: Any = torch.autograd
+    backward = autograd.backward
+    chances = iter(random.Random(0).random, None) if fault.probability else iter([0.0])
+
+    def spoilt(tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if next(chances, 1.0) < (fault.probability or 1.0):
+            tensors = tensors * factor if torch.is_tensor(tensors) else [each * factor for each in tensors]
+        return backward(tensors, *args, **kwargs)
+
+    autograd.backward = spoilt
+
+
+EFFECTS: Final[Effects] = {
+    **dict.fromkeys((*NETWORK_KINDS, *STORE_KINDS, *LATER_KINDS), nothing_yet),
+    **dict.fromkeys(("hang", *DEVICE_ERRORS), lambda i, fault: i.doom_device(fault.kind)),
+    **dict.fromkeys(("nan_gradient", "inf_gradient", "corrupt_gradient"), spoil_gradient),
+    "crash": lambda i, fault: i.crash(),
+    "hang_at_start": lambda i, fault: i.crash(),
+    "pause": lambda i, fault: i.freeze(fault.duration),
+    "zombie": zombie,
+    "launcher_early": zombie,
+    "store_restart": restart_store,
+}
+
+
+def at_start(i: Injector) -> None:
+    """Carry out what is due when the process of a rank begins, before it has threads."""
+    replica = i.address()[0]
+    if any(fault.kind in DISOWNING_KINDS and fault.replica == replica for fault in i.faults.values()):
+        stand_in.split(i)
+    if delay := i.take("launcher_delay"):
+        time.sleep(delay.seconds)
+    if twice := i.take("launcher_twice"):
+        second_start = threading.Timer(twice.seconds, stand_in.disown, (i, 0.0))
+        second_start.daemon = True
+        second_start.start()
+    if i.take("hang_at_start"):
+        threading.Event().wait()
+    i.reached(START, 0)
+
+
+def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
+    """Yield each work to the training thread as late as its loader and its device would get to it."""
+    took_s = 0.0
+    for work in works:
+        for _, fault, age_s in i.struck("loader_stuck"):
+            if fault.hits(i.address()):
+                time.sleep(max(0.0, fault.duration - age_s))
+        time.sleep(sum(fault.seconds for fault in i.active("loader_slow")))
+        if killed := i.take("loader_killed"):
+            for worker in multiprocessing.active_children():
+                worker.kill()
+            time.sleep(killed.seconds)
+        time.sleep((slowdown(i, "compute") - 1) * took_s)
+        began_s = time.monotonic()
+        yield work
+        took_s = time.monotonic() - began_s
+
+
+def slowdown(i: Injector, part: str) -> float:
+    """Return how many times slower this rank's ``compute`` or ``link`` is now."""
+    factor = 1.0
+    for _, fault, age_s in i.struck("slow"):
+        is_on = age_s < fault.duration and not (fault.period and age_s % fault.period > fault.period / 2)
+        if is_on and fault.hits(i.address()) and (fault.part or "compute") == part:
+            factor *= max(1.0, fault.factor)
+    return factor

@@ -1,0 +1,187 @@
+"""Decides which faults are due in one real process, and strikes each once in a run.
+
+All processes of a run get the same faults. The one that begins a fault creates its marker file, from which
+the others, and later lives, learn that it has struck and when.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+START: Final = "launcher.start"  # the point at which a rank's process begins
+HOST_RANKS: Final = 8  # as a schedule counts them
+PHASE_POINTS: Final = {
+    "plan": "compute.launch",
+    "forward": "compute.launch",
+    "backward": "compute.bucket",
+    "ftar": "compute.bucket",
+    "vote": "round.reduced",
+    "commit": "round.measured",
+    "apply": "apply.begin",
+    "fetch": "fetch.ask",
+    "join": "install.begin",
+}
+DEVICE_ERRORS: Final = {
+    "gpu_lost": "CUDA error: unspecified launch failure",
+    "uncorrectable_ecc": "CUDA error: uncorrectable ECC error encountered",
+    "out_of_memory": "CUDA out of memory",
+}
+
+
+class Written(dict[str, Any]):
+    """A fault as a schedule has it, with its fields as attributes. One that is left out is None."""
+
+    def __getattr__(self, name: str) -> Any:
+        return self.get(name)
+
+    def hits(self, address: tuple[int, int]) -> bool:
+        """Return whether the target includes a rank. Any other kind of target is the caller's to judge."""
+        if self.rank:
+            return tuple(self.rank) == address
+        if self.host:
+            return tuple(self.host) == (address[0], address[1] // HOST_RANKS)
+        return self.replica in (None, address[0])
+
+
+Effects = Mapping[str, Callable[[Any, Written], object]]  # by kind; each gets the injector and the fault
+
+
+def struck_file(folder: Path, index: int, part: object = None) -> Path:
+    """Return the file that marks a fault as having struck the job, or that marks a ``part`` of it as done."""
+    return folder / "lives" / f"fault-{index}-{'all' if part is None else part}"
+
+
+class Injector:
+    """Strikes one process of the run in ``folder`` with ``effects``. ``address`` returns its rank.
+
+    started_s:  the time on the monotonic clock from which the ``at`` of a fault counts
+    parent:     the process that has started this one, which is its launcher or its node
+    """
+
+    def __init__(
+        self,
+        faults: Iterable[Mapping[str, Any]],
+        folder: Path,
+        address: Callable[[], tuple[int, int]],
+        effects: Effects,
+        started_s: float = 0.0,
+    ) -> None:
+        self.faults = dict(enumerate(map(Written, faults)))
+        self.folder = folder
+        self.address = address
+        self.parent = os.getppid()
+        self.stand_in = 0  # its process id, if this rank has one
+        self.started_s = started_s
+        self._effects = effects
+        self._device_fault = ""
+
+    # -- onset ---------------------------------------------------------------------------------
+
+    def reached(self, point: str, step: int, operation: int = 0) -> None:
+        """Inject the faults that are due here. All are marked before one of them can end the process."""
+        due = self.due(point, step, operation)
+        for fault in [fault for index, fault in due if self.claim(index, point, step, self.part(index))]:
+            self._effects[fault.kind](self, fault)
+
+    def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, Written]]:
+        """Yield the faults that would strike this process at the point, with their indices.
+
+        A fault with a time is due at the first point after it. ``operation`` is the number of a file
+        operation in its step, at which only the faults that name it strike.
+        """
+        for index, fault in self.faults.items():
+            if fault.at is not None:
+                is_due = point != START and time.monotonic() >= self.started_s + fault.at
+            else:
+                is_due = point == PHASE_POINTS.get(fault.phase, fault.point) and step >= (fault.step or 0)
+            if is_due and (fault.operation or 0) == operation and self.begins_here(index):
+                if not struck_file(self.folder, index, self.part(index)).exists():
+                    yield index, fault
+
+    def begins_here(self, index: int) -> bool:
+        return self.faults[index].hits(self.address())
+
+    def part(self, index: int) -> int | None:
+        """Return what a fault strikes once here, if that is not the whole job."""
+        return None
+
+    def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
+        """Mark a fault as struck, and return whether this process was the first to do so."""
+        try:
+            struck_file(self.folder, index, part).touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
+
+    # -- faults that last ----------------------------------------------------------------------
+
+    def struck(self, kind: str) -> Iterator[tuple[int, Written, float]]:
+        """Yield the faults of a kind that have struck anywhere, with their indices and ages in seconds."""
+        for index, fault in self.faults.items():
+            if fault.kind == kind:
+                with contextlib.suppress(FileNotFoundError):
+                    yield index, fault, time.time() - struck_file(self.folder, index).stat().st_mtime
+
+    def active(self, kind: str) -> list[Written]:
+        """Return the faults of a kind that hit this process and whose duration is not over."""
+        lasting = (fault for _, fault, age_s in self.struck(kind) if age_s < fault.duration)
+        return [fault for fault in lasting if fault.hits(self.address())]
+
+    def take(self, kind: str, address: tuple[int, int] | None = None) -> Written | None:
+        """Use up one ``count`` of a fault that waits for its occasion at this rank, or at ``address``."""
+        for index, fault, _ in self.struck(kind):
+            for number in range(fault.count or 1) if fault.hits(address or self.address()) else ():
+                with contextlib.suppress(FileExistsError):
+                    struck_file(self.folder, index, f"taken-{number}").touch(exist_ok=False)
+                    return fault
+        return None
+
+    # -- this process --------------------------------------------------------------------------
+
+    def crash(self) -> None:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def freeze(self, seconds: float) -> None:
+        """Stop every Python thread, by sleeping in a call that keeps the interpreter lock."""
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0:  # a signal ends the call early
+            ctypes.PyDLL(None).poll(None, 0, 1 + int(1000 * left))
+
+    def doom_device(self, kind: str) -> None:
+        """Let the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used."""
+        self._device_fault = kind
+
+    def fail_device(self) -> None:
+        """Called when the device is used: raise the error of one that is doomed, or hang."""
+        if self._device_fault == "hang":
+            threading.Event().wait()
+        if kind := self._device_fault:
+            import torch
+
+            self._device_fault = ""
+            lost = getattr(torch, "AcceleratorError", RuntimeError)  # it came with torch 2.8
+            error = torch.OutOfMemoryError if kind == "out_of_memory" else lost
+            raise error(f"{DEVICE_ERRORS[kind]} (injected)")
+
+    def launcher(self) -> int:
+        """Return the process id of the job's launcher."""
+        return self.parent
+
+    def store(self) -> int | None:
+        """Return the process id of the job's store, if it runs."""
+        import psutil
+
+        with contextlib.suppress(psutil.NoSuchProcess):
+            for child in psutil.Process(self.launcher()).children():
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    if "ftruntime.stores.serve" in child.cmdline():
+                        return int(child.pid)
+        return None

@@ -1,0 +1,65 @@
+"""Lets a rank live on when its launcher has seen it die, as on a host that the launcher can no longer reach.
+
+The process that the launcher started forks the real rank, and then only stands in for it: it passes signals
+on and takes over the exit status. If it is killed the rank dies too, unless its life has been disowned.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import threading
+from pathlib import Path
+from typing import Final, NoReturn
+
+from .injector import Injector
+
+RLIMIT_LOCKS: Final = 10  # by which the launcher finds what a life leaves (``ftruntime.launch.descendants``)
+PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
+
+
+def split(injector: Injector) -> None:
+    """Fork, and return in the real rank. Call it before the process has threads."""
+    reading, writing = os.pipe()
+    injector.stand_in = os.getpid()
+    if rank := os.fork():
+        _stand_in_for(rank)
+    os.close(writing)
+    os.setsid()
+    resource.setrlimit(RLIMIT_LOCKS, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    threading.Thread(target=_follow, args=(injector, reading), name="stand-in", daemon=True).start()
+
+
+def disown(injector: Injector, frozen_s: float) -> None:
+    """Show the launcher the death of this life. Its ranks stand still for ``frozen_s``, and then go on."""
+    if os.getppid() == injector.stand_in:  # otherwise it has been disowned before
+        _notice(injector).write_text(str(frozen_s))
+        os.kill(injector.stand_in, signal.SIGKILL)
+
+
+def _notice(injector: Injector) -> Path:
+    """Each life has a meeting point of its own, also if a new submission counts the lives anew."""
+    life = "-".join(os.environ.get(name, "") for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "MASTER_PORT"))
+    return injector.folder / "lives" / f"disowned-{life}"
+
+
+def _stand_in_for(rank: int) -> NoReturn:
+    for number in PASSED_ON:
+        signal.signal(number, lambda number, frame: os.kill(rank, number))
+    status = os.waitstatus_to_exitcode(os.waitpid(rank, 0)[1])
+    if status < 0:
+        if -status in PASSED_ON:
+            signal.signal(-status, signal.SIG_DFL)
+        os.kill(os.getpid(), -status)
+    os._exit(status)
+
+
+def _follow(injector: Injector, pipe: int) -> None:
+    os.read(pipe, 1)  # it returns when the stand-in is gone
+    try:
+        frozen_s = float(_notice(injector).read_text())
+    except (FileNotFoundError, ValueError):
+        injector.crash()
+    else:
+        injector.freeze(frozen_s)
