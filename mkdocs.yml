@@ -85,6 +85,7 @@ nav:
           - benchmarks/suites/README.md
           - benchmarks/suites/mutants.md
           - benchmarks/training/checkpoints.md
+          - benchmarks/training/differences.md
           - benchmarks/training/plain_loop.md
           - benchmarks/training/shrink.md
   - Internals:

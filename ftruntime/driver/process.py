@@ -26,7 +26,7 @@ from typing import Final
 
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
 from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
-from ftruntime.failure_record import FailureRecord, write_failure
+from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, say
 from ftruntime.observe.observer import NOTICES
@@ -476,6 +476,8 @@ class Driver:
             self._say_exit(effect)
         elif self.rank.leader is not None:
             say(f"replica {self.address[0]} leaves: {effect.reason}")
+        if effect.suspect:  # at step 0 only failures in a row count, whichever steps they were found in
+            write_failure(FailureRecord(0, COMPUTES_DIFFERENTLY, effect.reason))
         self.store.give_lease_up(for_good=not effect.restart)
         if self._leaving:
             self.checkpoint_writer.flush(FLUSH_S)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
+from ftruntime.protocol.proof import Result
 
 
 class Trainee(Protocol):
@@ -96,7 +97,7 @@ class Work:
     grads:        a block of the rank's ``ComputeMemory`` for each bucket's raw sum over these samples
     events:       for each bucket reported so far, the device's event after which it is complete
     round:        the round that wants it now; a retry takes the work over
-    plan:         the plan that asked for it, or None in a warm-up
+    plan:         the plan that asked for it, or None in a warm-up and in a proof
     not_finite:   the buckets in which a check found an infinity or a NaN
     discarded:    whether its gradients are only compared with others, so that it must leave no other trace
     repeated:     whether it is discarded and the next work must give the same gradients
@@ -104,6 +105,9 @@ class Work:
                   refers to the work keeps no memory
     scales:       if it is not None, the loop may note here, for a bucket of float32 on a GPU, a factor by
                   which it is yet to be multiplied. ``param.grad`` can then lie there at its usual scale
+    attest:       if it is not None, the loop must give it the replica's ``Result``, for all samples or, if
+                  ``attests_early``, perhaps for the first microbatch; ``attests_state`` adds the state
+    before_ready: the loop may set it to read each finished bucket first; it returns the event to wait for
     began_s:      when the training thread took it up, on the monotonic clock
     waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
@@ -133,11 +137,22 @@ class Work:
         self.repeated = False
         self.lent = False
         self.scales: dict[int, Any] | None = None
+        self.attest: Callable[[Result], object] | None = None
+        self.attests_early = False
+        self.attests_state = False
+        self.before_ready: Callable[[int, Any], Any] | None = None
         self._report = ready
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the job has asked for it. A warm-up comes before the process has joined."""
+        return self.plan is not None or self.discarded
 
     def ready(self, bucket: int, event: Any = None) -> None:
         """Report, from the training thread, that the gradient of ``bucket`` is in ``grads``, or will be after
         ``event``."""
+        if self.before_ready is not None:
+            event = self.before_ready(bucket, event)
         self._report(self, bucket, event)
 
 

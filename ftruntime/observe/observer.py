@@ -50,6 +50,7 @@ NOTICES: Final = {
     "not-finite": True,
     "skipped": False,
     "corrupt": False,
+    "erratic": False,
     "slow": True,
 }
 

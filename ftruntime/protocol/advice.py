@@ -84,6 +84,9 @@ def _better_plan(config: JobConfig, head: Head, me: MemberId, members: Members) 
     """Whether closing the open round would change the plan or start a rollback."""
     if head.round == 1 and not _all_ready(config, head, members):
         return False  # at startup, ``waited`` decides when to proceed without the missing replicas
+    if head.plan.kind is Kind.CATCH_UP and members.has_unproven and not head.finished:
+        if members.founding(config, head, head.plan.base).is_pending:
+            return False  # or the first step would lack the replicas that are slower to prove themselves
     result = advance(config, head, head.round, Fate.CLOSED, me, members)
     if not isinstance(result, Next):
         return False

@@ -180,6 +180,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          the same ones after it has continued from a checkpoint
     commit_wait:         the seconds for which the other leaders leave a commit to the last contributor's
     revision:            of the protocol's rules; 1 serves only to replay emulations of earlier releases
+    prove:               whether a life must compute what another replica has computed before it contributes
+                         (design 3.13); None: it need not
     """
 
     replicas: int = 12
@@ -223,6 +225,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     random_key: str = ""
     commit_wait: float = 0.5
     revision: Literal[1, 2] = 2
+    prove: bool | None = None
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -269,6 +272,7 @@ ADVISORY: tuple[str, ...] = (
     "replaces",
     "commit_wait",
     "revision",
+    "prove",
 )
 # Settings that the first release did not have, as "timeouts.name". With their defaults they are no part of
 # the digest: a job that an earlier release began is the same job, and goes on.

@@ -8,8 +8,9 @@ Its key ``config`` holds the ``JobConfig``, its key ``script`` may hold further 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -60,6 +61,42 @@ class Program(msgspec.Struct, frozen=True):
         """Name the libraries that have other versions."""
         names = differing(self.versions, of_job.versions)[:NAMED]
         return [f"{name} is {self.versions[name]} and was {of_job.versions[name]}" for name in names]
+
+
+class _Described(msgspec.Struct):
+    script: dict[str, str] | None = None
+    program: Program | None = None
+
+
+class Differences(NamedTuple):
+    """Names how the description of a life differs from that of another.
+
+    conflicts:  in layout or data, with which no life may join, whatever it computes
+    edits:      in code or arguments, which may leave the computation as it is
+    upgrades:   in the versions of libraries
+    """
+
+    conflicts: Sequence[str] = ()
+    edits: Sequence[str] = ()
+    upgrades: Sequence[str] = ()
+
+    @property
+    def is_same(self) -> bool:
+        return not (self.conflicts or self.edits)
+
+
+@lru_cache(maxsize=256)
+def compared(own: bytes, theirs: bytes) -> Differences:
+    """Compare two descriptions. What only one of them has is no difference."""
+    if own == theirs or not (own and theirs):
+        return Differences()
+    here, there = (msgspec.json.decode(unpacked(one), type=_Described) for one in (own, theirs))
+    if here.program is None or there.program is None:
+        return Differences()
+    conflicts = [f"{name} has other content" for name in differing(here.program.data, there.program.data)[:1]]
+    if here.script and there.script and LAYOUT in differing(here.script, there.script):
+        conflicts.append(f"{LAYOUT} is {here.script[LAYOUT]} here and {there.script[LAYOUT]} in the job")
+    return Differences(conflicts, here.program.edits(there.program), here.program.upgrades(there.program))
 
 
 def differing(own: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:

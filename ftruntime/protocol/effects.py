@@ -224,6 +224,15 @@ class Recompute(Effect, frozen=True, array_like=True, tag=True, gc=False):
     samples: SampleRange
 
 
+class Try(Effect, frozen=True, array_like=True, tag=True):
+    """Forward and backward of ``ranges`` on the state that is held, outside any round. The gradients are
+    sketched and thrown away. Answered at position 0 by Sketched, for the whole replica."""
+
+    ranges: tuple[SampleRange, ...]
+    with_state: bool
+    early: bool
+
+
 # -- time, store, end ----------------------------------------------------------------------------
 
 
@@ -247,11 +256,13 @@ class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """This process ends. ``restart`` False: it was fenced or the job stops, do not start it again.
 
     overdue:  a rank took longer than ``timeouts.round`` for an order, as long work in the script does
+    suspect:  the replica computes otherwise than the job, and its host may be the cause
     """
 
     reason: str
     restart: bool
     overdue: bool = False
+    suspect: bool = False
 
 
 class Finish(Effect, frozen=True, array_like=True, tag=True, gc=False):

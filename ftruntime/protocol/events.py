@@ -8,6 +8,7 @@ from .errors import ErrorReport
 from .ids import Address, Lineage, Replica, Round, Step
 from .messages import Message, Scalars, Settings
 from .plan import Plan
+from .proof import Result
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
@@ -141,6 +142,13 @@ class Recomputed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
     lineage: Lineage
     sums: bytes
+
+
+class Sketched(Event, frozen=True, array_like=True, tag=True):
+    """To a leader: its replica has computed ``result``, for a Try or else for a Launch that attests."""
+
+    result: Result
+    tried: bool
 
 
 class Restored(Event, frozen=True, array_like=True, tag=True, gc=False):

@@ -4,6 +4,7 @@ The leader is level-triggered: each event updates its view, and ``_reconcile`` t
 the head with the first of these actions that applies:
 
     settle   a round that is not open any more: the ranks apply or drop it (``run.py``)
+    prove    compute what another replica has, to be admitted (``admission.py``)
     walk     catch-up: install what was fetched, apply or drop held rounds (``catch_up_path.py``)
     begin    the plan of the open round
 
@@ -36,6 +37,7 @@ from .last_save import ATTEMPTS_AT_END, ATTEMPTS_ON_NOTICE, LastSave, holders_of
 from .orders import Orders, without_fault
 from .pacing import Pacing
 from .plan import Kind, Plan
+from .proof import Result
 from .record import Record, Stance
 from .run import RunState
 from .session import Phase
@@ -314,6 +316,14 @@ class Leader(Orders):
         out.append(Note("prepared", self._begun))
         self._reconcile(out)
 
+    def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
+        """The ranks have computed ``result``, in a trial or as part of their work."""
+        if tried:
+            self.admission.computed(result, self.session.said, out)
+        else:
+            self.admission.attested(result)
+        self._reconcile(out)
+
     def remark(self, remark: m.Remark, out: list[Effect]) -> None:
         """Log a rank's remark for the operator."""
         out.append(Note(remark.what, remark.round, remark.reason))
@@ -326,6 +336,7 @@ class Leader(Orders):
             self._enlist(out)
             self.announcer.see(head, out)
             self._set_timers(head, out)
+            self.admission.see(head, self.session.me, self.session.client.members, out)
             while self._order is None and self._step(head, out):
                 pass
             if self._order is not None:
@@ -440,10 +451,20 @@ class Leader(Orders):
 
     def _step(self, head: Head, out: list[Effect]) -> bool:
         """Take one step towards ``head``; False if there is none to take now."""
-        if self._settle(head, out) or self._walk(head, out):
+        if self._settle(head, out) or self._prove(head) or self._walk(head, out):
             return True
         self._save_on_request(head)
         return not self._nobody_stays(head) and self._begin(head, out)
+
+    def _prove(self, head: Head) -> bool:
+        """Order a trial, if one is due. Later orders may be given at once, since a device works in order."""
+        if self.run is not None or self._paused or not self._prepared:
+            return False
+        order = self.admission.order(head, self.session.client.members, self.held.lineage)
+        if order is not None:
+            self.down.append(order)
+            self._excused = True  # the next order waits behind it
+        return order is not None
 
     def _head(self) -> Head:
         head = self.session.client.head
@@ -512,6 +533,7 @@ class Leader(Orders):
             lagging=self.tap_lag.is_awaited(head.round),
             unsaved=self._last_save.failures_at(self.held.lineage),
             description=self.session.description,
+            proof=self.admission.proof,
         )
         self.session.draft = record
         said = self.session.said
@@ -524,6 +546,8 @@ class Leader(Orders):
         if stance is Stance.YES and self.updates.blocks(head.plan) and not self._is_waiting(head):
             self.session.publish(record, out)  # or nobody would close the round early
         if said is not None and (said.growing, said.stalled) != (record.growing, record.stalled):
+            self.session.publish(record, out)
+        if said is not None and said.proof != record.proof:
             self.session.publish(record, out)
         if said is None or stance is Stance.NO or not undisturbed or late or took_back or self._leaving:
             self.session.publish(record, out)

@@ -14,7 +14,7 @@ from typing import Final
 from . import messages as m
 from .config import JobConfig
 from .congestion import Tier, Window, fresh_window
-from .effects import Apply, Effect, Exit, Finish, FreeSums, Hold, KeepSums, Launch, Send
+from .effects import Apply, Effect, Exit, Finish, FreeSums, Hold, KeepSums, Launch, Send, Try
 from .errors import ErrorClass, ErrorReport
 from .external_sum import ExternalSum
 from .geometry import Geometry
@@ -281,6 +281,10 @@ class Member(Voter):
     def _roll_call(self, source: Address, message: m.RollCall, now: float, out: list[Effect]) -> None:
         self._done(message.order, out)
 
+    def _prove(self, source: Address, message: m.Prove, now: float, out: list[Effect]) -> None:
+        assert self.phase is Phase.IDLE, "a proof is computed on the state that the leader knows"
+        out.extend(Try(message.ranges, message.with_state, message.early) for _ in range(message.passes))
+
     # -- outcomes ------------------------------------------------------------------------------
 
     def _outcome(self, source: Address, message: m.Outcome, now: float, out: list[Effect]) -> None:
@@ -471,6 +475,7 @@ ORDERS: Final[dict[type[m.Message], Handler]] = {
     m.Install: Member._install,
     m.WriteCheckpoint: Member._write_checkpoint,
     m.RollCall: Member._roll_call,
+    m.Prove: Member._prove,
     m.Evict: Member._evict,
     m.Finish: Member._finish,
 }

@@ -13,6 +13,7 @@ import msgspec
 
 from .errors import ErrorReport
 from .ids import Incarnation, Lineage, MemberId, Position, Replica, Round, Step
+from .ledger import SampleRange
 from .plan import Plan
 from .task import Task
 from .timing import Timing
@@ -104,6 +105,15 @@ class RollCall(Message, frozen=True, array_like=True, tag=True, gc=False):
     """A liveness check, answered by ``Done``. It detects hung ranks in a replica that is not voting."""
 
     order: int
+
+
+class Prove(Message, frozen=True, array_like=True, tag=True):
+    """Compute the gradients of ``ranges`` on the state that is held, ``passes`` times, and discard them."""
+
+    ranges: tuple[SampleRange, ...]
+    passes: int
+    with_state: bool = False  # whether the result has a checksum of the state
+    early: bool = False  # whether to stop after the first microbatch, where a witness would report that
 
 
 class Evict(Message, frozen=True, array_like=True, tag=True):

@@ -11,6 +11,7 @@ import math
 from typing import NamedTuple
 
 from . import messages as m
+from .admission import Admission
 from .advice import is_disturbed
 from .batch import passes, stretch
 from .catch_up_path import CatchUpPath
@@ -74,6 +75,7 @@ class Orders:
         "_stalled",
         "_stalled_rolls",
         "_unreadable",
+        "admission",
         "down",
         "held",
         "run",
@@ -90,6 +92,7 @@ class Orders:
         self.run: Run | None = None
         self.way = CatchUpPath()
         self.updates = UpdateCheck()
+        self.admission = Admission(config)
         self.tap_lag = TapLag()
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
@@ -106,7 +109,7 @@ class Orders:
         self._accused: tuple[Replica, ...] = ()  # replicas that were unreachable during catch-up
         self._fetch_number = 0
         self._paused = False  # the script does other work, so the ranks neither compute nor change state
-        self._excused = False  # the pending order spanned a pause, so its timeout restarts once
+        self._excused = False  # the pending order spanned a pause or a trial, so its timeout restarts once
         self._restoring = ""  # the checkpoint that the ranks restore, if they fetch from no donor
         self._unreadable: tuple[str, ...] = ()
         self._saving: tuple[int, Checkpoint] | None = None
@@ -119,6 +122,7 @@ class Orders:
         other.session = self.session.clone()
         other.run = copy.copy(self.run)
         other.way = self.way.clone()
+        other.admission = self.admission.clone()
         other.updates = self.updates.clone()
         other.down = list(self.down)
 
@@ -260,6 +264,8 @@ class Orders:
             self._install(way.target, out)
             return True
         entry = way.applicable(head, held.lineage)
+        if entry is not None and self.admission.awaits_witness(head, held.lineage):
+            return False
         if entry is not None:
             leads_to = held_at(entry.plan.result())
             self._command(m.Verdict.APPLY, entry.plan.round, entry.scalars, leads_to, out)
@@ -469,7 +475,9 @@ class Orders:
         """Send the plan down the tree of ranks."""
         self._begun = plan.round
         patience_s = self._patience_s(head, plan)
-        self.down.append(m.Begin(plan, task_of(plan, self.session.me, self._strict(head, plan), patience_s)))
+        attest = self.admission.attests(head, self.session.me, self.session.client.members)
+        task = task_of(plan, self.session.me, self._strict(head, plan), patience_s, attest)
+        self.down.append(m.Begin(plan, task))
         if self.session.me in plan.contributors:
             self.run, self._outrun = Run(plan), 0
             self.tap_lag = TapLag()

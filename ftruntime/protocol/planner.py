@@ -21,6 +21,7 @@ from .record import Record, Stance
 from .shrink import ShrunkLayout
 from .skips import Gaps
 from .stragglers import Stragglers
+from .vetting import Founding
 
 MAX_DOUBLINGS = 6
 REDEAL_AFTER = 2  # consecutive closes of a step
@@ -42,6 +43,11 @@ class Members(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def _by_member(self) -> dict[MemberId, Record]:
         return {record.member: record for record in reversed(self.records)}
+
+    @cached_property
+    def has_unproven(self) -> bool:
+        """Whether any record is of a life that is not admitted, which is rare and quick to tell."""
+        return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:
         """Records of live members, in member order."""
@@ -84,6 +90,11 @@ class Members(msgspec.Struct, frozen=True, dict=True):
             found |= {record.member} if record is not None and record.stalled else set()
         return frozenset(found)
 
+    def founding(self, config: JobConfig, head: Head, base: Base) -> Founding:
+        """Return the comparison of the live members that hold ``base``."""
+        unwell = {p.member for p in head.penalties if not _well(p, head, self)} | self.stalled(head)
+        return Founding(config, head, base, self.live_records(head), unwell)
+
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
         """Layouts of the shrunk members in ``among``. Records of earlier incarnations do not apply."""
         return {
@@ -117,6 +128,8 @@ def make_plan(
     tapping:  live catchers that hold the reduced gradients that lead to ``base``: they need no fetch
     """
     able = sorted(m for m in holders if _able(m, head, members) and not members.paused(m))
+    if members.has_unproven:
+        able = members.founding(config, head, base).vetted(able, config.min_replicas)
     staying = _without_leaving(config, able, members)
     contributors = _without_penalised(config, head, staying, members)
     if head.finished or len(contributors) < config.min_replicas:

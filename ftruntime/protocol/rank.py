@@ -178,6 +178,10 @@ class Rank:
     def _recomputed(self, event: e.Recomputed, now: float, out: list[Effect]) -> None:
         self.member.recomputed(event.lineage, event.sums, out)
 
+    def _sketched(self, event: e.Sketched, now: float, out: list[Effect]) -> None:
+        if self.leader is not None:
+            self.leader.sketched(event.result, event.tried, out)
+
     def _restored(self, event: e.Restored, now: float, out: list[Effect]) -> None:
         self.member.restored(event.lineage, event.ok, event.reason, out)
 
@@ -234,6 +238,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Checksummed: Rank._checksummed,
     e.UpdateKnown: Rank._update_known,
     e.Recomputed: Rank._recomputed,
+    e.Sketched: Rank._sketched,
     e.Restored: Rank._restored,
     e.Warm: Rank._warm,
     e.Saved: Rank._saved,

@@ -10,6 +10,7 @@ from .head import Head
 from .ids import Lineage, MemberId, Replica, Round, Step
 from .ledger import Ledger
 from .plan import Base, Target
+from .proof import Proof
 from .shrink import ShrunkLayout
 from .timing import Pace
 
@@ -60,6 +61,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     description: the settings of its process (``description.py``); empty in an emulation
     lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
     done:      its script has left its loop, so it stays ``paused`` until it exits
+    proof:     its part in the admission of lives (``admission.py``); None if it takes none
     """
 
     member: MemberId
@@ -83,6 +85,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     description: bytes = b""
     lagging: bool = False
     done: bool = False
+    proof: Proof | None = None
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

@@ -20,6 +20,14 @@ class Part(enum.IntEnum):
     LEARN = 3  # catching up beside the ring, by a tap
 
 
+class Attest(enum.IntEnum):
+    """What a contributor reports of its work, for a catcher that must prove itself (``admission.py``)."""
+
+    NOTHING = 0
+    MICROBATCH = 1  # the first one, if the loop computes it apart from the others; else the step
+    STEP = 2  # with a checksum of the state
+
+
 class Task(msgspec.Struct, frozen=True, array_like=True):
     """One replica's share of a plan.
 
@@ -31,6 +39,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
     wanted:          states to keep frozen, and which catchers may fetch each
     strict:          a rank with a non-finite gradient votes no instead of summing it (design 3.11)
     patience_s:      seconds by which a member of the ring may be late, on top of the usual timeouts
+    attest:          what it reports of its work
     """
 
     part: Part
@@ -44,9 +53,12 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
     wanted: tuple[tuple[Lineage, tuple[MemberId, ...]], ...] = ()
     strict: bool = False
     patience_s: float = 0.0
+    attest: Attest = Attest.NOTHING
 
 
-def task_of(plan: Plan, me: MemberId, strict: bool = False, patience_s: float = 0.0) -> Task:
+def task_of(
+    plan: Plan, me: MemberId, strict: bool = False, patience_s: float = 0.0, attest: Attest = Attest.NOTHING
+) -> Task:
     """What ``plan`` asks of ``me``."""
     ring, catcher = plan.ring(), plan.catcher(me)
     wanted = _wanted(plan, me)
@@ -64,6 +76,7 @@ def task_of(plan: Plan, me: MemberId, strict: bool = False, patience_s: float = 
             wanted=wanted,
             strict=strict and contributing,
             patience_s=patience_s,
+            attest=attest,
         )
     if catcher is not None and catcher.tap is not None:
         return Task(Part.LEARN, len(ring), tap=catcher.tap, wanted=wanted)

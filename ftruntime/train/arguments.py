@@ -34,6 +34,7 @@ class Config(TypedDict, total=False):
     stragglers:        what happens to a slow replica (default ``ease``)
     slow_factor:       a straggler takes this many times as long as the median replica (default 1.12)
     slow_seconds:      and at least this many seconds longer (default 0.5)
+    prove:             whether a replica must repeat another's gradients to join (by default if ``warm_up``)
     recompute_every:   steps between checks in which all replicas compute the same microbatch
     duplicate_every:   steps between checks in which each rank computes its step twice
     timeouts:          fields of ``Timeouts``, in seconds
@@ -53,6 +54,7 @@ class Config(TypedDict, total=False):
     stragglers: Literal["ignore", "name", "ease", "replace"]
     slow_factor: float
     slow_seconds: float
+    prove: bool
     recompute_every: int
     duplicate_every: int
     timeouts: Timeouts | Mapping[str, float]

@@ -364,17 +364,18 @@ class Job:
             if self._process.audit:
                 describe_data(work, self._feed)
             step = self._body.begin(work, self.config)
-            with guards.watching(step):
-                self._work = work
-                try:
-                    yield step
-                except GeneratorExit:  # a break, or an exception in the body
-                    if work.plan is not None:
-                        self._leave_early(loop_thread)
-                    raise
-                finally:
-                    self._work = None
-            self._body.complete(work, step)
+            with self._body.attesting(work, step):
+                with guards.watching(step):
+                    self._work = work
+                    try:
+                        yield step
+                    except GeneratorExit:  # a break, or an exception in the body
+                        if work.is_ordered:
+                            self._leave_early(loop_thread)
+                        raise
+                    finally:
+                        self._work = None
+                self._body.complete(work, step)
 
     def _leave_early(self, loop_thread: int) -> None:
         """Stop training at this replica. It serves its state until it exits, while the script goes on."""
@@ -436,7 +437,7 @@ class Job:
         already = any(driver.watchdog.paused for driver in self._process.drivers)
         began_s = time.monotonic()
         self._process.pause_watchdogs(True)
-        in_round = work is not None and work.plan is not None and not already
+        in_round = work is not None and work.is_ordered and not already
         if in_round:
             self._process.pause(True)
         try:

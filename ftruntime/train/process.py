@@ -168,8 +168,13 @@ class RankProcess:
         script = self._script
         if me.checkpoints is None and script.settings.get("save_last"):
             raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
-        settings = {"samples_per_step": samples, "save_last": None if me.checkpoints is None else True}
-        config = job_config(me, trainee, trainee.more_bucket_bytes, settings | script.settings)
+        settings: dict[str, Any] = {
+            "samples_per_step": samples,
+            "save_last": None if me.checkpoints is None else True,
+        }
+        # A body that must not run as a warm-up must not run as a proof either, and a mock GPU has no results.
+        settings |= {"prove": script.warm_up} | script.settings | ({} if resumes else {"prove": None})
+        config = job_config(me, trainee, trainee.more_bucket_bytes, settings)
         more: dict[str, object] = {
             "max_norm": float(script.max_norm or 0),
             "epochs": script.epochs,

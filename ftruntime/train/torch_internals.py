@@ -26,11 +26,12 @@ NAMES: Final = {
     "torch:Tensor": "_values _version",
     "torch:UntypedStorage": "_cdata",
     "torch._C": "_storage_Use_Count",
-    f"{NODES}.AddBackward0": "_saved_alpha",
+    f"{NODES}.AddBackward0": "_input_metadata _saved_alpha",
     f"{NODES}.DivBackward0": "_saved_other",
     f"{NODES}.MeanBackward0": "_saved_self_sym_numel",
     f"{NODES}.NllLossBackward0": "_saved_reduction",
     f"{NODES}.SumBackward1": "_saved_dim",
+    "torch._dynamo.utils": "counters",
     "torch.amp.grad_scaler:GradScaler": "_scale",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
@@ -55,7 +56,7 @@ NAMES: Final = {
     f"{PIPELINES}:PipelineScheduleMulti": "_stages",
     "torch.distributed.tensor:DTensor": "_local_tensor _spec",
     "torch.distributed.tensor.placement_types": "_StridedShard",
-    "torch.nn:Module": "_buffers _non_persistent_buffers_set",
+    "torch.nn:Module": "_buffers _parameters _non_persistent_buffers_set",
     "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
     "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
     "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
@@ -78,6 +79,11 @@ def check_torch() -> None:
         raise ConfigError(
             f"torch {torch.__version__} lacks {missing[0]}{more}, which fthsdp needs: install torch {TESTED}"
         )
+
+
+def has_compiled() -> bool:
+    """Return whether ``torch.compile`` has made a graph in this process."""
+    return bool(import_module("torch._dynamo.utils").counters.get("stats", {}).get("unique_graphs"))
 
 
 def _find(place: str) -> Any:

@@ -19,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from .arguments import Arguments, Config
 from .job import Inspected, Job
+from .loop.forgotten import ForgottenState
 from .loop.forms import DataForm, SourceForm
 from .loop.guards import Guards, StateGuards, refuse_ddp
 from .model.bucket_groups import check_distinct_names, device_of, one_module
@@ -128,4 +129,8 @@ class Trainer(Job):
         return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
 
     def _make_guards(self) -> StateGuards:
-        return Guards(self.trainee, self._body, alone=self.me.replicas == self.me.ranks == 1)
+        forgotten = None
+        # Mock GPUs have no values to compare, and a whole replica has looked before any can shrink.
+        if self.execution.resumes and not self.me.missing:
+            forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers)
+        return Guards(self.trainee, self._body, self.me.replicas == self.me.ranks == 1, forgotten)

@@ -241,6 +241,45 @@ def test_each_token_of_a_file_is_a_target_once(tmp_path):
             TokenFile(tmp_path / "train.bin", *arguments)
 
 
+def test_a_token_file_that_is_written_again_stays_readable_only_with_its_content(tmp_path):
+    path = tmp_path / "train.bin"
+    tokens = np.arange(5000, dtype=np.uint16)
+    tokens.tofile(path)
+    data = TokenFile(path, 8)
+
+    def replace(content):
+        content.tofile(tmp_path / "new")
+        (tmp_path / "new").replace(path)
+
+    replace(tokens)
+    assert data[1][0][0] == 8
+    replace(tokens[::-1])
+    with pytest.raises(OSError, match="got other content"):
+        data[1]
+
+
+def test_a_dataset_is_known_by_its_samples_unless_they_are_drawn_anew():
+    class Items(torch.utils.data.Dataset):
+        def __init__(self, make):
+            self.make = make
+
+        def __len__(self):
+            return 1000
+
+        def __getitem__(self, index):
+            return self.make(index)
+
+    def sample(make, **loader):
+        return feed_of(DataLoader(Items(make), **loader)).sample(0)
+
+    augmented = sample(lambda index: index + torch.rand(1))
+    in_a_worker = sample(lambda index: index + torch.rand(1), num_workers=1)
+    assert len(augmented.items() & in_a_worker.items()) == min(len(augmented), len(in_a_worker)) > 2
+    assert sample(lambda index: index) != sample(lambda index: min(index, 998))
+    own = np.random.default_rng()
+    assert sample(lambda index: own.random()) == {}
+
+
 def test_drawn_batches_differ_between_ranks_and_repeat_in_a_retry():
     job = FedJob(lambda: RandomBatches(lambda: torch.randint(1 << 40, (2,)), 2), ranks=2)
     failed = [value for batch in job.step(commit=False) for value in batch.content.tolist()]

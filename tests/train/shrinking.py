@@ -80,7 +80,9 @@ def habits_script(case, folder):
         state={"own": own}, after_update=lambda update: own["loss"].add_(update.loss), max_norm=0.5,
         config={"timeouts": TIMEOUTS, "compare_every": 1, **case.config}, audit=True,
     )  # fmt: skip
-    for attempt, step in enumerate(job.steps(case.steps)):
+    attempt = 0
+    for step in job.steps(case.steps):
+        attempt += not step.warm_up
         jobs.disturb(case, folder, job, attempt)
         with job.pause() if (job.me.life, attempt) == (1, 2) else contextlib.nullcontext():
             for x, y in step:

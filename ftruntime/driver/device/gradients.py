@@ -10,8 +10,10 @@ from typing import Any, NamedTuple
 
 from ftruntime.driver.ring_bytes import as_lists
 from ftruntime.driver.worker import Order, Work
+from ftruntime.protocol.effects import Try
 from ftruntime.protocol.plan import Plan
-from ftruntime.protocol.task import Task
+from ftruntime.protocol.proof import Result
+from ftruntime.protocol.task import Attest, Task
 from ftruntime.seams import Ranges
 from ftruntime.wire import Loop
 
@@ -29,11 +31,13 @@ class GradientCallbacks(NamedTuple):
     ready:    gets the buckets that have become ready, which continue those reported before
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
     differs:  if given, the gradients are computed twice, and it gets a bucket whose two results differ
+    attest:   gets the result of a task that attests
     """
 
     ready: Callable[[Work, range], object]
     timed: Callable[[Work, float], object] | None = None
     differs: Callable[[int], object] | None = None
+    attest: Callable[[Result], object] = lambda result: None
 
 
 class Gradients:
@@ -101,12 +105,16 @@ class Gradients:
             passes = Duplication(
                 self._memory, self._accumulation, lambda bucket: self._loop.call(lambda: differs(bucket))
             )
-            self._compute_discarded(plan, ranges, passes.first, repeated=True)
+            self._state.worker.put(self._discarded(plan, ranges, passes.first, repeated=True))
             report = passes.second
         self.work = Work(lineage, self._state.step, ranges, plan.round, self.blocks.gradients(), report)
         self.work.plan = plan
         self.work.scales = {} if self._scaled else None
         self.work.lent = not (self._memory.on_cpu or self._audit)
+        if task.attest is not Attest.NOTHING:
+            self.work.attest = partial(self._attest, callbacks.attest)
+            self.work.attests_early = task.attest is Attest.MICROBATCH
+            self.work.attests_state = task.attest is Attest.STEP
         self._events = {}
         self.reported = 0
         self._state.worker.put(self.work)
@@ -117,18 +125,34 @@ class Gradients:
         ready = Recomputation(
             self._memory, self._threads.checksum, lambda sums: self._loop.call(lambda: done(sums))
         )
-        self._compute_discarded(plan, ranges, ready, repeated=False)
+        self._state.worker.put(self._discarded(plan, ranges, ready))
 
-    def _compute_discarded(
-        self, plan: Plan, ranges: Ranges, ready: Callable[[Work, int, Any], object], repeated: bool
-    ) -> None:
+    def prove(self, trial: Try, done: Callable[[Result], object]) -> None:
+        """Compute the gradients of ``trial`` outside any round, and give ``done`` the replica's result."""
+        work = self._discarded(None, trial.ranges, lambda work, bucket, event: None)
+        work.attest = partial(self._attest, done)
+        work.attests_state = trial.with_state
+        work.attests_early = trial.early
+        work.lent = True
+        self._state.worker.put(work)
+
+    def _attest(self, done: Callable[[Result], object], result: Result) -> None:
+        self._loop.call(lambda: done(result))
+
+    def _discarded(
+        self,
+        plan: Plan | None,
+        ranges: Ranges,
+        ready: Callable[[Work, int, Any], object],
+        repeated: bool = False,
+    ) -> Work:
         grads = GradientBlocks(self._memory, self.bucket_bytes).gradients()
-        work = Work(self._state.lineage, self._state.step, ranges, plan.round, grads, ready)
+        work = Work(self._state.lineage, self._state.step, ranges, plan.round if plan else 0, grads, ready)
         work.plan = plan
         work.discarded = True
         work.repeated = repeated
         work.scales = {} if self._scaled else None
-        self._state.worker.put(work)
+        return work
 
     def _bucket_finished(
         self, callbacks: GradientCallbacks, finished: set[int], work: Work, bucket: int, event: Any

@@ -41,6 +41,7 @@ class Rounds:
             f.Measure: self.measure,
             f.Checksum: self.checksum,
             f.Recompute: self.recompute,
+            f.Try: self.prove,
             f.KeepSums: self.keep_sums,
             f.FreeSums: self.free_sums,
             f.Apply: self.apply,
@@ -60,6 +61,7 @@ class Rounds:
             differs=partial(self._passes_differ, plan.base.step)
             if config.duplicates(plan.base.step)
             else None,
+            attest=lambda result: self._parts.handle(e.Sketched(result, tried=False)),
         )
         reused = gradients.launch(plan, effect.task, effect.reuse, effect.kept, callbacks)
         self._open(plan, effect.task, zeros=False)
@@ -132,6 +134,9 @@ class Rounds:
         self._gradients.recompute(
             effect.plan, (effect.samples,), lambda sums: handle(e.Recomputed(lineage, sums))
         )
+
+    def prove(self, effect: f.Try) -> None:
+        self._gradients.prove(effect, lambda result: self._parts.handle(e.Sketched(result, tried=True)))
 
     def keep_sums(self, effect: f.KeepSums) -> None:
         task = self._parts.rank.member.shares[effect.round].task

@@ -28,6 +28,7 @@ decode_messages = decoder(
     m.Install,
     m.WriteCheckpoint,
     m.Late,
+    m.Prove,
     m.Evict,
     m.RollCall,
     m.Finish,

@@ -8,7 +8,6 @@ import platform
 import re
 import shlex
 import sys
-import sysconfig
 import zlib
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -30,6 +29,7 @@ from ftruntime.train.model.replica_collectives import of_first_rank, replica_dig
 from ftruntime.train.model.shards import ShardLayout
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.objects import same
+from ftruntime.train.state.reachable import is_own_module
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .script_settings import of_replica
@@ -38,7 +38,6 @@ NEW_JOB: Final = "to begin another job, give another folder and store"
 OTHER_DATA: Final = (
     "To train on other data, begin a job in another folder, perhaps with a checkpoint of this (--begin-with)"
 )
-OWN_PACKAGES: Final = ("fthsdp", "ftruntime")
 SETTINGS_FILES: Final = (
     ".yaml",
     ".yml",
@@ -189,18 +188,15 @@ def _processor(device: torch.device) -> str:
 
 def _modules() -> tuple[dict[str, str], dict[str, str]]:
     """Return digests of the imported files that are not installed, and the versions of the libraries."""
-    standard = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
-    files = {}
+    files: dict[str, str] = {}
     versions = {"Python": platform.python_version()}
     for name, attributes in _imported():
         file = attributes.get("__file__")
         version = attributes.get("__version__")
-        if not isinstance(file, str):
-            continue
-        is_library = "-packages/" in file or name.partition(".")[0] in OWN_PACKAGES
-        if is_library and "." not in name and isinstance(version, str):
-            versions[name] = str(version)
-        elif not (is_library or file.startswith(standard)) and file.endswith(".py"):
+        if not is_own_module(name, file):
+            if "." not in name and name not in sys.stdlib_module_names and isinstance(version, str):
+                versions[name] = str(version)
+        elif isinstance(file, str) and file.endswith(".py"):
             # The path from the package's root is the same on every host, and in every release.
             depth = 1 + name.count(".") + file.endswith("__init__.py")
             files |= _digest("/".join(Path(file).parts[-depth:]), Path(file))

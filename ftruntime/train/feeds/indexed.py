@@ -4,7 +4,7 @@ data streams."""
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, groupby
 from pathlib import Path
@@ -137,13 +137,22 @@ class IndexedFeed(Feed):
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
         needed, and not when it is prefetched."""
+        return self._fetched(ranges, plan, self._limit.skip)
+
+    def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
+        """Pass over unreadable samples, which the replica that trains them reports."""
+        return self._fetched(ranges, None, lambda damages: None)
+
+    def _fetched(
+        self, ranges: Sequence[SampleRange], plan: Plan | None, skip: Callable[[list[Damage]], None]
+    ) -> list[Batch]:
         assert self._prefetcher is not None, "the feed is not open"
         wanted = list(self._numbers(ranges)) or [()] * (
             self._ramp is not None
         )  # a filler, if all slots are empty
         results = self._prefetcher.get(wanted, self._numbers(self._upcoming(plan)))
         for batch, damages in results:
-            self._limit.skip(damages)
+            skip(damages)
             if batch is None:
                 raise SampleError("the first samples of the data are all unreadable: check its storage")
         batches = [batch for batch, _ in results]

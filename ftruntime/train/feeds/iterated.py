@@ -75,6 +75,9 @@ class IteratedFeed(Feed):
         self._kept = 2 * config.samples_per_step // ranks // self.batch
         self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
         self._identity = fingerprint(self._first)
+        if earlier is None:  # or a replica would train on data that only the owner of a shard refuses
+            for shard in [0, 1] if self._may_drift else [0]:
+                self._check_repeats(shard)
         return with_identity(config, f"first batch {self._identity}")
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
@@ -94,13 +97,17 @@ class IteratedFeed(Feed):
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches; prefetching is left to the script's loaders. The warm-up gets copies of
         the first batch, so that it does not advance any loader."""
-        firsts = list(self._microbatches(ranges))
-        stride = self.batch * self._share.ranks
         if plan is None:
-            return [self._batch(copy.deepcopy(self._first), 0) for _ in firsts]
-        batches = [self._batch(*self._reader(stream).get(index // stride)) for stream, index in firsts]
+            return [self._batch(copy.deepcopy(self._first), 0) for _ in self._microbatches(ranges)]
+        batches = self.reread(ranges)
         if self._may_drift:
             self._announce_end()
+        return batches
+
+    def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
+        firsts = self._microbatches(ranges)
+        stride = self.batch * self._share.ranks
+        batches = [self._batch(*self._reader(stream).get(index // stride)) for stream, index in firsts]
         for stream in [s for s in self._readers if s not in self._own][:-_MAX_FOREIGN_READERS]:
             del self._readers[stream]
         return batches
@@ -147,13 +154,16 @@ class IteratedFeed(Feed):
         name = f"shard {shard} of {self._shards}"
         return ShardReader(name, make, bookmarks, self._kept, shard % self._stride, self._stride)
 
-    def _check_first(self, shard: int, content: Any) -> None:
-        same = fingerprint(content) == self._identity
-        if shard == 0 and not same:
+    def _check_repeats(self, shard: int) -> None:
+        first = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0] if shard else self._first
+        if fingerprint(first) != fingerprint(self._open_shard(shard, Bookmarks(None, 1)).get(0)[0]):
             raise ConfigError(
                 "the loader begins with another batch each time it is built: give it a fixed seed"
             )
-        if shard >= self._stride and same:
+        self._check_first(shard, first)
+
+    def _check_first(self, shard: int, content: Any) -> None:
+        if shard >= self._stride and fingerprint(content) == self._identity:
             raise ConfigError(
                 f"shards 0 and {shard} have the same first batch: Sharded's function must split the data "
                 "by its arguments (shard, shards)"

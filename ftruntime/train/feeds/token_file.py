@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import zlib
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 import torch
 from torch.utils.data import Dataset
 
 from ftruntime.protocol.errors import ConfigError
+
+WINDOWS = 16  # of 64 bytes each, by which a file that was written again is told from one that was touched
 
 
 class TokenFile(Dataset[tuple[torch.Tensor, torch.Tensor]]):
@@ -28,7 +32,9 @@ class TokenFile(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         try:
             with self._path.open("rb") as file:
                 is_npy = file.read(6) == b"\x93NUMPY"
-                size = os.fstat(file.fileno()).st_size
+                size = self._size = os.fstat(file.fileno()).st_size
+                self._version = _version_of(file)
+                self._checksum = self._sampled(file)
             self._dtype = np.dtype(dtype)
             self._header_bytes = header_bytes
             if is_npy:
@@ -55,7 +61,20 @@ class TokenFile(Dataset[tuple[torch.Tensor, torch.Tensor]]):
             raise IndexError(f"index {index} is not among the {len(self)} samples of {self._path}")
         # Not a memory map: there, a storage error is a SIGBUS that names no sample.
         offset = self._header_bytes + index * self._block_size * self._dtype.itemsize
-        tokens = np.fromfile(self._path, self._dtype, self._block_size + 1, offset=offset)
-        if len(tokens) <= self._block_size:
-            raise OSError(f"{self._path} became shorter while it was in use")
+        with self._path.open("rb") as file:
+            tokens = np.fromfile(file, self._dtype, self._block_size + 1, offset=offset)
+            if len(tokens) <= self._block_size:
+                raise OSError(f"{self._path} became shorter while it was in use")
+            if (version := _version_of(file)) != self._version and self._sampled(file) != self._checksum:
+                raise OSError(f"{self._path} got other content while it was in use")
+            self._version = version
         return torch.from_numpy(tokens[:-1].astype(np.int64)), torch.from_numpy(tokens[1:].astype(np.int64))
+
+    def _sampled(self, file: BinaryIO) -> int:
+        offsets = (self._size * window // WINDOWS for window in range(WINDOWS))
+        return zlib.crc32(b"".join(os.pread(file.fileno(), min(64, self._size - at), at) for at in offsets))
+
+
+def _version_of(file: BinaryIO) -> tuple[int, int]:
+    found = os.fstat(file.fileno())
+    return found.st_ino, found.st_mtime_ns

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 
 from torch import nn
 
 from ftruntime.driver import Work
+from ftruntime.driver.joint_worker import JointWork
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.plan import Plan
+from ftruntime.protocol.ledger import SampleRange
 from ftruntime.seams import Ranges
 from ftruntime.train.feeds import Batch, Feed
 from ftruntime.train.model.bucket_groups import Group
@@ -18,6 +22,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .forms import Attempt, LoopForm
 from .gather_waits import GatherWaits
 from .shared_values import SharedValues
+from .sketch import Sketch
 from .step import Step
 
 
@@ -82,12 +87,36 @@ class Body:
         kept = self._for_second_pass
         self._for_second_pass = None
         if work.repeated:
-            self._for_second_pass = self._batches(work.ranges, work.plan)
+            self._for_second_pass = self._batches(work)
             return copy.deepcopy(self._for_second_pass)
-        return kept or self._batches(work.ranges, None if work.discarded else work.plan)
+        return kept or self._batches(work)
 
-    def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
-        return self._feed.batches(ranges, plan)
+    def _batches(self, work: Work) -> list[Batch]:
+        if work.plan is None and work.discarded:
+            return self._feed.reread(work.ranges)
+        return self._feed.batches(work.ranges, None if work.discarded and not work.repeated else work.plan)
+
+    @contextmanager
+    def attesting(self, work: Work, step: Step) -> Iterator[None]:
+        """Report the result of the block, which runs and completes ``step``, if the driver wants it."""
+        parts = work.parts if isinstance(work, JointWork) else [work]
+        if parts[0].attest is None:
+            yield
+            return
+        totals = self._form.totals
+        sketch = Sketch(
+            parts, step, self._trainee.place, self._layout, len(totals.bucket_bytes) if totals else 0
+        )
+        if work.attests_state:  # never of joint work, since a shrunk replica holds its state in other parts
+            sketch.add_state(self._trainee)
+        first = work.ranges[0]
+        size = self._feed.batch * self._layout.batch_ranks
+        if work.attests_early and first.count >= size and self._feed.is_trained(first.stream, first.start):
+            ranges = (SampleRange(first.stream, first.start, size),)
+            step.after_first = partial(sketch.report_microbatch, self.gradients, ranges)
+        with sketch.watching():
+            yield
+        sketch.report()
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
         """Return the key from which each of this rank's microbatches is seeded."""

@@ -10,6 +10,7 @@ way there (``loss_scale``).
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -295,6 +296,24 @@ class Gradients(SubmittedGradients):
         super().complete(work)
         self._first_step = False
         self._being_read = {}
+
+    def so_far(self) -> list[tuple[int, int, Tensor, Number]] | None:
+        """Return pieces whose sum over all ranks is that of the buckets, if the step were to end now."""
+        work = self._work
+        assert work is not None
+        if self.losses or self._layout.stages > 1 or any(sharded.unreduced() for sharded in self._sharded):
+            return None
+        scales = self._scales_of(work) or {}
+        found: list[tuple[int, int, Tensor, Number]] = [
+            (bucket, 0, self._floats(work, bucket), scales.get(bucket, 1.0)) for bucket in self._being_read
+        ]
+        for bucket, group in enumerate(self._groups):
+            for param, start, _ in group.pieces if group.module is None else ():
+                # Each of the ranks over which the bucket is summed will have this gradient.
+                ranks = math.prod(len(dim.ranks) for dim in self._layout.outside(param) if dim.name != "tp")
+                if param.grad is not None:
+                    found.append((bucket, start, _flat_gradient(param), self._unit * ranks))
+        return found
 
     def _check(self) -> None:
         for name, param, trained in self._params:

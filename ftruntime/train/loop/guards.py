@@ -27,8 +27,9 @@ from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import Body
+from .forgotten import ForgottenState
 from .gradients import Gradients, elements_of
-from .loss_graphs import is_mean
+from .loss_graphs import before_backward, is_mean
 from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep
 
@@ -98,8 +99,11 @@ class Guards(StateGuards):
     may change them through ``.data``, as a plain loop does.
     """
 
-    def __init__(self, trainee: TorchTrainee, body: Body, alone: bool) -> None:
+    def __init__(
+        self, trainee: TorchTrainee, body: Body, alone: bool, forgotten: ForgottenState | None = None
+    ) -> None:
         super().__init__(trainee)
+        self._forgotten = forgotten
         self._model = model = body.model
         assert isinstance(body.gradients, Gradients)
         self._gradients = body.gradients
@@ -186,7 +190,9 @@ class Guards(StateGuards):
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
-            stack.enter_context(_before_backward(lambda root: self._gradients.before_own_backward()))
+            stack.enter_context(before_backward(lambda root: self._gradients.before_own_backward()))
+            if self._forgotten is not None and step.first_attempt:
+                stack.enter_context(self._forgotten.watching())
             if self._attempts < ATTEMPTS_COMPARED:
                 stack.enter_context(self._norms_of_state_kept())
             if not self._attempts and isinstance(step, WeightedStep):
@@ -307,23 +313,10 @@ def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
 
 
 @contextmanager
-def _before_backward(callback: Callable[[Any], object]) -> Iterator[None]:
-    """Call ``callback`` with the root of each backward pass inside the block. torch has no hook for that."""
-    backward = torch.autograd.backward
-
-    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        callback(tensors)
-        backward(tensors, *args, **kwargs)
-
-    with _replaced(torch.autograd, "backward", announced):
-        yield
-
-
-@contextmanager
 def _means_refused(step: Step) -> Iterator[None]:
     """Refuse a backward pass on a mean inside the block, because the loss of a ``source`` must be a sum."""
     means: list[bool] = []
-    with _before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
+    with before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
         yield
     if means and all(means) and len(means) < len(step.samples):  # a mean within one sample is right
         raise ConfigError(

@@ -1,15 +1,57 @@
-"""Recognises means, sums and divisions at the end of a loss's autograd graph."""
+"""Recognises means, sums and divisions at the end of a loss's autograd graph, and its precision."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
+import torch
 from torch import Tensor
+
+from ftruntime.train.torch_internals import tree_leaves
 
 MEAN: Final = 1  # at::Reduction::Mean
 SUM: Final = 2  # at::Reduction::Sum
 COMBINING: Final = ("AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0")
 MAX_NODES: Final = 1000
+
+
+@contextmanager
+def before_backward(callback: Callable[[Any], object]) -> Iterator[None]:
+    """Call ``callback`` with the root of each backward pass inside the block. torch has no hook for that."""
+    backward = torch.autograd.backward
+
+    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        callback(tensors)
+        backward(tensors, *args, **kwargs)
+
+    torch.autograd.backward = announced
+    try:
+        yield
+    finally:
+        torch.autograd.backward = backward
+
+
+def nodes_of(roots: Any) -> Iterator[Any]:
+    """Yield each node of the autograd graph of the tensors in ``roots`` once."""
+    nodes: list[Any] = [root.grad_fn for root in tree_leaves(roots) if isinstance(root, Tensor)]
+    seen: set[Any] = {None}
+    while nodes:
+        if (node := nodes.pop()) not in seen:
+            seen.add(node)
+            yield node
+            nodes += [child for child, _ in node.next_functions]
+
+
+def has_coarse_nodes(roots: Any) -> bool:
+    """Return whether the graph of ``roots`` may compute with fewer bits than float32 has. A compiled part
+    does not show its types."""
+    for node in nodes_of(roots):
+        types = (output.dtype for output in node._input_metadata)
+        if "Compiled" in node.name() or any(dtype in (torch.bfloat16, torch.float16) for dtype in types):
+            return True
+    return False
 
 
 def is_mean(node: Any) -> bool:

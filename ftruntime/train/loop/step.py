@@ -48,6 +48,9 @@ class Step:
         # The guards set these. The argument says whether the loss is the first of its microbatch.
         self.after_loss: Callable[[bool], object] = lambda first: None
         self.after_last_loss: Callable[[], object] = lambda: None
+        # Runs before a second microbatch. The argument says whether the first was trained by itself,
+        # and the result whether the step ends there.
+        self.after_first: Callable[[bool], bool] = lambda is_separate: False
 
     @property
     def samples(self) -> list[bytes]:
@@ -161,6 +164,7 @@ class WeightedStep(Step):
         self.tally = Tally(sum(b.samples for b in self._batches), sum(len(b.damaged) for b in self._batches))
         self._taken = self._reported = 0  # microbatches
         self._unreported = self._split = False
+        self._is_counted = False  # whether the body knows the number of microbatches
         self._named: set[str] = set()  # the named losses that the present microbatch has had
         self._before_filler: list[Tensor] | None = None
         self._report(0)
@@ -184,10 +188,15 @@ class WeightedStep(Step):
         return self.tally.weight
 
     def __len__(self) -> int:
+        self._is_counted = True
         return len(self._batches)
 
     def __iter__(self) -> Iterator[Any]:
         for index, batch in enumerate(self._batches):
+            is_separate = self._reported == index and not (self._is_counted or self._unreported)
+            if index == 1 and self.after_first(is_separate):
+                self._batches = self._batches[:1]
+                return
             self._taken = index + 1
             self.batch_samples = batch.samples
             self._set_last(self._taken == len(self._batches))
@@ -225,7 +234,7 @@ class WeightedStep(Step):
             weight,
             self._accumulation,
             first=bool(covered),
-            last=reported == len(self),
+            last=reported == len(self._batches),
             retain_graph=retain_graph,
         )
         self._add(_scalar(loss) * weight, weight)
@@ -313,9 +322,11 @@ class WeightedStep(Step):
         if self._before_filler is not None:
             self._buffers.revert(self._before_filler)
         self._reported = count
-        if count == len(self):
+        if count == len(self._batches):
             self.after_last_loss()
-        filler_follows = count < len(self) and not (self._batches[count].samples or self._gradients.losses)
+        filler_follows = count < len(self._batches) and not (
+            self._batches[count].samples or self._gradients.losses
+        )
         self._before_filler = self._buffers.snapshot() if filler_follows else None
 
     def _weight(self, weight: Tensor | float | None, covered: list[int]) -> Tensor | float:

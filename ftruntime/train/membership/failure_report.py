@@ -51,7 +51,7 @@ class FailureReport:
     def working(self, rank: str, work: Work) -> None:
         """``rank`` runs the body for ``work``, or the update that follows."""
         self._rank = rank
-        if work.plan is not None and work.ranges:
+        if work.is_ordered and work.ranges:
             first = work.ranges[0]
             self._step = work.step
             self._samples = (first.stream, first.start)

@@ -15,7 +15,6 @@ from ftruntime.driver.joint_worker import JointWork
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
 from ftruntime.train.feeds import Batch
 from ftruntime.train.feeds.source import SourceFeed
@@ -57,11 +56,11 @@ class ShrunkBody(Body):
         self._link.refresh_model()
         self._versions = [param._version for param in self._params.values()]
 
-    def _batches(self, ranges: Ranges, plan: Plan | None) -> list[Batch]:
+    def _batches(self, work: Work) -> list[Batch]:
         """Return this rank's batches, with a filler at the end if no batch is left for it in the last
         pass."""
-        batches = super()._batches(ranges, plan)
-        short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(ranges)
+        batches = super()._batches(work)
+        short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(work.ranges)
         if short and not isinstance(self._feed, SourceFeed):
             batches.append(Batch(copy.deepcopy(batches[-1].content), 0, batches[-1].epoch))
         return batches
@@ -115,7 +114,7 @@ class ShrunkBody(Body):
         for (name, param), version in zip(self._params.items(), self._versions, strict=True):
             if param._version != version:
                 raise ConfigError(f"the script changed parameter {name} outside an update: remove that line")
-        if work.plan is None and self._whole.probe is not None:
+        if not work.is_ordered and self._whole.probe is not None:
             shards = [computed.get(param) for param in self._params.values()]
             found = probed(shards, self._link.shardings, self._layout)
             typical = typical_sizes(shards, self._layout)

@@ -15,10 +15,12 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.joint_worker import JointWork, JointWorker
 from ftruntime.observe import observed
 from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
+from ftruntime.train.checkpoints.script_program import ScriptProgram
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError
@@ -108,6 +110,8 @@ class ShrunkProcess(RankProcess):
         )
         joint = JointTrainee(trainee, self._link)
         trainees = {position: PositionTrainee(joint, position) for position in self._positions}
+        program = ScriptProgram(me, trainee, self._script.buffers, self._feed.sample(me.position)).own
+        self._description = packed({"config": self.config, "program": program})
         self._load_initial_state(trainees, shelf)
         self._prepare_feed()
         self.drivers = [

@@ -149,9 +149,13 @@ class Buffers:
         for prefix, module in self._modules:
             for attribute, tensor in module._buffers.items():
                 name = prefix + attribute
-                rule = next((rule for key, rule in self._rules.items() if fnmatchcase(name, key)), "")
+                rule = self.rule_of(name)
                 if tensor is not None and not tensor.is_meta and rule != "local":
                     yield name, module, attribute, rule
+
+    def rule_of(self, name: str) -> str:
+        """Return the rule that the script has given for ``name``, or "" if it has given none."""
+        return next((rule for key, rule in self._rules.items() if key == name or fnmatchcase(name, key)), "")
 
     def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
         """Make a shrunk replica average as if it had ``ranks`` ranks. ``weights`` has, for each rule, a

@@ -92,6 +92,11 @@ class StateObject:
         self._read = {key: (tensor, tensor._version) for key, tensor in tensors.items()}
         self.parts = [_part(key, tensors[key], seen) for key in self._shapes]
 
+    @property
+    def originals(self) -> list[Tensor]:
+        """The tensors that ``target`` held at the last ``commit``, of which ``parts`` may have copies."""
+        return [tensor for tensor, _ in self._read.values()]
+
     def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
         values, tensors = self._split()

@@ -1,0 +1,296 @@
+"""Lets a life contribute only when it has computed what another replica computes (design 3.13).
+
+    the job       the life          what its leader does
+    ------------  ----------------  -----------------------------------------------------------------------
+    trains        is not admitted   Its ranks compute the samples that the witness trains on the state that
+                                    they hold. If they agree, it is admitted. If not, or if its code was
+                                    edited, it must agree in two whole steps, and so in the update between
+                                    them. It exits when it disagrees a second time.
+    trains        is the witness    It publishes its results, as long as a catcher is not admitted.
+    does not      holds the base    If a holder is not admitted, its ranks compute the common samples twice.
+                                    The next plan admits those that agree with the reference (``vetting.py``).
+
+A script that disagrees with itself has no results to compare, so its description alone admits a life.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from .config import JobConfig
+from .description import compared
+from .effects import Effect, Exit, Note
+from .head import Head, Status
+from .ids import Lineage, MemberId, Round
+from .messages import Prove
+from .plan import Kind, Plan
+from .planner import Members
+from .proof import UNKNOWN, Proof, Result, is_erratic, noise_of
+from .record import Record
+from .task import Attest
+from .vetting import (
+    Claim,
+    common_ranges,
+    is_unproven,
+    median_noise,
+    objection,
+    unprovable,
+    witness_of,
+)
+
+AGREEMENTS_AFTER_DOUBT: Final = 2
+ERRATIC: Final = (
+    "the script computes other gradients each time for the same samples, so a returning replica is "
+    "admitted only if its source files and arguments are the job's"
+)
+UNDO: Final = "undo that and revive it (fthsdp tell), or start the whole job again"
+SUSPECTS: Final = (
+    "its code, arguments and data are the job's, so either its host computes wrongly, or the script has "
+    'state that is not in state=; if replicas are meant to differ, give config={"prove": False}'
+)
+
+
+class Trial(NamedTuple):
+    """An order that the ranks are computing, whether all holders do that, and its ``results`` so far."""
+
+    order: Prove
+    is_common: bool
+    results: tuple[Result, ...] = ()
+
+
+class Admission:
+    """One leader's part in the admission of lives. ``proof`` is for its record, or None if it has no part."""
+
+    __slots__ = (
+        "_config", "_first_round", "_has_disagreed", "_heard", "_looks_ahead", "_needed", "_own", "_trial",
+        "_tried", "_witness", "proof",
+    )  # fmt: skip
+
+    def __init__(self, config: JobConfig) -> None:
+        self._config = config
+        self.proof = Proof() if config.prove and config.replicas > 1 else None
+        self._first_round: Round = 0  # that was open when this life came
+        self._heard: dict[Lineage, Claim] = {}  # the witnesses' newest results, oldest first
+        self._needed = 1  # agreements
+        self._has_disagreed = False
+        self._witness: MemberId | None = None
+        self._looks_ahead = True  # whether the samples of the witness's next result can be foreseen
+        self._own: Claim | None = None  # waits for the witness's
+        self._trial: Trial | None = None
+        self._tried: Lineage = ""  # the state of the last trial against a witness
+
+    def clone(self) -> Admission:
+        other = copy.copy(self)
+        other._heard = dict(self._heard)
+        return other
+
+    def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
+        """Take in what the head and the records say about a life that is not admitted."""
+        if self.proof is None or self.proof.admitted or head.status is not Status.RUNNING:
+            return
+        self._first_round = self._first_round or head.round
+        records = members.live_records(head)
+        own = members.record(me)
+        if me in head.plan.contributors:
+            self._found(head.plan, me, records, out)
+        elif own is not None and head.plan.kind is Kind.TRAIN:
+            self._listen(head, own, records, out)
+        elif own is not None and not head.finished:
+            self._leave_if_job_waits(head, own, members, out)
+
+    def _found(self, plan: Plan, me: MemberId, records: list[Record], out: list[Effect]) -> None:
+        """The plan has admitted this life. The job's noise is what its contributors have measured."""
+        assert self.proof is not None
+        others = [r.proof for r in records if r.proof and r.member != me and r.member in plan.contributors]
+        noise = median_noise([proof.noise for proof in (self.proof, *others)])
+        if me == plan.contributors[0] and is_erratic(noise, self.proof.coarse):
+            out.append(Note("erratic", plan.round, ERRATIC))
+        self._admit(noise, self.proof.coarse)
+
+    def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
+        """Keep the witness's result. If no results will come, let the descriptions decide."""
+        assert self.proof is not None
+        contributors = [record for record in records if record.member in head.plan.contributors]
+        witness = witness_of(self._config, head.plan, contributors)
+        proof = Proof() if witness is None or witness.proof is None else witness.proof
+        if witness is not None and not is_erratic(proof.noise, proof.coarse):
+            if not self.proof.doubts and compared(own.description, witness.description).edits:
+                self._doubt()
+            if (result := proof.result) and result.sketch:
+                # A shrunk witness always gives whole steps, and never a state.
+                if not self.proof.doubts or result.state is not None or witness.layout is not None:
+                    self._heard[result.lineage] = Claim(witness, result, proof.noise)
+            if len(self._heard) > self._config.catch_up.window:
+                del self._heard[next(iter(self._heard))]
+            self._witness = witness.member
+            self._compare(out)
+        # A record may be that of a job which was stopped, until the job has shown that it trains.
+        elif len(contributors) == len(head.plan.contributors) and head.end.round >= self._first_round:
+            other = witness or contributors[0]
+            found = compared(own.description, other.description)
+            if reason := "; ".join(found.conflicts) or unprovable(found.edits):
+                _refuse(reason, own, other, out)
+            else:
+                self._admit(proof.noise, proof.coarse)
+
+    def _leave_if_job_waits(self, head: Head, own: Record, members: Members, out: list[Effect]) -> None:
+        """Exit if this life disagrees, and the job cannot train a step that would give it another chance."""
+        founding = members.founding(self._config, head, head.plan.base)
+        claim = founding.claims.get(own.member)
+        more_may_come = head.round == 1 and len(founding.claims) < self._config.replicas
+        if claim is None or more_may_come or founding.is_pending:
+            return
+        reference = founding.reference()
+        if reference is not None and (reason := objection(claim, reference)):
+            if len(founding.agreeing(reference)) < self._config.min_replicas:
+                _refuse(reason, own, reference.record, out)
+
+    def _doubt(self) -> None:
+        assert self.proof is not None
+        self.proof = replace(self.proof, doubts=True)
+        self._needed = AGREEMENTS_AFTER_DOUBT
+        self._own = None
+        self._heard = {}
+
+    def _admit(self, noise: float, coarse: bool) -> None:
+        assert self.proof is not None
+        self.proof = Proof(True, self.proof.result, noise, coarse)
+        self._heard = {}
+
+    def order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
+        """Return what the ranks, which hold ``held`` and are idle, should compute now."""
+        if (
+            self.proof is None
+            or self._trial is not None
+            or head.finished
+            or head.status is not Status.RUNNING
+        ):
+            return None
+        if head.plan.kind is Kind.CATCH_UP:
+            order = self._common_order(head, members) if held == head.plan.base.lineage else None
+        else:
+            order = (
+                None if self.proof.admitted or held == self._tried else self._own_order(head, members, held)
+            )
+        if order is not None:
+            self._trial = Trial(order, is_common=head.plan.kind is Kind.CATCH_UP)
+        return order
+
+    def _common_order(self, head: Head, members: Members) -> Prove | None:
+        assert self.proof is not None
+        base = head.plan.base
+        if not members.has_unproven:
+            return None
+        ranges = common_ranges(self._config, head, base)
+        result = self.proof.result
+        if result is not None and (result.lineage, result.ranges, result.whole) == (
+            base.lineage,
+            ranges,
+            True,
+        ):
+            return None
+        is_wanted = members.founding(self._config, head, base).is_wanted
+        return Prove(ranges, 2) if is_wanted else None
+
+    def _own_order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
+        """Repeat a result of the witness, or else compute the open round beside it, which loses no time."""
+        assert self.proof is not None
+        plan = head.plan
+        if self._own is not None and self._own.result.step + 1 >= plan.base.step:
+            return None  # the witness's result may be on its way
+        claim = self._heard.get(held)
+        if claim is not None:
+            ranges = claim.result.ranges
+        elif self._looks_ahead and held == plan.base.lineage and self._witness in plan.contributors:
+            ranges = plan.ranges_of(self._witness)
+        else:
+            return None
+        self._tried = held
+        doubts = self.proof.doubts
+        return Prove(ranges, 2 if self._has_disagreed else 1, doubts, early=claim is None and not doubts)
+
+    def awaits_witness(self, head: Head, held: Lineage) -> bool:
+        """Whether to keep the state ``held`` until the next commit, since the result of the round that it has
+        just missed may be on its way."""
+        if self.proof is None or self.proof.admitted or self._trial is not None or held == self._tried:
+            return False
+        trains = head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN
+        return trains and len(head.chain) > 1 and head.chain[-2].lineage == held
+
+    def attests(self, head: Head, me: MemberId, members: Members) -> Attest:
+        """Return what this replica should publish of its work in the open round."""
+        if self.proof is None or not head.plan.catchers or is_erratic(self.proof.noise, self.proof.coarse):
+            return Attest.NOTHING
+        catchers = [members.record(catcher.member) for catcher in head.plan.catchers]
+        waiting = [
+            record.proof for record in catchers if record and record.proof and is_unproven(head, record)
+        ]
+        witness = witness_of(self._config, head.plan, members.live_records(head)) if waiting else None
+        if witness is None or witness.member != me:
+            return Attest.NOTHING
+        wants_all = witness.layout is not None or any(proof.doubts for proof in waiting)
+        return Attest.STEP if wants_all else Attest.MICROBATCH
+
+    def attested(self, result: Result) -> None:
+        """The ranks have computed ``result`` as part of their work."""
+        if self.proof is not None:
+            self.proof = replace(self.proof, result=result)
+
+    def computed(self, result: Result, own: Record | None, out: list[Effect]) -> None:
+        """The ranks have computed ``result`` in a pass of the trial."""
+        trial = self._trial
+        assert trial is not None and self.proof is not None
+        results = (*trial.results, result)
+        if len(results) < trial.order.passes:
+            self._trial = trial._replace(results=results)
+            return
+        self._trial = None
+        noise = noise_of(*results) if len(results) > 1 else UNKNOWN
+        if trial.is_common and self.proof.admitted:
+            self.proof = replace(self.proof, result=result)
+        elif trial.is_common:
+            self.proof = replace(self.proof, result=result, noise=noise, coarse=result.coarse)
+        elif own is not None and not self.proof.admitted:
+            self._own = Claim(own, result, noise)
+            self._compare(out)
+
+    def _compare(self, out: list[Effect]) -> None:
+        """Judge this life's result, once the witness's for the same state is there too."""
+        own = self._own
+        theirs = None if own is None else self._heard.get(own.result.lineage)
+        if own is None or theirs is None:
+            return
+        self._own = None
+        if own.result.ranges == theirs.result.ranges:
+            self._judge(own, theirs, out)
+        else:  # one of them is shrunk, or the round was tried again
+            self._looks_ahead = False
+            self._tried = ""
+
+    def _judge(self, own: Claim, theirs: Claim, out: list[Effect]) -> None:
+        """A first disagreement may be the witness's fault, or the step is more than its microbatches."""
+        assert self.proof is not None
+        reason = objection(own, theirs)
+        if reason and self._has_disagreed:
+            _refuse(reason, own.record, theirs.record, out)
+        elif reason:
+            self._has_disagreed = True
+            self._doubt()
+        elif self._needed > 1:
+            self._needed -= 1
+        else:
+            self._admit(own.noise if theirs.noise == UNKNOWN else theirs.noise, own.result.coarse)
+
+
+def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
+    """Exit. An edited script would be refused on any host, and anything else may be a fault of this one."""
+    found = compared(own.description, other.description)
+    is_edited = bool(found.edits)
+    if is_edited:
+        reason += f"; {UNDO}"
+    elif not (found.conflicts or found.upgrades):
+        reason += f"; {SUSPECTS}"
+    out.append(Exit(f"it is not admitted: {reason}", restart=not is_edited, suspect=not is_edited))

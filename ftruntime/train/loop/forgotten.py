@@ -1,0 +1,249 @@
+"""Finds, in a life's first steps, tensors that training changes and that are in no state.
+
+A restart would reset them. What happens depends on what they are:
+
+    tensor                                                            example              what happens
+    ----------------------------------------------------------------  -------------------  ------------
+    a parameter that a hook changes, or a frozen one that changes     a teacher            refused
+    it changes in every step, and its old value goes into the loss    a centre, a queue    refused
+    it is overwritten before the step reads it, or is a single number a buffer for inputs  nothing
+    any other that changes in place, also a copy of the model         sums for a log       named once
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from typing import Any, ClassVar, Final
+
+import torch
+from torch import Tensor, nn
+
+from ftruntime.observe import say
+from ftruntime.protocol.description import some
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.bucket_groups import local, sampled_elements
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.reachable import reachable_tensors
+from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.torch_internals import has_compiled, tree_leaves
+
+from .loss_graphs import before_backward, nodes_of
+
+FOLLOWED: Final = 2  # the step of a life in which old values are followed, once two steps have changed them
+LATE_LOOKS: Final = (16, 128)  # steps of a life, for an average that is not updated in every step
+OVERWRITING: Final = (
+    "copy_",
+    "fill_",
+    "zero_",
+    "normal_",
+    "uniform_",
+    "random_",
+    "bernoulli_",
+    "__setitem__",
+)
+FIRST_ONLY: Final = ("to", "type_as", "view_as", "expand_as")  # they use no value of a second argument
+REMEDY: Final = 'give it to the Trainer in state=, or name it in buffers={"NAME": "local"} if it may be reset'
+
+
+class _Seen:
+    """Remembers enough of a tensor to tell later whether it has changed, also through ``.data``."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = weakref.ref(tensor)
+        self._version = tensor._version
+        self.elements = sampled_elements(tensor)
+
+    def is_of(self, tensor: Tensor) -> bool:
+        return self.tensor() is tensor
+
+    def has_other_values(self, tensor: Tensor) -> bool:
+        return not _equal(self.elements, sampled_elements(tensor))
+
+    def differs(self, tensor: Tensor) -> bool:
+        return not self.is_of(tensor) or self._version != tensor._version or self.has_other_values(tensor)
+
+
+class ForgottenState:
+    """Watches the script that trains ``trainee``. ``roots`` lead to more tensors than its variables do,
+    and a name that is "local" among the rules of ``buffers`` may be reset."""
+
+    def __init__(self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers) -> None:
+        self._trainee = trainee
+        self._model = trainee.model
+        self._roots = roots
+        self._buffers = buffers
+        self._steps = 0
+        self._seen: dict[str, _Seen] = {}
+        self._changing: set[str] = set()  # the names that every step so far has changed
+        self._in_place: dict[str, None] = {}  # the names that are yet to be mentioned
+        self._mentioned: set[str] = set()
+        self._flow = _Flow()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watch the block, which is the first attempt at a step. Raises ConfigError."""
+        number = self._steps
+        self._steps += 1
+        if number <= FOLLOWED + 1 or number in LATE_LOOKS:
+            self._look(number)
+        follows = number == FOLLOWED and self._changing and not has_compiled()
+        with self._flow.following(self._alive(self._changing)) if follows else nullcontext():
+            yield
+        if number <= FOLLOWED:
+            self._check_parameters(in_body=True)
+
+    def _alive(self, names: Iterable[str]) -> dict[str, Tensor]:
+        return {name: tensor for name in names if (tensor := self._seen[name].tensor()) is not None}
+
+    def _look(self, number: int) -> None:
+        if number <= FOLLOWED + 1:
+            self._check_parameters(in_body=False)
+        found = self._outside_the_state()
+        changed = {name for name in found.keys() & self._seen.keys() if self._seen[name].differs(found[name])}
+        for name, tensor in found.items():
+            if name in changed and self._seen[name].is_of(tensor) and tensor.numel() > 1:
+                self._in_place[name] = None
+        self._changing = changed & self._changing if number > 1 else changed
+        self._seen = {name: _Seen(tensor) for name, tensor in found.items()}
+        if number == FOLLOWED + 1 and (used := sorted(self._changing & self._flow.used)):
+            raise _forgotten(used, "and the next step's loss depends on it")
+        names = [name for name in self._in_place if name not in self._flow.overwritten | self._mentioned]
+        if number > FOLLOWED and names and self._trainee.address[1] == 0:
+            self._mentioned.update(names)
+            say(f"fthsdp: training changes {some(names)}, which a restart resets: {REMEDY}")
+
+    def _outside_the_state(self) -> dict[str, Tensor]:
+        params = list(self._model.parameters())
+        known = [*self._trainee.tensors, *params, *self._model.buffers(), *(p.grad for p in params)]
+        known += [tensor for one in self._trainee.content.objects for tensor in one.originals]
+        memory = {0, *(_memory_of(tensor) for tensor in known if tensor is not None)}
+        return {
+            name: tensor
+            for name, tensor in reachable_tensors(self._model, self._roots).items()
+            if _memory_of(tensor) not in memory
+            and tensor.grad_fn is None
+            and self._buffers.rule_of(name) != "local"
+        }
+
+    def _check_parameters(self, in_body: bool) -> None:
+        """Refuse parameters that have changed since the last look, unless they are copies of the model's, or
+        the body trains them for its own purposes."""
+        alive = self._alive(self._seen).items()
+        changed = {
+            name: tensor
+            for name, tensor in alive
+            if isinstance(tensor, nn.Parameter)
+            and _memory_of(tensor)
+            and self._seen[name].has_other_values(tensor)
+        }
+        refused = []
+        for name, tensor in changed.items():
+            self._seen[name] = seen = _Seen(tensor)
+            self._in_place[name] = None
+            if not ((in_body and tensor.requires_grad) or self._is_copy(tensor, seen.elements)):
+                refused.append(name)
+        if refused:
+            raise _forgotten(refused, "which is in no state")
+
+    def _is_copy(self, tensor: Tensor, elements: Tensor) -> bool:
+        alike = (param for param in self._model.parameters() if param.shape == tensor.shape)
+        # Of a sharded parameter, another rank may have the elements.
+        return any(
+            local(param).shape != local(tensor).shape
+            or _equal(elements, sampled_elements(param).to(elements))
+            for param in alike
+        )
+
+
+def _equal(one: Tensor, other: Tensor) -> bool:
+    """Compare bytes, which works for every type, and makes a NaN equal to itself."""
+    return torch.equal(one.view(torch.uint8), other.to(one.device).view(torch.uint8))
+
+
+def _forgotten(names: list[str], why: str) -> ConfigError:
+    return ConfigError(f"training changes {some(names)}, {why}, so a restart would train otherwise: {REMEDY}")
+
+
+def _memory_of(tensor: Tensor) -> int:
+    """Return the address of the storage of a plain, dense tensor, and 0 for any other."""
+    shard = local(tensor)
+    if type(shard) not in (Tensor, nn.Parameter) or shard.layout != torch.strided or shard.is_meta:
+        return 0
+    if shard.is_inference() or shard.is_quantized or shard.is_nested:
+        return 0
+    return shard.untyped_storage().data_ptr()
+
+
+class _Flow:
+    """Follows the values of some tensors through one step, by giving them another class for that time.
+
+    used:         the names of those whose old values have reached a loss
+    overwritten:  the names of those that the step has written before that
+    """
+
+    def __init__(self) -> None:
+        self.used: set[str] = set()
+        self.overwritten: set[str] = set()
+        self._marked: dict[int, tuple[weakref.ref[Tensor], frozenset[str]]] = {}  # by id, with its sources
+        self._entries: dict[Any, frozenset[str]] = {}  # the nodes of the autograd graph at which values enter
+
+    @contextmanager
+    def following(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
+        _Followed.flow = self
+        for name, tensor in tensors.items():
+            self._mark(tensor, frozenset([name]))
+        try:
+            with before_backward(self._note_loss):
+                yield
+        finally:
+            for reference, _ in self._marked.values():
+                if (marked := reference()) is not None:
+                    marked.__class__ = Tensor
+            self._marked = {}
+            self._entries = {}
+
+    def _mark(self, tensor: Tensor, names: frozenset[str]) -> None:
+        if type(tensor) is Tensor and not tensor.requires_grad:
+            self._marked[id(tensor)] = weakref.ref(tensor), names
+            tensor.__class__ = _Followed
+
+    def _note_loss(self, root: Any) -> None:
+        for node in nodes_of(root):
+            self.used |= self._entries.get(node, frozenset())
+
+    def call(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Call a function of torch as if no argument were followed, and follow its result."""
+        inputs = tree_leaves((args, kwargs))
+        followed: dict[int, Tensor] = {id(one): one for one in inputs if type(one) is _Followed}
+        if not followed:  # it lies in a container that torch knows, and ``tree_leaves`` does not
+            return Tensor.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
+        sources = {key: self._marked[key][1] for key in followed if key in self._marked}
+        for one in followed.values():
+            one.__class__ = Tensor
+        result = func(*args, **kwargs)
+        operation = getattr(func, "__name__", "")
+        if operation in OVERWRITING:
+            self.overwritten |= sources.get(id(inputs[0]), frozenset())
+        read = [sources.get(id(inputs[0]), frozenset())] if operation in FIRST_ONLY else sources.values()
+        names = frozenset[str]().union(*read) - self.overwritten
+        if names and not (operation.endswith("_like") or operation.startswith("new_")):
+            for output in tree_leaves(result):
+                if isinstance(output, Tensor) and output.grad_fn is not None:
+                    self._entries[output.grad_fn] = names
+                elif isinstance(output, Tensor):
+                    self._mark(output, names)
+        for key, own in sources.items():
+            self._mark(followed[key], own)
+        return result
+
+
+class _Followed(Tensor):
+    """A tensor whose values come from one that ``flow`` follows."""
+
+    flow: ClassVar[_Flow]
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return cls.flow.call(func, args, kwargs or {})

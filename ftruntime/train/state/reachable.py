@@ -1,0 +1,113 @@
+"""Finds the tensors that a script can reach from its variables, with the names by which it reaches them."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Iterator, Mapping
+from functools import partial
+from itertools import islice
+from types import FrameType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import Dataset
+
+from ftruntime.copies import PACKAGES
+
+MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
+MOST_FOREIGN: Final = 2  # objects of libraries on the way to a tensor, as a framework and its callbacks
+MOST_ITEMS: Final = 2_000  # of one container
+RUNTIME: Final = (
+    "ftruntime",
+    "_fthsdp",
+    "torch",
+)  # their objects hold no tensors of the script, except for modules
+STANDARD: Final = sysconfig.get_path("stdlib")
+PLAIN: Final = (str, bytes, int, float, type(None), type, Dataset, Optimizer)
+OF_EVERY_MODULE: Final = frozenset(vars(nn.Module()))
+
+
+def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str, Tensor]:
+    """Return the tensors that ``roots`` and the variables of the calling code lead to, by name. The
+    parameters and buffers of ``model`` are left out."""
+    own = set(model.modules())
+    waiting = deque((name, value, 0) for name, value in (*_variables(inspect.currentframe()), *roots.items()))
+    seen: dict[int, object] = {}  # it keeps the objects alive, so that no other gets the same id
+    found: dict[str, Tensor] = {}
+    while waiting and len(seen) < MOST_OBJECTS:
+        name, value, foreign = waiting.popleft()
+        if id(value) in seen or issubclass(type(value), PLAIN):
+            continue
+        seen[id(value)] = value
+        if issubclass(type(value), Tensor):
+            found.setdefault(name, value)
+        elif issubclass(type(value), nn.Module):
+            tables = [value._modules, *(() if value in own else (value._parameters, value._buffers))]
+            tables.append({key: item for key, item in vars(value).items() if key not in OF_EVERY_MODULE})
+            waiting += [(f"{name}.{key}", item, 0) for table in tables for key, item in table.items()]
+        elif (foreign := foreign + _is_foreign(type(value))) <= MOST_FOREIGN:
+            with contextlib.suppress(RuntimeError):  # another thread has changed a container
+                waiting += [(*found_inside, foreign) for found_inside in _inside(name, value)]
+    return found
+
+
+def _variables(frame: FrameType | None) -> Iterator[tuple[str, Any]]:
+    while frame is not None:
+        if _is_own_code(frame.f_globals):
+            names = frame.f_locals
+            yield from _public(names) + _public(frame.f_globals)
+            if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+                names.clear()  # the frame keeps this copy, and with it this step's tensors
+        frame = frame.f_back
+
+
+def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield what ``value`` refers to. Nothing here runs code of the script, such as a property."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        yield from (
+            (f"{name}[{key!r}]", item)
+            for key, item in islice(dict.items(value), MOST_ITEMS)
+            if isinstance(key, str | int)
+        )
+    elif kind in (list, tuple, deque):
+        yield from ((f"{name}[{index}]", item) for index, item in enumerate(islice(value, MOST_ITEMS)))
+    elif kind is FunctionType and _is_own_code(value.__globals__):
+        for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # it has no value yet
+                yield variable, cell.cell_contents
+        yield from _public(value.__globals__)
+    elif kind is MethodType:
+        yield name, value.__self__
+    elif kind is partial:
+        yield from ((name, item) for item in (value.func, value.args, value.keywords))
+    elif kind.__module__.partition(".")[0] not in RUNTIME:
+        with contextlib.suppress(AttributeError):
+            attributes = object.__getattribute__(value, "__dict__")
+            if not issubclass(kind, ModuleType) or _is_own_code(attributes):
+                yield from ((f"{name}.{key}", item) for key, item in _public(attributes))
+
+
+def _is_foreign(kind: type) -> bool:
+    module = sys.modules.get(kind.__module__)
+    return kind.__module__ not in ("builtins", "collections") and not (module and _is_own_code(vars(module)))
+
+
+def _public(attributes: Mapping[str, Any]) -> list[tuple[str, Any]]:
+    return [(key, item) for key, item in list(attributes.items()) if not str(key).startswith("__")]
+
+
+def _is_own_code(module: Mapping[str, Any]) -> bool:
+    return is_own_module(module.get("__name__", ""), module.get("__file__"))
+
+
+def is_own_module(name: str, file: object) -> bool:
+    """Return whether a module belongs to the script, and not to Python, to a library or to this package."""
+    if not isinstance(file, str):
+        return name == "__main__"
+    return not ("-packages/" in file or file.startswith(STANDARD) or name.partition(".")[0] in PACKAGES)

@@ -1,0 +1,116 @@
+"""Tensors that training changes outside the state are found in the first steps, and harmless ones are not."""
+
+from __future__ import annotations
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from fthsdp import ConfigError, Trainer
+
+
+def train(body, after=lambda it: None, state=lambda it: None, **arguments):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 4)
+    it = SimpleNamespace(
+        model=model, teacher=copy.deepcopy(model).requires_grad_(False), total=torch.zeros(())
+    )
+    it.held = {"centre": torch.zeros(4), "queue": torch.zeros(8, 4), "inputs": torch.zeros(2, 4)}
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    data = DataLoader(torch.randn(40, 4), 2)
+    job = Trainer(model, optimizer, data, after_update=lambda update: after(it), state=state(it), **arguments)
+    for step in job.steps(6):
+        for x in step:
+            step.backward(body(it, x))
+    assert all(type(tensor) is torch.Tensor for tensor in (it.total, *it.held.values()))
+
+
+def plain(it, x):
+    return it.model(x).square().mean()
+
+
+def distilled(it, x):
+    return (it.model(x) - it.teacher(x.flip(1))).square().mean()
+
+
+def average(it):
+    for slow, fast in zip(it.teacher.parameters(), it.model.parameters(), strict=True):
+        slow.data.lerp_(fast.data, 0.5)
+
+
+def centred(it, x):
+    return (it.model(x) - (2 * it.held["centre"]).tanh()).square().mean()
+
+
+def move_centre(it):
+    it.held["centre"] = 0.9 * it.held["centre"] + it.model.bias.detach()
+
+
+def queued(it, x):
+    out = it.model(x)
+    loss = (out @ it.held["queue"].clone().T).logsumexp(1).mean()
+    it.held["queue"].copy_(torch.cat([it.held["queue"][2:], out.detach()]))
+    return loss
+
+
+def baseline(it, x):
+    loss = plain(it, x)
+    it.total.lerp_(loss.detach(), 0.1)
+    return loss * (loss.detach() - it.total)
+
+
+@pytest.mark.parametrize(
+    ("script", "name"),
+    [
+        ((distilled, average), r"it\.teacher\.weight"),
+        ((centred, move_centre), r"it\.held\['centre'\]"),
+        ((queued,), r"it\.held\['queue'\]"),
+        ((baseline,), r"it\.total"),
+    ],
+)
+def test_a_tensor_on_which_training_depends_is_refused_by_name(script, name):
+    with pytest.raises(ConfigError, match=rf"^training changes {name}.*state="):
+        train(*script)
+
+
+def logged(it, x):
+    loss = plain(it, x)
+    it.total = it.total + loss.detach()
+    copy.deepcopy(it.total)
+    return loss
+
+
+def staged(it, x):
+    it.held["inputs"][: len(x)].copy_(x)
+    return plain(it, it.held["inputs"][: len(x)])
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        {"body": logged},
+        {"body": staged},
+        {"body": distilled},
+        {"body": distilled, "after": average, "state": lambda it: {"teacher": it.teacher}},
+        {"body": centred, "after": move_centre, "state": lambda it: {"held": it.held}},
+        {"body": distilled, "after": average, "buffers": {"it.teacher.*": "local"}},
+    ],
+)
+def test_logs_scratch_constants_and_declared_state_train_without_a_word(script, capfd):
+    train(**script)
+    assert "training changes" not in capfd.readouterr().err
+
+
+def test_a_copy_of_the_model_and_sums_that_no_loss_uses_are_named_once(capfd):
+    def after(it):
+        it.teacher.load_state_dict(it.model.state_dict())
+        it.held["centre"] += 1
+
+    train(plain, after)
+    said = capfd.readouterr().err
+    assert said.count("training changes") == 1
+    assert "it.teacher.weight" in said and "it.held['centre']" in said
