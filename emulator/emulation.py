@@ -12,7 +12,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from faultinject import AnyFault, Phase, Schedule, check
+from faultinject.vocabulary import OtherProgram
 from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import messages as m
@@ -81,6 +84,8 @@ class Emulation:
         self.settings, self.config, self.shape = settings, settings.job_config(), settings.shape()
         schedule = faults if isinstance(faults, Schedule) else Schedule()
         check(schedule, self.shape)
+        if self.config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults):
+            self.config = msgspec.structs.replace(self.config, prove=True)
         replicas, ranks = self.config.replicas, self.config.ranks_per_replica
         self.log = log
         network, store = NetworkConfig(buildings=self.shape.buildings_used), StoreConfig()

@@ -29,6 +29,7 @@ from .lives import Life
 from .progress import Progress
 from .reader import LogReader
 from .resources import Resources
+from .same_program import SameProgram
 from .shrinking import Shrinking
 from .single_lineage import SingleLineage
 from .world import HeadView, World
@@ -101,7 +102,7 @@ class Checker:
         self.invariants = [kind(self.world) for kind in ALL]
         if meta.config.batch == "constant":
             self.invariants.append(ConstantBatch(self.world))
-        self.invariants.append(Shrinking(self.world))
+        self.invariants += [Shrinking(self.world), SameProgram(self.world)]
         if meta.config.on_unreadable == "wait":
             self.invariants.append(GoingBack(self.world))
         self.entries = 1
@@ -215,6 +216,8 @@ class Checker:
         found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in self.invariants}
         if not self.world.shrunk:
             del found[Shrinking.name]
+        if not found[SameProgram.name].checked:
+            del found[SameProgram.name]
         durability = next(v for v in self.invariants if isinstance(v, Durability))
         result = Result(found, self.expected(), [], self.entries, self.world.commits, durability.lost_steps)
         gradient = next(v for v in self.invariants if isinstance(v, Gradient))

@@ -48,6 +48,18 @@ def config_changed(i: Injector, fault: v.ConfigChanged, now: float) -> None:
     i.later(fault.duration, fault, lambda now: i.hub.launcher.configure_again(fault.replica, now))
 
 
+def other_program(i: Injector, fault: v.OtherProgram, now: float) -> None:
+    launcher = i.hub.launcher
+    # With no other replica to train on, the job would just be restarted with an edited script.
+    is_watched = any(
+        state == "up" for replica, state in enumerate(launcher.states) if replica != fault.replica
+    )
+    strikes = is_watched and launcher.reconfigure(fault.replica, now, program=True)
+    i.later(
+        fault.duration, fault, lambda now: launcher.configure_again(fault.replica, now) if strikes else None
+    )
+
+
 EFFECTS: Effects = {
     v.LauncherDelay: launcher_delay,
     v.LauncherEarly: launcher_early,
@@ -57,4 +69,5 @@ EFFECTS: Effects = {
     v.ScaleDown: scale_down,
     v.ScaleUp: scale_up,
     v.ConfigChanged: config_changed,
+    v.OtherProgram: other_program,
 }

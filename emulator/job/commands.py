@@ -34,6 +34,7 @@ class Start(HubMessage, frozen=True, array_like=True, tag=True):
     hang:           positions whose processes hang as soon as they have started
     misconfigured:  with another configuration than the job's
     layout:         if it lacks GPUs
+    other_program:  whether its results differ from the job's
     """
 
     life: Life
@@ -41,6 +42,7 @@ class Start(HubMessage, frozen=True, array_like=True, tag=True):
     hang: tuple[Position, ...] = ()
     misconfigured: bool = False
     layout: ShrunkLayout | None = None
+    other_program: bool = False
 
 
 class End(HubMessage, frozen=True, array_like=True, tag=True):

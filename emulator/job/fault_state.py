@@ -45,9 +45,21 @@ class ProcessFaults:
     late:         (until, seconds): a step that begins before ``until`` waits so long for its samples
     samples_at:   no samples before
     full_until:   nothing can be saved before
+    other_program: of a leader: its replica's results differ from the job's
     """
 
-    __slots__ = ("asks", "chunks", "clock", "doom", "full_until", "host_slow", "late", "ranges", "samples_at")
+    __slots__ = (
+        "asks",
+        "chunks",
+        "clock",
+        "doom",
+        "full_until",
+        "host_slow",
+        "late",
+        "other_program",
+        "ranges",
+        "samples_at",
+    )
 
     def __init__(self) -> None:
         self.clock: Clock | None = None
@@ -57,6 +69,7 @@ class ProcessFaults:
         self.late: list[tuple[float, float]] = []
         self.samples_at = 0.0
         self.full_until = 0.0
+        self.other_program = False
 
     def waits_for_samples(self, now: float) -> float:
         """When the samples of a step that begins at ``now`` are there."""

@@ -19,6 +19,7 @@ from ftruntime.protocol.rank import Rank
 from .commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
 from .interface import Job
 from .process import Process
+from .process_faults import faults_of
 
 Team = dict[Position, Process]  # the processes of one life of a replica
 
@@ -66,6 +67,8 @@ class Hosts:
             if position in command.hang:
                 process.stick(now)
         if 0 in team:
+            if command.other_program:
+                faults_of(team[0]).other_program = True
             job.hub_of_leaders.watch(team[0])
             until = job.settings.steps if job.settings.agreed_end else 0
             team[0].handle(e.Started(until), now)

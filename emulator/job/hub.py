@@ -130,6 +130,10 @@ class Hub:
         if (layout := self.launcher.layouts.get(leader.life)) is not None:
             self.log(["shrunk", now, replica, incarnation, *shrunk_fields(self.config, layout)])
         # Logged now that it has an incarnation.
+        if leader.life in self.launcher.other_programs:
+            self.log(
+                ["fault", now, {"kind": "other_program", "replica": replica, "incarnation": incarnation}]
+            )
         for position in self.launcher.hung_from_start.get(leader.life, ()):
             self.log(["hangs", now, replica, incarnation, position])
 

@@ -19,7 +19,8 @@ class OperatedLauncher(Launcher):
         self._second_after: dict[Replica, float] = {}
         self._hangs: set[Address] = set()  # ranks of which the next process hangs as soon as it has started
         self.hung_from_start: dict[Life, tuple[Position, ...]] = {}
-        self._misconfigured: set[Replica] = set()
+        self._misconfigured: dict[Replica, bool] = {}  # whether in its program, and not in its settings
+        self.other_programs: set[Life] = set()
         self._refused: set[Replica] = set()
 
     def _order(self, life: Life) -> Start:
@@ -28,7 +29,11 @@ class OperatedLauncher(Launcher):
         self._hangs -= {(replica, position) for position in hang}
         if hang:
             self.hung_from_start[life] = hang
-        return Start(life, self._warm_up[replica], hang, replica in self._misconfigured)
+        other_program = self._misconfigured.get(replica, False)
+        if other_program:
+            self.other_programs.add(life)
+        misconfigured = replica in self._misconfigured and not other_program
+        return Start(life, self._warm_up[replica], hang, misconfigured, other_program=other_program)
 
     # -- launcher faults ---------------------------------------------------------------------------
 
@@ -94,17 +99,17 @@ class OperatedLauncher(Launcher):
         self._refused.discard(replica)
         super().lose(replica, now)
 
-    def reconfigure(self, replica: Replica, now: float) -> bool:
-        """Restart ``replica`` with another configuration. False: it is not there."""
+    def reconfigure(self, replica: Replica, now: float, program: bool = False) -> bool:
+        """Restart ``replica`` with another configuration, or another ``program``. False: it is not there."""
         if not self.runs(replica) or replica in self._misconfigured:
             return False
-        self._misconfigured.add(replica)
+        self._misconfigured[replica] = program
         self.end(replica, "the operator restarts it with another configuration", now)
         return True
 
     def configure_again(self, replica: Replica, now: float) -> None:
         """Start ``replica`` with the right configuration."""
-        self._misconfigured.discard(replica)
+        self._misconfigured.pop(replica, None)
         if replica in self._refused:
             self._refused.discard(replica)
             self.take_back(replica, now)

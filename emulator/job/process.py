@@ -30,7 +30,17 @@ from .process_faults import asks_doomed_donor, kernel_fails, samples_at, send_sp
 from .process_state import ProcessState
 from .resending import send_again
 from .ring_buffers import RingBuffers, RingLink
-from .shard_effects import free_sums, install, keep_sums, recompute, restore, save_shard, sum_up
+from .shard_effects import (
+    attest,
+    free_sums,
+    install,
+    keep_sums,
+    prove,
+    recompute,
+    restore,
+    save_shard,
+    sum_up,
+)
 
 
 class Process(ProcessState):
@@ -364,6 +374,8 @@ class Process(ProcessState):
         if self.job.config.stragglers != "ignore" and not (launched.reused or effect.kept):
             took = e.Computed(plan.base.step, sample_count(ranges), self.device.compute_s)
             self.job.kernel.at(launched.ready[-1], self.handler, took)
+        if task.attest and not launched.reused:
+            attest(self, ranges, launched.ready[-1], tried=False)
         last = len(launched.ready) - 1
         at = self.job.kernel.at if self.leads else self.lane.at  # a leader's events reach the hub
         for bucket, ready in enumerate(launched.ready):
@@ -566,6 +578,7 @@ CARRY_OUT: Final[dict[type[f.Effect], Callable[[Process, Any, float], None]]] = 
     f.SaveShard: save_shard,
     f.Checksum: sum_up,
     f.Recompute: recompute,
+    f.Try: prove,
     f.KeepSums: keep_sums,
     f.FreeSums: free_sums,
     f.SetTimer: Process.set_timer,

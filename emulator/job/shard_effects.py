@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
+from ftruntime.protocol.proof import Result
+from ftruntime.seams import Ranges
 
 from .process_faults import save_fails
 from .process_state import ProcessState
@@ -43,6 +45,23 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
     ranges = (effect.samples,)
     sums, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
     process.job.kernel.at(done, process.handler, e.Recomputed(effect.plan.base.lineage, sums))
+
+
+def prove(process: ProcessState, effect: f.Try, now: float) -> None:
+    ranges = effect.ranges
+    _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
+    attest(process, ranges, done, tried=True)
+
+
+def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> None:
+    """Tell a leader its replica's result at the time ``done``. Emulated gradients have no rounding, so the
+    sketch only needs to tell the programs apart."""
+    if process.address[1] == 0:
+        device = process.device
+        is_other = process.faults is not None and process.faults.other_program
+        sketch = (-1.0 if is_other else 1.0,)
+        result = Result(device.step, device.lineage, ranges, True, None, sketch, state=0)
+        process.job.kernel.at(done, process.handler, e.Sketched(result, tried))
 
 
 def keep_sums(process: ProcessState, effect: f.KeepSums, now: float) -> None:

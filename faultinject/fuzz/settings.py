@@ -14,7 +14,7 @@ from ..vocabulary import AnyFault, kind_of
 
 Job = dict[str, Any]
 SETTING_ON: Final = 0.2  # the chance of each setting, in a case that has random ones
-OF_A_TRAINER: Final = {"stragglers": "ease", "compare_every": 100, "served_rounds": 4}
+OF_A_TRAINER: Final = {"stragglers": "ease", "compare_every": 100, "served_rounds": 4, "prove": True}
 
 # The values of each setting, by its path in ``JobConfig``. Any choice of timeouts keeps their order.
 VALUES: Final[dict[str, Sequence[Any]]] = {
@@ -35,6 +35,7 @@ VALUES: Final[dict[str, Sequence[Any]]] = {
     "chain_limit": (128,),
     "trail": (False,),
     "commit_wait": (0.0, 5.0),
+    "prove": (True,),
     "batch": ("constant",),
     "stragglers": ("name", "ease", "replace"),
     "slow_factor": (1.05, 2.0),

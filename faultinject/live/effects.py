@@ -7,6 +7,7 @@ start of a process (``at_start``), before a step (``steps``), or on a rank's mes
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import multiprocessing
 import os
@@ -16,6 +17,8 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeVar
+
+from ftruntime.protocol.errors import ConfigError
 
 from . import stand_in
 from .injector import DEVICE_ERRORS, START, Effects, Injector, Written
@@ -51,19 +54,24 @@ def zombie(i: Injector, fault: Written) -> None:
 
 def spoil_gradient(i: Injector, fault: Written) -> None:
     """Scale the next backward pass of the script, or with a ``probability`` any later one."""
+    factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
+    chances = iter(random.Random(0).random, None) if fault.probability else iter([0.0])
+    _scale_backward(factor if chance < (fault.probability or 1.0) else None for chance in chances)
+
+
+def _scale_backward(factors: Iterator[float | None]) -> None:
+    """Multiply each later backward pass by the next of ``factors``, as long as there is one."""
     import torch
 
-    factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
     autograd: Any = torch.autograd
     backward = autograd.backward
-    chances = iter(random.Random(0).random, None) if fault.probability else iter([0.0])
 
-    def spoilt(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        if next(chances, 1.0) < (fault.probability or 1.0):
+    def scaled(tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if (factor := next(factors, None)) is not None:
             tensors = tensors * factor if torch.is_tensor(tensors) else [each * factor for each in tensors]
         return backward(tensors, *args, **kwargs)
 
-    autograd.backward = spoilt
+    autograd.backward = scaled
 
 
 EFFECTS: Final[Effects] = {
@@ -72,6 +80,7 @@ EFFECTS: Final[Effects] = {
     **dict.fromkeys(("nan_gradient", "inf_gradient", "corrupt_gradient"), spoil_gradient),
     "crash": lambda i, fault: i.crash(),
     "hang_at_start": lambda i, fault: i.crash(),
+    "other_program": lambda i, fault: i.crash(),
     "pause": lambda i, fault: i.freeze(fault.duration),
     "zombie": zombie,
     "launcher_early": zombie,
@@ -98,6 +107,8 @@ def at_start(i: Injector) -> None:
 def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
     """Yield each work to the training thread as late as its loader and its device would get to it."""
     took_s = 0.0
+    if i.active("other_program") and i.take("other_program"):
+        works = _of_other_program(works)
     for work in works:
         for _, fault, age_s in i.struck("loader_stuck"):
             if fault.hits(i.address()):
@@ -111,6 +122,15 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
         began_s = time.monotonic()
         yield work
         took_s = time.monotonic() - began_s
+
+
+def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:
+    """Negate every backward pass of this life, and end the replica for good if it is admitted even so."""
+    _scale_backward(itertools.repeat(-1.0))
+    for work in works:
+        if work.plan is not None and len(work.plan.contributors) > 1:
+            raise ConfigError("a life that runs another program (injected) was admitted: turn prove on")
+        yield work
 
 
 def slowdown(i: Injector, part: str) -> float:

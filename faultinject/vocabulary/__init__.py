@@ -50,6 +50,7 @@ from .operation import (
     LauncherDown,
     LauncherEarly,
     LauncherTwice,
+    OtherProgram,
     ScaleDown,
     ScaleUp,
 )
@@ -129,6 +130,7 @@ __all__ = [
     "NodeLost",
     "Notice",
     "Order",
+    "OtherProgram",
     "OutOfMemory",
     "Partition",
     "Party",

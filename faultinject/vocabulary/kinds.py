@@ -64,6 +64,7 @@ AnyFault: TypeAlias = (
     | o.ScaleDown
     | o.ScaleUp
     | o.ConfigChanged
+    | o.OtherProgram
 )
 
 

@@ -57,3 +57,13 @@ class ConfigChanged(Fault, frozen=True, kw_only=True, tag="config_changed"):
 
     replica: int
     duration: float
+
+
+class OtherProgram(Fault, frozen=True, kw_only=True, tag="other_program"):
+    """One replica is restarted, and for ``duration`` its new lives compute other gradients.
+
+    The job must admit none of them (design 3.13). An emulation with this fault sets ``prove`` by default.
+    """
+
+    replica: int
+    duration: float

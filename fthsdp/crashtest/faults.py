@@ -51,7 +51,7 @@ FOR_REPLICAS: Final = (
 # These need short timeouts, nodes or shrinking, or leave a job that is rightly not whole or not exact.
 ON_REQUEST: Final = (
     *"hang hang_at_start node_lost gpu_repaired corrupt_gradient replica_lost_for_ever scale_down".split(),
-    "launcher_twice",
+    *"launcher_twice other_program".split(),
 )
 AT_A_RETURN: Final = ("donor_lost", "launcher_delay", "launcher_twice")  # of the replica that they name
 AT_A_DONOR: Final = ("donor_slow", "corrupt_range")
@@ -305,6 +305,7 @@ class Menu:
             "job_killed": {"folder": FOLDERS if trainer else FOLDERS[:1]},
             "order": {"replica": own, "order": ORDERS},
             "pause": {"rank": [rank], "duration": brief},
+            "other_program": {"replica": own, "duration": [UNTIL_RESUBMITTED_S]},
             "drain": {"replica": own, "duration": brief},
             "evaluation": {"replica": own, "duration": brief},
             "disk_full": {"rank": [rank], "duration": [UNTIL_RESUBMITTED_S, 0.5]},

@@ -65,6 +65,7 @@ MUTANTS = {
         "catcher-grows-at-once",
     ),
     "even if nobody can read it": ("unreadable-counts-as-lost", "rollback-in-silence"),
+    "computed what another replica has": ("contributes-without-proof", "any-result-agrees"),
     "Only the head decides": ("timeout_decides",),
     "gives up in two phases": ("gives-up-without-a-seal", "gives_up_without_seal"),
     "which keep a frozen copy": ("frozen-too-late", "copies_when_asked"),
