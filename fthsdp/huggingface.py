@@ -43,7 +43,7 @@ check_release(transformers.Trainer)
 __all__ = ["fault_tolerant"]
 T = TypeVar("T")
 ALWAYS = (
-    "random numbers, as of dropout and group_by_length, are others; a request to stop takes one more step"
+    "dropout and group_by_length draw other random numbers; a request to stop takes one more step"
 )
 
 

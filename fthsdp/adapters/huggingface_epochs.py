@@ -30,11 +30,14 @@ class Epochs:
     differences:  what a stock run does otherwise, as sentences
     """
 
+    _places: int  # of an epoch, with its gaps
+    _filled: int  # those of its rounds that have samples
+
     def __init__(self, loader: Any, args: Any) -> None:
         self._args = args
         self.loader = loader
-        self._batch = job_size(loader, args.gradient_accumulation_steps).global_batch
-        self._round = self._batch // args.gradient_accumulation_steps
+        self._batch: int = job_size(loader, args.gradient_accumulation_steps).global_batch
+        self._round: int = self._batch // args.gradient_accumulation_steps
         self.differences: list[str] = []
         # In this order, since a new job may store its first checkpoint between the two.
         began = stored_values("train_loss")

@@ -29,11 +29,13 @@ def stored_values(name: str) -> list[dict[str, str]]:
 
 def _scripts() -> list[dict[str, str]]:
     me = environment()
-    folders = set() if me.begin_with is None else {me.begin_with.parent}
     try:
-        if me.checkpoints is not None:
-            folders |= {checkpoint.parent for checkpoint in me.checkpoints.glob("*/step-*")}
-        runs = [read_run(folder) for folder in sorted(folders, key=str)]
+        saved = () if me.checkpoints is None else me.checkpoints.glob("*/step-*")
+        runs = list(filter(None, map(read_run, sorted({path.parent for path in saved}, key=str))))
+        given = None if me.begin_with is None else read_run(me.begin_with.parent)
     except (OSError, BadCheckpoint):  # the Trainer reports it, or joins without the folder
         return []
-    return [run.script for run in runs if run is not None and run.script]
+    # Jobs may share the folder. One that has saved nothing under its id may continue a run that had none.
+    own = [run for run in runs if me.job_id in ("", run.job_id)]
+    earlier = [run for run in runs if not run.job_id] if given is None else [given]
+    return [run.script for run in own or earlier if run.script]

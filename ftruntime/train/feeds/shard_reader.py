@@ -35,7 +35,13 @@ class ShardReader:
     length = 0
 
     def __init__(
-        self, name: str, make: Callable[[], Any], bookmarks: Bookmarks, kept: int, first: int, stride: int
+        self,
+        name: str,
+        make: Callable[[], Any],
+        bookmarks: Bookmarks,
+        kept: int,
+        first: int = 0,
+        stride: int = 1,
     ) -> None:
         self._first = first
         self._stride = stride
