@@ -122,6 +122,24 @@ def huggingface(folder):
     train(transformers.Trainer, 2)
 
 
+def diloco(folder):
+    """The example with a kill. Each life notes the batches of its outer steps."""
+
+    def noted(job, until=None):
+        for step in with_a_kill(steps, job, until):
+            batches = list(step)
+            yield step
+            if not step.warm_up and (job.me.replica, job.me.life, step.number) != (1, 0, 2):
+                torch.save(batches, f"batches-{step.number}-{job.me.replica}{job.me.life}.pt")
+
+    def script():
+        Trainer.steps = noted
+        example_script("diloco.py", False)
+
+    steps = Trainer.steps
+    launch(script, folder)
+
+
 def habits_model():
     return network(nn.Tanh(), nn.BatchNorm1d(8), Centred())
 
@@ -262,6 +280,8 @@ JOBS = {
     "llama": partial(
         launch, partial(example_script, "train_lm.py --steps 21 --width 32 --depth 1 --save p", True), ranks=2
     ),
+    "diloco": diloco,
+    "grpo": partial(example, "grpo.py"),
     "lora": lora,
     "huggingface": huggingface,
 }

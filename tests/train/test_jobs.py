@@ -6,6 +6,7 @@ import copy
 import difflib
 import json
 import re
+import runpy
 import subprocess
 import sys
 
@@ -123,6 +124,33 @@ def test_the_examples_give_undisturbed_results_despite_failures(tmp_path):
     losses = re.findall(r"replica 0 step \d+ loss ([\d.]+)", output(tmp_path / "llama", starts=(1, 2)))
     assert float(losses[-1]) < float(losses[0]) - 0.3
     assert end_equal(tmp_path / "llama/p.0", tmp_path / "llama/p.1")
+
+
+@pytest.mark.slow
+def test_grpo_learns_as_if_undisturbed_and_diloco_equals_its_definition_through_a_kill(tmp_path):
+    run(tmp_path, "grpo", "diloco")
+    assert_close(*both(tmp_path / "grpo", "grpo.pt"), rtol=0, atol=1e-4)
+    assert float(re.findall(r"reward ([\d.]+)", output(tmp_path / "grpo/undisturbed"))[-1]) > 0.8
+
+    folder = tmp_path / "diloco"
+    output(folder, starts=(1, 2))
+    example = runpy.run_path(str(ROOT / "examples/diloco.py"))
+    model, outer, _ = example["build"]()
+    lives = {life: copy.deepcopy(model) for life in ("00", "10", "11")}
+    inner = {life: torch.optim.AdamW(own.parameters(), lr=3e-3) for life, own in lives.items()}
+    for number in range(example["OUTER_STEPS"]):
+        files = {file.stem[-2:]: file for file in folder.glob(f"batches-{number}-*.pt")}
+        for life, file in files.items():
+            lives[life].load_state_dict(model.state_dict())
+            for x, y in torch.load(file):
+                inner[life].zero_grad()
+                torch.nn.functional.mse_loss(lives[life](x), y).backward()
+                inner[life].step()
+        for name, param in model.named_parameters():
+            ends = torch.stack([lives[life].get_parameter(name) for life in files])
+            param.grad = (param - ends.mean(0)).detach()
+        outer.step()
+    assert_close(torch.load(folder / "diloco.pt"), model.state_dict(), rtol=0, atol=1e-4)
 
 
 @pytest.mark.slow
