@@ -75,6 +75,7 @@ nav:
           - benchmarks/comparison/vs_torchft.md
           - benchmarks/crashtest/README.md
           - benchmarks/forecasts/gpu_loss.md
+          - benchmarks/frameworks/stock.md
           - benchmarks/ftar/README.md
           - benchmarks/rehearsal/README.md
           - benchmarks/rehearsal/public_programs.md
