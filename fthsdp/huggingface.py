@@ -42,9 +42,7 @@ check_release(transformers.Trainer)
 
 __all__ = ["fault_tolerant"]
 T = TypeVar("T")
-ALWAYS = (
-    "dropout and group_by_length draw other random numbers; a request to stop takes one more step"
-)
+ALWAYS = "dropout and group_by_length draw other random numbers; a request to stop takes one more step"
 
 
 def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
