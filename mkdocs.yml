@@ -39,6 +39,7 @@ nav:
           - examples/README.md
       - Operate:
           - docs/launch.md
+          - docs/hosts.md
           - docs/doctor.md
           - docs/operate.md
           - docs/steer.md

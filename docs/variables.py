@@ -50,6 +50,11 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             f"`{limits.HANG_S:g}`",
             "A rank that is stuck, or cannot join, for this long exits. With 0 it waits for ever.",
         ),
+        "FTHSDP_HOST": ("the host name", "The name under which a node's machine has its [record](hosts.md)."),
+        "FTHSDP_BIND": (
+            "`numa`",
+            "With `off`, ranks are not [bound](hosts.md#placement) to their GPU's cores.",
+        ),
         "FTHSDP_MOCK_GPU": (
             "",
             "A launcher and its nodes [rehearse](rehearse-hosts.md) on these mock GPUs, such as `h100:8`.",
@@ -122,6 +127,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_FAILURE_FILE": ("", "The file in which a rank tells its launcher why it failed."),
         "FTHSDP_LAYOUTS": ("", "The folder that describes the whole layout, if replicas may shrink."),
+        "FTHSDP_MIN_REPLICAS": ("", "The MIN of `fthsdp launch --replicas MIN:MAX`."),
         "FTHSDP_MISSING": ("", "The positions for which a shrunk replica has no GPU, as in `2,3`."),
         "FTHSDP_REAL_RANKS": ("", "The ranks that have a process in a folded rehearsal, as in `0,8`."),
     },

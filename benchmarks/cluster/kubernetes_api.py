@@ -4,6 +4,7 @@
 
 etcd, openssl, kube-apiserver, kube-controller-manager and kubectl must be in PATH. They run on the loopback
 of a namespace. The controllers must create every pod, and replace one that is evicted; no pod runs.
+JobSet's controller is not among them, so a JobSet's Jobs are applied in its place.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import yaml
 
 from tests.driver.launched import Launched
 from tests.driver.namespace import namespace
-from tests.driver.schedulers import EXAMPLES
+from tests.driver.schedulers import EXAMPLES, manifests
 from tests.stores.etcd import Etcd
 
 
@@ -56,10 +57,12 @@ class ControlPlane:
         return self.kubectl("get", "pods", "-n", space, "-o=jsonpath={.items[*].metadata.name}").split()
 
     def try_manifest(self, file: Path) -> None:
-        jobs = [part["spec"] for part in yaml.safe_load_all(file.read_text()) if part["kind"] == "Job"]
+        parts = list(manifests(file.read_text()))
+        jobs = [part["spec"] for part in parts if part["kind"] == "Job"]
         space, count = file.stem, sum(job.get("parallelism", 1) for job in jobs)
         self.kubectl("create", "namespace", space)
-        self.kubectl("apply", "-n", space, "--validate=strict", "--warnings-as-errors", "-f", str(file))
+        strict = ("--validate=strict", "--warnings-as-errors")
+        self.kubectl("apply", "-n", space, *strict, "-f", "-", given=yaml.safe_dump_all(parts))
         self.site.until(lambda: len(self.pods(space)) == count, every_s=3)
         print(f"{file.name}: accepted, {count} pods", flush=True)
         if space.startswith("train"):

@@ -2,7 +2,7 @@
 
     python -m benchmarks.cluster.schedulers slurm --folder on-slurm
 
-slurm        a real slurmctld, and a slurmd on each of five hosts made of network namespaces
+slurm        a real slurmctld, and five slurmds under two switches, on hosts made of network namespaces
 kubernetes   the commands of the pods on such hosts, without Kubernetes; the launcher also moves
 ray          a real Ray on such hosts; the lost host returns as the spare, and a second one is lost
 
@@ -45,8 +45,14 @@ SlurmdSpoolDir={folder}/spool-%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/%n.pid
 SlurmdTimeout=30
+TopologyPlugin=topology/tree
 NodeName=host[0-4] CPUs=1
 PartitionName=all Nodes=ALL Default=YES
+"""
+# The order of the hosts' names would put every replica under both switches.
+TOPOLOGY_CONF = """SwitchName=even Nodes=host[0,2,4]
+SwitchName=odd Nodes=host[1,3]
+SwitchName=spine Switches=even,odd
 """
 # With this on, Ray's processes look for their address on the route to a public name server. They are told
 # theirs, so only the command that joins a cluster has it on, and that takes the route to the head.
@@ -87,6 +93,7 @@ def watched(site: Launched, address: str) -> Launched:
 def slurm(site: Launched, hosts: list[Host]) -> Launched:
     folder, first = site.folder, hosts[0].enter
     (folder / "slurm.conf").write_text(SLURM_CONF.format(folder=folder))
+    (folder / "topology.conf").write_text(TOPOLOGY_CONF)
     (folder / "munge.key").write_bytes(os.urandom(128))
     files = [f"--{kind}-file={folder}/munge.{kind}" for kind in ("key", "pid", "seed")]
     site.start(*first, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
@@ -107,6 +114,12 @@ def slurm(site: Launched, hosts: list[Host]) -> Launched:
     ]
     submitted = site.start(*first, *submit)
     job = watched(site, hosts[0].address)
+    if MOCK_GPU not in os.environ:
+        even, odd = ({host.replica() for host in hosts[first::2]} - {None} for first in (0, 1))
+        assert len(even) == len(odd) == 1, "a replica lies under two switches"
+        print(
+            f"replica {min(even)} lies under one switch, and replica {min(odd)} under the other", flush=True
+        )
     victim = lose_one(job, hosts)
     lives = job.incarnations
     job.until(lambda: f"Removing failed node {victim.name}" in site.output)

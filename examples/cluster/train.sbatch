@@ -17,8 +17,11 @@ set -eu
 FTHSDP_TOKEN=$(python -c 'import secrets; print(secrets.token_hex(16))')
 export FTHSDP_TOKEN FTHSDP_NOTICE_SECONDS=100
 
-# The step must outlive the loss of a node. RDMA needs locked memory, so the login node's limits stay behind.
-srun --propagate=NONE --no-kill --kill-on-bad-exit=0 --wait=0 fthsdp node "$(hostname):29650" -- "$@" &
+# eth0: the interface at which the other nodes reach this one. Its name would not do, since that may be 127.0.1.1 here.
+head=$(python -c 'from ftruntime.wire import local_address; print(local_address("eth0"))')
 
-# eth0: the interface that has the address of this host's name. With exec, the launcher gets Slurm's signal.
+# The step must outlive the loss of a node. RDMA needs locked memory, so the login node's limits stay behind.
+srun --propagate=NONE --no-kill --kill-on-bad-exit=0 --wait=0 fthsdp node "$head:29650" -- "$@" &
+
+# With exec, the launcher gets Slurm's signal.
 exec fthsdp launch --replicas=4 --ranks=16 --ranks-per-node=8 --interface=eth0 --folder=run

@@ -19,11 +19,14 @@ import ray
 from ftruntime.launch.parent_death import bound
 
 
-@ray.remote(max_retries=-1, scheduling_strategy="SPREAD")
+@ray.remote(max_retries=-1, retry_exceptions=[ChildProcessError], scheduling_strategy="SPREAD")
 def node(launcher: str, variables: dict[str, str], script: list[str]) -> int:
-    """When its host dies, Ray runs it again on another, which becomes a spare."""
+    """When it ends before the job, or its host dies, Ray runs it again, and it becomes a spare."""
     command = bound(["fthsdp", "node", launcher, "--", *script])
-    return subprocess.call(command, env={**os.environ, **variables})
+    status = subprocess.call(command, env={**os.environ, **variables})
+    if status not in (0, 2):  # bad input would be as bad the next time
+        raise ChildProcessError(f"fthsdp node has ended with status {status}")
+    return status
 
 
 def main() -> int:

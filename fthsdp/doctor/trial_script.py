@@ -28,6 +28,7 @@ TIMEOUTS: Final = {"chunk": 4, "round": 12, "seal": 4, "close": 24, "lease": 18,
 
 
 def main(results: Path, steps: int) -> None:
+    """Train as one rank, and write its shards of the final weights into ``results``."""
     replica, life, rank, ranks = (
         int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK", "WORLD_SIZE")
     )

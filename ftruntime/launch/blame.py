@@ -4,7 +4,7 @@ The rank that exits first has often only waited for another, so the order of exi
 
     evidence, the strongest first                 charged                        its host
     --------------------------------------------  -----------------------------  ------------------------
-    a rank reports that its GPU is broken         that rank                      is excluded
+    a rank reports that its GPU is broken         all that do                    is excluded, if only one
     a record of a hang                            its culprits, who may be none  becomes the last choice
     the replica computes other bits than the job  the culprits, or all ranks     becomes the last choice
     a rank crashed, or recorded its own error     the first of them              goes behind the spares
@@ -48,12 +48,14 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
     ``failed`` has the exit statuses of the ranks that failed by themselves, and not of those that the
     launcher killed afterwards.
     """
-    for position, end in ends.items():
-        for error in (end.error, end.record.message if end.record else ""):
-            if BROKEN_GPU.search(error):
-                return Charge(
-                    (position,), "hardware", "" if position in failed else f"rank {position}: {error}"
-                )
+    broken = {
+        position: error
+        for position, end in ends.items()
+        for error in (end.error, end.record.message if end.record else "")
+        if BROKEN_GPU.search(error)
+    }
+    for position, error in broken.items():
+        return Charge(tuple(broken), "hardware", "" if position in failed else f"rank {position}: {error}")
     records = [end.record for end in ends.values() if end.record is not None]
     if hangs := [record for record in records if record.kind == HANG]:
         record = max(hangs, key=lambda record: bool(record.culprits))

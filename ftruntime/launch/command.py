@@ -118,7 +118,7 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
 @click.argument("launcher", metavar="HOST:PORT")
 @job_option
 @click.option("--interface", default="", help="Where ranks listen; else on the route to the launcher.")
-@click.option("--host", default="", help="Name of this machine, if the host name is a container's.")
+@click.option("--host", default="", envvar="FTHSDP_HOST", help="Name of this machine; else its host name.")
 @click.option("--place", default="", help="As building-1.rack-7; else from Slurm's topology and NVLink.")
 @click.option("--check", default="", help="A shell command that fails if this host is not to be used.")
 @click.argument("command", nargs=-1, required=True, metavar="-- SCRIPT [ARGUMENTS]")
@@ -134,7 +134,8 @@ def node(launcher: str, job: str, interface: str, command: tuple[str, ...], **si
       fthsdp node head:29650 -- examples/train_lm.py --steps 200
       fthsdp node head:29650 --place east.rack-7 --check 'dcgmi diag -r 1' -- train.py
     """
-    return run_node(*launcher_and_token(launcher), job, interface, command, **site)
+    at, token = launcher_and_token(launcher)
+    return run_node(at, token, job, interface, command, **site)
 
 
 def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:

@@ -93,6 +93,7 @@ class HostRecords:
             say(f"the record of host {host} will end with this launcher: {error}")
 
     def failed(self, host: str, node: str, cause: str, suspect: bool) -> None:
+        """Count a failure against ``host``. A suspect stays one until it is admitted."""
         self._read(host)
         before = self[host]
         self.note(

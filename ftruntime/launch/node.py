@@ -10,6 +10,7 @@ import math
 import os
 import re
 import secrets
+import socket
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,6 @@ import msgspec
 from ftruntime.driver.process import AGAIN
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import say
-from ftruntime.observe.report import host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
@@ -84,7 +84,7 @@ class Node:
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
-        self.name = f"{host or host_name()}/{os.getpid()}/{secrets.token_hex(2)}"
+        self.name = f"{host or socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
         self._contact_at = self._warn_at = self._reported_at = loop.now()

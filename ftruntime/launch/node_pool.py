@@ -16,6 +16,7 @@ Giving up a rank that still lives is safe, because the next life of its replica 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import re
@@ -31,7 +32,7 @@ import msgspec
 from ftruntime.failure_record import FailureRecord
 from ftruntime.observe import say, short
 from ftruntime.observe.status_text import hosts_text
-from ftruntime.placement import Host, is_scattered, place_replica
+from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
@@ -233,6 +234,8 @@ class NodePool:
     def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
         """Note a failure against the hosts of ``charge``, and offer their seats to spares."""
         parts = {self._part(replica, position): position for position in charge.positions}
+        # One broken link is reported at both of its ends, so several hosts are only suspects.
+        is_proved = charge.cause == "hardware" and len(parts) == 1
         for part, position in parts.items():
             if not part.node or (part.noticed and charge.cause != "hardware"):
                 continue
@@ -240,9 +243,9 @@ class NodePool:
             say(
                 f"the failure is charged to host {host}, which ran rank {replica}/{position} ({charge.cause})"
             )
-            self._records.failed(host, part.node, reason, suspect=charge.cause in ("hang", "wrong bits"))
+            self._records.failed(host, part.node, reason, suspect=charge.cause != "crash" and not is_proved)
             self._unseat(part)
-            if charge.cause == "hardware":
+            if is_proved:
                 self._exclude(part.node, "hardware", reason)
 
     def exclude(self, node: str, reason: str) -> None:
@@ -295,7 +298,12 @@ class NodePool:
             return Host(node.report.name, node.report.place, 2 * broken + suspect)
 
         nodes = [*self._running(replica), *(node for node in self._free() if node.home in (None, replica))]
-        nodes.sort(key=lambda node: (self._records[node.host].failed_at, _natural(node.report)))
+        nodes.sort(
+            key=lambda node: (
+                self._records[node.host].failed_at,
+                _natural(node.report.place, node.report.name),
+            )
+        )
         offers = [offer(node) for node in nodes]
         chosen = place_replica(seats, offers)
         # A node that has lost its seat, and is needed all the same, gets that seat again.
@@ -512,9 +520,10 @@ def _gpu(node: str, index: int) -> str:
     return f"{node.replace('/', '-')}-gpu{index}"
 
 
-def _natural(report: NodeReport) -> list[str]:
+@functools.lru_cache(maxsize=1 << 16)
+def _natural(place: Place, node: str) -> list[str]:
     """Return a key that orders nodes by place and name, with gpu-9 before gpu-10."""
-    return [re.sub(r"\d+", lambda digits: digits[0].zfill(12), name) for name in (*report.place, report.name)]
+    return [re.sub(r"\d+", lambda digits: digits[0].zfill(12), name) for name in (*place, node)]
 
 
 def _alive(part: _Part) -> bool:

@@ -91,8 +91,7 @@ def tell(
     skip FIRST [LAST]  never again train the samples of these steps
     forget STEP        never return to the checkpoint of STEP, nor wait for it
     revive             start a --replica again that the launcher has given up
-    exclude            use a --host no more; a replica there leaves it between two steps
-    admit              use a --host again, and no longer suspect it
+    exclude, admit     use a --host no more, or again; a replica leaves it between two steps
     leave              restart a --replica between two steps, so that none is lost
     grow               restart a shrunk replica between two steps, with more GPUs
     rebuild            refill a store that lost its data, without the missing replicas
@@ -112,8 +111,7 @@ def tell(
     _check(word, steps, [option for option, value in given.items() if value])
     try:
         if hosts:
-            _tell_hosts(Path(where), word, hosts)
-            return
+            sys.exit(_tell_hosts(Path(where), word, hosts))
         at = connect(where, job)
         if word in TO_LEADERS:
             sys.exit(_tell_leaders(at, where, word, replicas))
@@ -147,8 +145,8 @@ def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
         raise click.UsageError(f"{word} needs a host: name one with --host")
 
 
-def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> None:
-    """Change the records of ``hosts``, which the launcher reads every second."""
+def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> int:
+    """Change the records of ``hosts``, which the launcher reads every second, and return the exit status."""
     records = HostRecords(folder)
     if not (known := sorted(records.known())):
         raise ConfigError(f"{folder} knows no host: {word} needs the folder of a run that nodes have joined")
@@ -163,6 +161,7 @@ def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> None:
             unless = ", unless its check still fails" if records[host].excluded_by == "check" else ""
             records.write(host, excluded_by="", reason="", suspect=False)
             print(f"host {host} is admitted{unless}")
+    return 0
 
 
 def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:

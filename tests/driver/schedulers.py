@@ -90,17 +90,32 @@ def made_hosts(folder, count=NODES):
     """Call it inside a network namespace, which gets the switch."""
     ip("link add switch type bridge", "addr add 10.77.0.254/24 dev switch", "link set switch up")
     names = [f"10.77.0.{number + 1} host{number}" for number in range(count)]
-    (folder / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, "10.77.0.1 fthsdp-launcher\n"]))
+    (folder / "hosts").write_text(
+        "\n".join(["127.0.0.1 localhost", *names, "10.77.0.1 fthsdp-launcher-0-0.fthsdp\n"])
+    )
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(contextlib.closing(Host(number, folder))) for number in range(count)]
+
+
+def manifests(text):
+    """Yield the objects in a file. A JobSet is replaced by the Jobs that its controller makes of it."""
+    for part in yaml.safe_load_all(text):
+        if part["kind"] != "JobSet":
+            yield part
+            continue
+        for group in part["spec"]["replicatedJobs"]:
+            for number in range(group["replicas"]):
+                name = f"{part['metadata']['name']}-{group['name']}-{number}"
+                spec = {"completionMode": "Indexed", **group["template"]["spec"]}
+                yield {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec}
 
 
 def start_pods(job, head, hosts, script=SCRIPT[1:]):
     """Start the containers' commands of the Kubernetes example. Returns the launcher, on ``head``."""
     text = shrunk((EXAMPLES / "train-kubernetes.yaml").read_text(), **{"/shared/run": str(job.folder)})
-    jobs = [part for part in yaml.safe_load_all(text) if part["kind"] == "Job"]
+    jobs = [part for part in manifests(text) if part["kind"] == "Job"][:2]
     launcher, node = (part["spec"]["template"]["spec"]["containers"][0] for part in jobs)
-    variables = {variable["name"]: variable["value"] for variable in node["env"]}
+    variables = {variable["name"]: variable["value"] for variable in node["env"] if "value" in variable}
     for host in hosts:
         job.start(*host.enter, *FTHSDP, *node["command"][1:-1], *script, **variables)
     return job.start(*head.enter, *FTHSDP, *launcher["command"][1:], **variables)

@@ -11,9 +11,11 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
+from faultinject.shape import JobShape
 from fthsdp.cli import main
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
@@ -32,6 +34,7 @@ from tests.wire.pair import turn_until
 from .test_nodes import Site, running
 
 pytestmark = pytest.mark.real_time
+BROKEN_LINK = FailureRecord(3, "RuntimeError", "CUDA error: uncorrectable NVLink error")
 DEAD_GPU = FailureRecord(3, "RuntimeError", "CUDA error: GPU has fallen off the bus")
 
 
@@ -99,6 +102,15 @@ def test_a_broken_gpu_excludes_its_host_at_once_and_for_new_nodes_until_it_is_ad
     ]
     assert site.tell("admit", "--host", "b").exit_code == 0
     turn_until(site.loop, lambda: site.pool.spares() == (["b/2"], {}), 30)
+
+
+def test_an_error_that_two_hosts_report_excludes_neither(site):
+    site.join("e")
+    environment = next(environment for on, environment, _ in site.started if on == "a")
+    Path(environment["FTHSDP_FAILURE_FILE"]).write_bytes(msgspec.json.encode(BROKEN_LINK))
+    site.fail("b", BROKEN_LINK)
+    records = HostRecords(site.folder)
+    assert (records["a"].suspect, records["b"].suspect, site.excluded()) == (True, True, {})
 
 
 def test_the_host_that_hung_is_the_last_choice_and_the_one_that_waited_keeps_its_seat(site):
@@ -189,6 +201,16 @@ def test_placement_keeps_seats_and_uses_one_domain_whenever_one_is_large_enough(
         assert sum(host.flaw for host in used) == max(0, len(used) - len(good))
         if any(sum(host.place == place for host in good) >= count for place in places[1:]):
             assert not is_scattered(used) and used[0].place
+
+
+@pytest.mark.parametrize(("replicas", "buildings"), [(12, 12), (7, 3), (2, 5)])
+def test_the_launcher_lays_replicas_out_as_the_emulator_and_validate_assume(replicas, buildings):
+    shape = JobShape(replicas=replicas, ranks_per_replica=24, buildings=buildings)
+    free = [Host(f"{b}-{n}", (str(b),)) for b in range(buildings) for n in range(10)]
+    for replica in range(replicas):
+        hosts = place_replica([None] * shape.hosts_per_replica, free)
+        assert {host.place for host in hosts} == {(str(shape.building_of(replica)),)}
+        free = [host for host in free if host not in hosts]
 
 
 SMI = """#!/bin/sh

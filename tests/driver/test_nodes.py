@@ -228,6 +228,8 @@ def test_a_node_with_another_token_is_refused(site):
     [
         ("launch", "no script is given"),
         ("launch --replicas 0 -- x.py", "0 is not in the range"),
+        ("launch --replicas 3:2 -- x.py", "write MIN:MAX"),
+        ("launch --replicas 2: -- x.py", "is not a valid integer"),
         ("launch --ranks 3 --ranks-per-node 2", "--ranks 3 must be a multiple of --ranks-per-node 2"),
         ("launch --ranks-per-node 1 -- x.py", "give it to fthsdp node"),
         ("launch --ranks-per-node 1", "needs the --interface"),

@@ -5,22 +5,19 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-import yaml
 
 from tests.stores.test_guarded import answers
 
 from .launched import Launched
 from .namespace import namespace
-from .schedulers import EXAMPLES, assert_saved, lose_a_host, made_hosts, start_pods
+from .schedulers import EXAMPLES, assert_saved, lose_a_host, made_hosts, manifests, start_pods
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def test_manifests_fit_the_schemas_of_kubernetes():
     validator = pytest.importorskip("kubernetes_validate")
-    parts = [
-        part for file in sorted(EXAMPLES.glob("*.yaml")) for part in yaml.safe_load_all(file.read_text())
-    ]
+    parts = [part for file in sorted(EXAMPLES.glob("*.yaml")) for part in manifests(file.read_text())]
     for part in parts:
         validator.validate(part, "1.34", strict=True)
     parts[-1]["spec"]["paralelism"] = 1

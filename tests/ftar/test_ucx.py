@@ -57,3 +57,9 @@ def test_a_rank_whose_nics_cannot_reach_gpu_memory_is_warned(monkeypatch, driver
     )
     assert ("GPUDirect RDMA is off" in ucx.warning(RDMA, None)) == warned
     assert os.environ[ucx.GPU_DIRECT] == setting
+
+
+def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_nccl(tmp_path):
+    (tmp_path / "rdmap0/device").mkdir(parents=True)
+    (tmp_path / "rdmap0/device/driver").symlink_to("../../drivers/efa")
+    assert "FTHSDP_SUMS=nccl" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)

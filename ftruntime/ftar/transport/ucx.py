@@ -113,6 +113,8 @@ def warning(found: list[Transport], library: Path, devices: Path = Path("/sys/cl
         return f"RDMA may fail, because {unlock}" if too_little and not _may_lock_all() else ""
     if not any(devices.glob("*")):
         reason = "this host or container has no RDMA NIC: ask the scheduler for one"
+    elif any(driver.resolve().name == "efa" for driver in devices.glob("*/device/driver")):
+        reason = "UCX does not use this host's EFA devices: set FTHSDP_SUMS=nccl, with AWS's plug-in for NCCL"
     elif too_little and not _may_lock_all():
         reason = unlock
     else:
