@@ -46,6 +46,7 @@ nav:
           - docs/resume.md
           - docs/checkpoints.md
       - Try before a run:
+          - docs/does-it-fit.md
           - docs/rehearse.md
           - docs/rehearse-hosts.md
           - docs/step-time.md

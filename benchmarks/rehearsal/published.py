@@ -70,7 +70,8 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def use(self) -> str:
-        return f"**fitted**: {self.fitted}" if self.fitted else "judged"
+        """What its time is for. Only the coefficient ``sustained`` is fitted to a time."""
+        return "**fitted**" if self.fitted == "sustained" else "judged"
 
     def on_network(self, costs: Costs) -> Costs:
         return msgspec.structs.replace(costs, network_gbps=self.network_gbps or costs.network_gbps)
@@ -159,7 +160,7 @@ def memory_table(runs: Sequence[Run]) -> Iterator[str]:
                 fitted = run.fitted not in ("", "sustained")  # That coefficient has no effect on memory.
                 errors += [] if fitted else [abs(error)]
                 figures = f"{published:.1f} | {predicted:.1f} | {100 * error:+.1f} %"
-                yield f"| {run.name} | {kind} | {figures} | {run.use if fitted else 'judged'} |"
+                yield f"| {run.name} | {kind} | {figures} | {'**fitted**' if fitted else 'judged'} |"
     yield ""
     yield f"The {len(errors)} judged runs have {_errors(errors)}."
 

@@ -28,7 +28,7 @@ from .machine import INTEGER_FACTOR, Machine, PlainTorch
 from .origins import in_backward
 from .placeholders import is_inexact
 from .triton_kernels import skip_kernel
-from .workloads import distinct_bytes
+from .workloads import distinct_bytes, guessed_product_flops
 
 PART = "torch.compile"
 FLEX_SIZES = re.compile(r"^ +(ZQ|HQ|Q_LEN|KV_LEN|QK_HEAD_DIM)(?: ?: tl.constexpr)? = (\w+)$", re.MULTILINE)
@@ -124,6 +124,7 @@ class _SkippedKernel:
     def __init__(self, machine: Machine, name: str, source: str) -> None:
         self._machine = machine
         self._name = name
+        self._multiplies = "tl.dot" in source  # as a kernel of the program's own may
         signature = re.search(r"^def \w+\((.*)\):", source, re.MULTILINE)
         self._parameters = [word.strip() for word in signature[1].split(",")] if signature else []
         self._flex_sizes = dict(FLEX_SIZES.findall(source)) if "arg_KV_NUM_BLKS" in self._parameters else {}
@@ -143,8 +144,9 @@ class _SkippedKernel:
         with machine.lock, PlainTorch():
             accesses = [machine.access(tensor, "out_ptr" in name) for name, tensor in tensors.items()]
             moved = sum(distinct_bytes(t) * (2 if "in_out" in name else 1) for name, t in tensors.items())
-            kind = "triton" if self._flex_sizes else "memory"
-            skip_kernel(machine, self._name, accesses, Work(self._name, kind, bytes=moved))
+            kind = "triton" if self._multiplies else "memory"
+            flops = guessed_product_flops(list(tensors.values())) if self._multiplies else 0
+            skip_kernel(machine, self._name, accesses, Work(self._name, kind, flops, moved))
 
     def _flex_shape(self, named: dict[str, Any]) -> tuple[list[int], int] | None:
         """Return the shape of the query and the number of keys, if this is FlexAttention."""

@@ -111,8 +111,9 @@ def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], writte
     if name.startswith("_fft_"):
         return round(5 * largest.numel() * math.log2(1 + math.prod(largest.size(d) for d in named["dim"])))
     if name.startswith(("_cdist", "_pdist")):
-        points = named.get("x1", named.get("self"))
-        return 3 * points.numel() * named.get("x2", points).size(-2)
+        points: Tensor = named["x1"] if "x1" in named else named["self"]
+        others: Tensor = named.get("x2", points)
+        return 3 * points.numel() * others.size(-2)
     if name == "_trilinear":  # nn.Bilinear: each weight meets each row
         return 2 * largest.numel() * len(read[0])
     return guessed_product_flops([*read, *written]) if NAMED_LIKE_A_PRODUCT.search(name) else 0
@@ -159,7 +160,7 @@ def as_configured(work: Work, model: Model) -> Work:
     """Return the work with the kernel that torch's current settings choose on this GPU."""
     if work.kind == "product_32" and torch.backends.cuda.matmul.fp32_precision == "tf32":
         return work._replace(kind="product_tf32")
-    if work.kind == "convolution_32" and torch.backends.cudnn.conv.fp32_precision == "ieee":
+    if work.kind == "convolution_32" and torch._C._get_fp32_precision_getter("cuda", "conv") != "tf32":
         return work._replace(kind="product_32")
     if work.name.startswith("_scaled_dot_product") and model.capability[0] in CUDNN_CAPABILITIES:
         preferred = (

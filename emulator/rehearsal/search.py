@@ -15,7 +15,7 @@ from ..timing.prediction import Prediction
 from .step_time import duration_text
 
 MAX_TRIALS = 64  # of the listed values; a range adds about twice the logarithm of its length to each
-MEAN_ERROR = 0.07  # of the published runs that were not used for fitting
+MEAN_ERROR = 0.07  # of the published transformers that were not used for fitting
 AXIS = re.compile(r"([A-Za-z_][\w-]*)=(.+)")
 RANGE = re.compile(r"(\d{1,9})\.\.(\d{1,9})")
 Values = dict[str, str]
@@ -120,7 +120,7 @@ def _next_guess(spare_bytes: dict[int, int], too_large: int, misses: int) -> int
     if misses:
         # Fragmentation ends a program somewhat before the line does. So step back from where it ran out,
         # twice as far each time, but no further than halving would.
-        return max(too_large - 2 ** (misses - 1) * max(1, too_large // 32), (largest + too_large) // 2)
+        return max(too_large - (max(1, too_large // 32) << (misses - 1)), (largest + too_large) // 2)
     return largest + int(spare_bytes[largest] / slope) if slope > 0 else 2 * largest
 
 

@@ -63,7 +63,11 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
         return Fit(False, None, "DOES NOT FIT: several ranks share a GPU")
     if failed:
         return Fit(None, None, f"NOT KNOWN whether it fits: the program failed, and took {taken} until then")
-    caveat = "" if trained else "; but no optimizer has stepped twice, and training may need more"
+    caveat = ""
+    if not trained:
+        caveat = "; but no optimizer has stepped twice, and training may need more"
+    elif _most_reserved(usages) - most.peak_bytes > spare_bytes:
+        caveat = "; but the allocator has reserved that too, so fragmentation may take it"
     return Fit(
         True, spare_bytes, f"FITS: it needs {taken}, with {format_bytes(spare_bytes)} to spare{caveat}"
     )
@@ -134,7 +138,7 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
         found.append(
             Substitute("this GPU's speed", "no published run has checked it, so the interval is wider")
         )
-    found.append(Substitute("data loading and the program's own Python", "ran, but take no time in a step"))
+    found.append(Substitute("the time of data loading and other work on the host", "not counted"))
     found += [report for report in reports if isinstance(report, Substitute)]
     return list({(each.part, each.instead): each for each in found}.values())
 

@@ -42,7 +42,7 @@ SHOWN_LINES = 20  # of the output of a search's first rehearsal that fails
 
 
 def _count_or_placeholder(context: click.Context, option: click.Parameter, text: str | None) -> Any:
-    return text if text is None or "{" in text else COUNT.convert(text, option, context)
+    return text if text is None or "{" in text else COUNT(text, option, context)
 
 
 @click.command("run", context_settings={"allow_interspersed_args": False})
