@@ -100,7 +100,7 @@ def on(host, y, noise):
     drawn = torch.randn(y.shape, generator=noise).to(y.dtype)
     if host == "wrong backward":
         y.register_hook(lambda gradient: gradient * 1.01)
-    size = {"flaky": 0.3, "last bits": torch.finfo(y.dtype).eps}.get(host, 0)
+    size = {"flaky": 2.0, "last bits": torch.finfo(y.dtype).eps}.get(host, 0)
     return y * (1 + size * drawn)
 """
 
