@@ -162,19 +162,14 @@ class Admission:
 
     def order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
         """Return what the ranks, which hold ``held`` and are idle, should compute now."""
-        if (
-            self.proof is None
-            or self._trial is not None
-            or head.finished
-            or head.status is not Status.RUNNING
-        ):
+        is_going = head.status is Status.RUNNING and not head.finished
+        if self.proof is None or self._trial is not None or not is_going:
             return None
-        if head.plan.kind is Kind.CATCH_UP:
-            order = self._common_order(head, members) if held == head.plan.base.lineage else None
-        else:
-            order = (
-                None if self.proof.admitted or held == self._tried else self._own_order(head, members, held)
-            )
+        order = None
+        if head.plan.kind is Kind.CATCH_UP and held == head.plan.base.lineage:
+            order = self._common_order(head, members)
+        elif head.plan.kind is Kind.TRAIN and not self.proof.admitted and held != self._tried:
+            order = self._own_order(head, held)
         if order is not None:
             self._trial = Trial(order, is_common=head.plan.kind is Kind.CATCH_UP)
         return order
@@ -186,16 +181,12 @@ class Admission:
             return None
         ranges = common_ranges(self._config, head, base)
         result = self.proof.result
-        if result is not None and (result.lineage, result.ranges, result.whole) == (
-            base.lineage,
-            ranges,
-            True,
-        ):
+        if result is not None and result.whole and (result.lineage, result.ranges) == (base.lineage, ranges):
             return None
         is_wanted = members.founding(self._config, head, base).is_wanted
         return Prove(ranges, 2) if is_wanted else None
 
-    def _own_order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
+    def _own_order(self, head: Head, held: Lineage) -> Prove | None:
         """Repeat a result of the witness, or else compute the open round beside it, which loses no time."""
         assert self.proof is not None
         plan = head.plan

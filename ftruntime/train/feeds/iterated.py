@@ -48,6 +48,7 @@ class IteratedFeed(Feed):
         self.batch = data.batch_size
         self._is_whole = is_whole
         self._may_drift = False  # whether shards end by themselves, and this process has not said so yet
+        self._reread: set[int] = set()  # the streams that were opened for a proof
         self.state = FeedState("shards", "batch")
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
 
@@ -99,12 +100,19 @@ class IteratedFeed(Feed):
         the first batch, so that it does not advance any loader."""
         if plan is None:
             return [self._batch(copy.deepcopy(self._first), 0) for _ in self._microbatches(ranges)]
-        batches = self.reread(ranges)
+        batches = self._read(ranges)
+        for stream in self._reread - {*self._own, *(r.stream for r in ranges)}:
+            self._readers.pop(stream, None)  # it may have worker processes
+        self._reread.clear()
         if self._may_drift:
             self._announce_end()
         return batches
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
+        self._reread.update(r.stream for r in ranges)
+        return self._read(ranges)
+
+    def _read(self, ranges: Sequence[SampleRange]) -> list[Batch]:
         firsts = self._microbatches(ranges)
         stride = self.batch * self._share.ranks
         batches = [self._batch(*self._reader(stream).get(index // stride)) for stream, index in firsts]
