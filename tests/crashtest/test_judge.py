@@ -277,7 +277,7 @@ def test_only_points_that_both_undisturbed_runs_reached_are_drawn(tmp_path):
     common = [Reached(point="compute.launch", step=n, replica=r) for n in range(STEPS) for r in (0, 1)]
     by_chance = [Reached(point="ring.probe", step=n) for n in range(STEPS)]
     runs = [Run(tmp_path, (), [], common), Run(tmp_path, (), [], common + by_chance)]
-    menu = Menu(runs, history_of([TRAINER, *steps(range(STEPS))]))
+    menu = Menu(runs, history_of([TRAINER, *steps(range(STEPS))]), without=["bad_node"])  # it strikes starts
     cases = menu.cases(30, 0)
     assert len(set(cases)) == 30 and cases == menu.cases(30, 0) != menu.cases(30, 1)
     assert "disk_full" not in menu.kinds  # this job never saves
