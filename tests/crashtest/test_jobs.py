@@ -1,10 +1,14 @@
 """The crash test on real jobs: correct ones pass, and each planted bug is named."""
 
+import json
 import shutil
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
+from click.testing import CliRunner
 
+from fthsdp.cli import main
 from fthsdp.crashtest.findings import Aspect
 from ftruntime.protocol.errors import ConfigError
 
@@ -146,23 +150,43 @@ def test_failure_is_shrunk_to_one_early_kill(tested):
     assert '--faults=\'[{"kind":"job_killed","step":3,' in report.failures[0].replay
 
 
-def test_job_without_checkpoints_is_not_called_well(tested):
-    report = tested("plain.py never-saves", cases=1)
-    assert not report.ok and "nothing was tested" in str(report)
-    assert report.status(Aspect.WEIGHTS) == "not exercised"
-
-
 def test_long_job_is_cut_at_the_given_step(tested):
     report = tested("plain.py", steps=9, faults=KILL)
     assert report.ok and report.steps == 9 and report.exercised[Aspect.WEIGHTS] == 3
 
 
-def test_file_outside_the_scratch_folder_is_not_overwritten(crashtest, tmp_path):
+@pytest.mark.parametrize("variable", ["UNRELATED", "HF_HOME"])
+def test_file_outside_the_scratch_folder_is_not_overwritten(crashtest, tmp_path, monkeypatch, variable):
+    monkeypatch.setenv(variable, str(tmp_path))
     precious = tmp_path / "precious.pt"
     precious.write_text("mine")
     with pytest.raises(ConfigError, match=f"writes to {precious}, outside the scratch folder"):
         crashtest(["plain.py", "outside", precious], folder=SCRIPTS)
     assert precious.read_text() == "mine"
+
+
+def test_command_tells_a_ci_what_failed_and_when_nothing_was_tested(crashtest, tmp_path, monkeypatch):
+    monkeypatch.chdir(SCRIPTS)
+    monkeypatch.setattr("fthsdp.crashtest.command.Servers", lambda: crashtest.servers)
+    monkeypatch.setattr(crashtest.servers, "close", lambda: None)
+    files = ["--json", tmp_path / "report.json", "--junit", tmp_path / "report.xml"]
+
+    def outcome(*words):
+        command = ["crashtest", "--faults", json.dumps(KILL), *map(str, files), *words]
+        status = CliRunner().invoke(main, command).exit_code
+        suite = ElementTree.parse(files[3]).find("testsuite")
+        return status, json.loads(files[1].read_text()), (suite.get("failures"), suite.get("errors"))
+
+    status, report, counts = outcome("--allow", "StepLR", "--", "habits.py", "--forget", "schedule,scaler")
+    assert (status, report["verdict"], counts) == (1, "failed", ("1", "0"))
+    (case,) = report["cases"]
+    assert [each["names"] for each in (*case["findings"], *case["allowed"])] == [
+        ["GradScaler._growth_tracker in scaler"],
+        ["StepLR.last_epoch in schedule"],
+    ]
+    status, report, counts = outcome("--", "plain.py", "never-saves")
+    assert (status, report["verdict"], counts) == (3, "nothing tested", ("0", "1"))
+    monkeypatch.undo()
 
 
 def test_fixture_fails_the_test_with_the_report(crashtest):

@@ -79,8 +79,7 @@ class FileProbe:
 
     def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
         self._prepare(path, with_content=True)
-        # A library's cache is the user's real one. It may grow, but a job's checkpoint there is precious.
-        if not path.resolve().is_relative_to(self._recorder.folder) and path.is_file():
+        if not (path.resolve().is_relative_to(self._recorder.folder) or path.is_char_device()):
             self._refuse(path)
         self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
 
@@ -193,7 +192,11 @@ class FileProbe:
         """Make sure that a change of ``path`` reaches no file of the user's. Raises PermissionError."""
         if "__pycache__" not in path.parts:
             make_private(path, self._recorder.folder, self._is_writable, with_content)
-        if not self._is_writable(path.parent.resolve() / path.name):
+        real = path.parent.resolve() / path.name
+        # A library's cache is the user's real one. It may grow, but a checkpoint in it may be precious.
+        is_checkpoint = CHECKPOINT.search(path.name) and not LOG_FILE.search(path.name)
+        is_users = is_checkpoint and not real.is_relative_to(self._recorder.folder) and real.exists()
+        if is_users or not self._is_writable(real):
             self._refuse(path)
 
     def _refuse(self, path: Path) -> None:

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from fthsdp import Trainer
-from ftruntime.driver import ring_bytes
+from ftruntime.driver.device import round_sums
 from ftruntime.train.state.trainee import TorchTrainee
 
 BUGS = sys.argv[1:]
@@ -18,7 +18,7 @@ model = nn.Sequential(nn.Linear(8, 16, bias=False), nn.BatchNorm1d(16), nn.Dropo
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=5000)
 install = TorchTrainee.installed
-adder = ring_bytes.adder
+adder = round_sums.adder
 
 
 def install_partly(trainee):
@@ -39,7 +39,7 @@ def adder_that_doubles(dtype):
 
 TorchTrainee.installed = install_partly
 if "sums" in BUGS:
-    ring_bytes.adder = adder_that_doubles
+    round_sums.adder = adder_that_doubles
 job = Trainer(model, optimizer, data=loader, scheduler=scheduler, save_every=4)
 for step in job.steps(until=16):
     for x in step:
