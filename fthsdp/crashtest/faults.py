@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
@@ -156,7 +156,7 @@ class Menu:
         self._saves = [step for step in self._all_saves if step < self._steps]
         operations = _common(runs, lambda each: isinstance(each, Operation) and (each.step, each.number))
         self._operations = sorted(each for each in operations if each[0] <= last)
-        self._onsets = sorted(self._find_onsets(reached))
+        self._onsets = sorted(self._find_onsets(reached, _writers(runs[0])))
         self.shape = JobShape(
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
@@ -164,7 +164,9 @@ class Menu:
         possible = self._possible_kinds() + [kind for kind in ON_REQUEST if kind in only and self._trainer]
         self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
 
-    def _find_onsets(self, reached: Sequence[Reached]) -> Iterator[tuple[int, str, tuple[int, int]]]:
+    def _find_onsets(
+        self, reached: Sequence[Reached], writers: dict[int, int]
+    ) -> Iterator[tuple[int, str, tuple[int, int]]]:
         steps: dict[tuple[str, tuple[int, int]], set[int]] = defaultdict(set)
         for each in reached:
             steps[each.point, (each.replica, each.position)].add(each.step)
@@ -174,7 +176,8 @@ class Menu:
             if point in STEP_POINTS and 2 * len(own) >= self._steps:
                 yield from ((step, point, rank) for step in range(first, self._steps))
             elif point in (SAVING, SAVED):
-                yield from ((step, point, rank) for step in self._saves if step in own)
+                saves = (step for step in self._saves if step in own)
+                yield from ((step, point, rank) for step in saves if writers.get(step, rank[0]) == rank[0])
 
     def _possible_kinds(self) -> list[str]:
         if not self._onsets:
@@ -191,7 +194,8 @@ class Menu:
         """Return the cases that every test begins with, the most telling first.
 
         They kill the job between two saves, after the restore that follows, after the last update, and at
-        each file operation of one save and of the last. With several replicas they also force a catch-up.
+        each file operation of one save and of the last. A Trainer also gets a torn checkpoint, and must
+        let a replica catch up.
         """
         cases: list[Case] = []
         if "job_killed" in self.kinds and self._saves:
@@ -199,8 +203,14 @@ class Menu:
             kills = [v.JobKilled(**self._at(step + (3 if self._trainer else 2))) for step in self._saves]
             cases += [(kills[0],), (kills[0], v.JobKilled(point=RESTORED))]
             cases += [(kills[0], kill) for kill in kills if (kill.step or 0) > (kills[0].step or 0) + 2][:1]
+            if self._trainer and "checkpoint_damaged" in self.kinds:  # only a checksum shows a torn file
+                onset = self._at(self._saves[:2][-1] + 3)
+                cases.append((v.CheckpointDamaged(position=0, damage="torn", **onset), v.JobKilled(**onset)))
         if "crash" in self.kinds and self._trainer and self.shape.replicas > 1:
             cases.insert(1, (v.Crash(rank=self._ranks[-1], **self._at(2)),))
+            if "job_killed" in self.kinds and self._saves:  # the checkpoint then follows uneven steps
+                late = v.JobKilled(**self._at(self._steps))
+                cases.append((v.Crash(rank=self._ranks[0], **self._at(2)), late))
         if "job_killed" not in self.kinds or not self._all_saves:
             return cases
         # A save that replaces or removes an older one has more that can go wrong.
@@ -361,6 +371,12 @@ class Menu:
         )
         for step in dict.fromkeys(earlier[:1] + earlier[len(earlier) // 2 :][:1]):
             yield (replace(fault, step=step),)
+
+
+def _writers(run: Run) -> dict[int, int]:
+    """Return the replica that has written each save. Which others touch its files depends on timing."""
+    counts = Counter((each.step, each.replica) for each in run.records if isinstance(each, Operation))
+    return dict(key for key, _ in reversed(counts.most_common()))
 
 
 def _common(runs: Sequence[Run], key: Callable[[Record], Any]) -> set[Any]:

@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import sysconfig
+import venv
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -187,6 +189,18 @@ def test_command_tells_a_ci_what_failed_and_when_nothing_was_tested(crashtest, t
     status, report, counts = outcome("--", "plain.py", "never-saves")
     assert (status, report["verdict"], counts) == (3, "nothing tested", ("0", "1"))
     monkeypatch.undo()
+
+
+def test_python_of_the_job_needs_neither_fthsdp_nor_its_dependencies(tested, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    venv.create(tmp_path, symlinks=True)
+    (packages,) = tmp_path.glob("lib/*/site-packages")
+    ours = ("fthsdp", "msgspec", "psutil", "xxhash", "click", "hypothesis", "rich", ".pth")
+    for entry in Path(sysconfig.get_path("purelib")).iterdir():
+        if not any(name in entry.name for name in ours):
+            (packages / entry.name).symlink_to(entry)
+    found = findings(tested([tmp_path / "bin/python", "plain.py", "scheduler"], faults=KILL))
+    assert "LambdaLR.last_epoch in scheduler" in found[Aspect.OTHER].names
 
 
 def test_fixture_fails_the_test_with_the_report(crashtest):

@@ -9,8 +9,6 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-import psutil
-
 from .. import services
 from ..records import Attempt
 from .recorder import Recorder
@@ -67,4 +65,4 @@ class TorchftProbe:
 
     def _all_have_processes(self) -> bool:
         pids = [services.pid_of(self._recorder.folder, f"torchft-{n}") for n in range(self._replicas)]
-        return all(pid and psutil.pid_exists(pid) for pid in pids)
+        return all(pid and os.path.exists(f"/proc/{pid}") for pid in pids)
