@@ -27,7 +27,7 @@ from .history import History, Step, history_of
 from .records import AWAITED_STEPS, Ended, Read, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, replicas_differ
 from .run import Run
-from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart
+from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart, repeats_samples
 from .sums import wrong_sum
 
 UNDISTURBED: Final = "the undisturbed job"
@@ -181,7 +181,8 @@ class Judge:
             yield from _wrong_sums(history.all_steps, history.trainer.rounds_sums, held[Aspect.SUMS])
         if others := history.steps[len(comparable) :]:
             yield from self._broken_promises(run, history)
-            held[Aspect.SAMPLES].update(step for step in others if step.batches)
+            if history.trainer or not repeats_samples(self.expected):
+                held[Aspect.SAMPLES].update(step for step in others if step.batches)
             yield from self._scheduled_rates(history, others, held[Aspect.RATES])
 
     def _comparison(self, expected: Sequence[Step], name: str) -> Comparison:

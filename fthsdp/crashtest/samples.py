@@ -59,12 +59,16 @@ def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], s
     return ordered, in_force
 
 
+def repeats_samples(history: History) -> bool:
+    return max(sum((step.samples for step in history.steps), Counter[int]()).values(), default=0) > 1
+
+
 def repeated_after_restart(history: History, expected: History) -> Iterator[Finding]:
     """A restarted process must not train what an earlier one has, if the undisturbed job repeats nothing.
 
     This serves jobs without a ledger.
     """
-    if max(sum((step.samples for step in expected.steps), Counter[int]()).values(), default=0) > 1:
+    if repeats_samples(expected):
         return
     trained_by: dict[int, str] = {}
     repeated: dict[int, Counter[int]] = {}

@@ -113,6 +113,10 @@ class StateFinder:
                 for name, param in module.named_parameters(path, recurse=False):
                     if id(param) not in self._names and _has_values(param):
                         copies[f"{name} of the untrained {kind}"].append(summarise(param))
+                for attribute, summary in _own_buffers(module).items():
+                    if attribute not in module._non_persistent_buffers_set:
+                        name = f"{path}.{attribute}".lstrip(".")
+                        copies[f"buffer {name} of the untrained {kind}"].append(summary)
         update.other |= {name: combined(namesakes) for name, namesakes in copies.items()}
 
     def record_given(self, update: Update, objects: Mapping[str, Any]) -> None:
