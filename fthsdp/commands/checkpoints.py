@@ -12,6 +12,7 @@ import click
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, format_of
 from ftruntime.checkpoints.inventory import ELSEWHERE, Entry, checkpoints_of, inventory
 from ftruntime.checkpoints.object_path import is_url, location
+from ftruntime.checkpoints.runs import origin_of
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
 
@@ -83,7 +84,11 @@ def _indexed(entry: Entry) -> str:
 
 def _verified(entry: Entry) -> str | None:
     """Return what is wrong with the checkpoint, "" if it is intact, or None if it was just deleted."""
-    problem = damage(entry.path)
+    try:
+        if not (problem := damage(entry.path)):
+            origin_of(entry.path)  # it reads the skips beside the checkpoint
+    except (BadCheckpoint, ConfigError) as error:
+        problem = str(error)
     try:
         return problem if not problem or (entry.path / RECORDED).exists() else None
     except OSError:

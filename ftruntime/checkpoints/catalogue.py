@@ -301,12 +301,25 @@ def files_of(path: Path) -> Path:
 
 def recorded(path: Path) -> list[Path]:
     """Return the checkpoint at ``path``, or the recorded ones up to two levels below it that no operator has
-    withdrawn. Copies under other names count only if there are no others. Raises OSError."""
+    withdrawn. Copies that were written elsewhere count only if there are no others. Raises OSError."""
     if (path / RECORDED).exists():
         return [path]
     sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
-    originals = [one for one in sealed if NAME.fullmatch(one.name)]
+    originals = [one for one in sealed if is_original(one)]
     return [one for one in originals or sealed if not (one / WITHDRAWN).exists()]
+
+
+def is_original(path: Path) -> bool:
+    """Whether the job of its folder has written the checkpoint at ``path`` under that name. Raises
+    OSError."""
+    named = NAME.fullmatch(path.name)
+    if named is None:
+        return False
+    with contextlib.suppress(FileNotFoundError, BadCheckpoint):  # raw states, or damage
+        if written_as := read_sums(files_of(path), 0).checkpoint:
+            return written_as == f"{path.parent.name}/{path.name}"
+        return len(named["lineage"]) == 8  # before format 6, only the name tells
+    return True
 
 
 def below(folder: Path, levels: int) -> Iterator[Path]:

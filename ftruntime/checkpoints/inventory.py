@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import socket
 from pathlib import Path
@@ -13,10 +14,10 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, files_of, sizes_in
+from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, files_of, holds, sizes_in
 from .notes import read_note, write_note
 from .object_path import is_url, location
-from .rotation import probe
+from .rotation import NAME_OR_DRAFT, probe
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
@@ -24,10 +25,12 @@ JOB_ID: Final = "job-id"  # in a run's folder
 
 
 class JobHome(msgspec.Struct, frozen=True):
-    """Where a job was last launched. It is noted as ``job-ID.json`` in a place that jobs may share."""
+    """Where a job was last launched, and with which checkpoints. It is noted as ``job-ID.json`` in a
+    place that jobs may share."""
 
     host: str
     folder: str
+    place: str = ""
 
 
 class Entry(NamedTuple):
@@ -60,12 +63,13 @@ def choose_checkpoints(folder: Path, given: str) -> Path:
     place = location(given).resolve() if given else checkpoints_of(folder)
     if not given and not (folder / ELSEWHERE).exists():
         place.mkdir(parents=True, exist_ok=True)
+        _note_home(folder, place, _inherited(folder, place))
         return place.absolute()
     _claim_place(folder, place)
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
-            write_note(place / f"job-{job_id_of(folder)}.json", _home(folder))
+            _note_home(folder, place, _inherited(folder, place) | {job_id_of(folder)})
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
     write_note(folder / ELSEWHERE, str(place))
@@ -80,30 +84,48 @@ def job_id_of(folder: Path) -> str:
     return job_id
 
 
-def _home(folder: Path) -> JobHome:
-    return JobHome(socket.gethostname(), str(folder.resolve()))
+def _home(folder: Path, place: Path) -> JobHome:
+    return JobHome(socket.gethostname(), str(folder.resolve()), str(place.resolve()))
+
+
+def _note_home(folder: Path, place: Path, jobs: set[str]) -> None:
+    for job in jobs:
+        write_note(place / f"job-{job}.json", _home(folder, place))
 
 
 def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
-    """Return by id the jobs whose checkpoints in ``place`` are not those of the job in ``folder``.
-
-    A job whose folder is lost is continued in a folder of the same path. Another path will do only if there
-    is no doubt: no other job has used the place, and this host can see that the folder is gone.
-    Raises OSError and ConfigError.
-    """
-    here = _home(folder)
+    """Return by id the jobs whose checkpoints in ``place`` are not those of the job in ``folder``. A job
+    whose folder is lost is continued in a folder of the same path. Raises OSError and ConfigError."""
+    here = _home(folder, place)
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
+    if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):
+        homes[owner] = _home(place.parent, place)  # a job writes no note into its own folder
     others = {job: home for job, home in homes.items() if home is not None and home.folder != here.folder}
-    if len({home.folder for home in others.values()}) == 1:
-        for home in others.values():
-            if home.host == here.host and not _keeps_checkpoints(Path(home.folder), place):
-                return {}
     # Releases without ids allowed one job in a place, so their checkpoints belong to the first one there.
     return others | {"": next(iter(others.values()))} if others else {}
 
 
-def _keeps_checkpoints(folder: Path, place: Path) -> bool:
-    return read_note(folder / ELSEWHERE, str) == str(place)
+def _inherited(folder: Path, place: Path) -> set[str]:
+    """Return the ids of a job that continues in ``folder``, although it had another.
+
+    That is so if its folder was moved. It is also so for a new folder if only one job has used ``place``, and
+    if the checkpoints were copied there or this host sees that the job's folder is gone.
+    """
+    here = _home(folder, place)
+    is_new = not (folder / JOB_ID).exists()
+    others = other_jobs(folder, place)
+    former = None if is_new else others.get(job_id_of(folder))
+    if is_new and len(homes := set(others.values())) == 1:
+        (only,) = homes
+        with contextlib.suppress(PermissionError):  # another user's folder
+            if only.place != here.place or (only.host == here.host and not _uses(Path(only.folder), place)):
+                former = only
+    return {job for job, home in others.items() if job and home == former}
+
+
+def _uses(folder: Path, place: Path) -> bool:
+    """Whether a job in ``folder`` keeps its checkpoints at ``place``."""
+    return (folder / JOB_ID).exists() and checkpoints_of(folder).resolve() == place.resolve()
 
 
 def _claim_place(folder: Path, place: Path) -> None:
@@ -121,10 +143,16 @@ def _claim_place(folder: Path, place: Path) -> None:
 def inventory(place: Path) -> list[Entry]:
     """Return the checkpoint at ``place``, or those up to two levels below it, by step. Raises OSError."""
     is_one = (place / RECORDED).exists()
-    paths = [place] if is_one else [path for path in below(place, 2) if path.name.startswith("step-")]
+    paths = [place] if is_one else [path for path in below(place, 2) if _is_checkpoint(path)]
     used = {files_of(path) for path in paths if UPLOAD not in path.name}
     shown = (path for path in paths if UPLOAD not in path.name or path not in used)
     return sorted(filter(None, map(_entry, shown)), key=lambda entry: (entry.step, entry.written))
+
+
+def _is_checkpoint(path: Path) -> bool:
+    return bool(NAME_OR_DRAFT.fullmatch(path.name)) or (
+        path.name.startswith("step-") and holds(path, RECORDED)
+    )
 
 
 def _entry(path: Path) -> Entry | None:

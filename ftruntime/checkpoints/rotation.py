@@ -20,7 +20,6 @@ from .catalogue import (
     POINTER,
     RECORDED,
     SEAL_FORMAT,
-    BadCheckpoint,
     Seal,
     checksum_of_files,
     data_of,
@@ -28,9 +27,9 @@ from .catalogue import (
     draft_of,
     durable,
     files_of,
+    is_original,
     publish,
     read_range,
-    read_sums,
     sizes_in,
     sums_of,
     with_checksum,
@@ -38,7 +37,7 @@ from .catalogue import (
 )
 from .runs import read_run, read_skips
 
-_NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(?P<draft>\.(part|by)-\d+-\d+)?")
+NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
 
 
 def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
@@ -56,10 +55,10 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     newest = max((checkpoint.step for checkpoint in listed), default=0)
     obsolete = []
     for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
-        if named := _NAME_OR_DRAFT.fullmatch(path.name):
+        if named := NAME_OR_DRAFT.fullmatch(path.name):
             stays = named["kind"] == MILESTONE and PART not in path.name
             if not stays and int(named["step"]) < (newest if named["kind"] == SKIPPING else oldest):
-                obsolete.append(partial(_delete_if_own, path, named))
+                obsolete.append(partial(_delete_if_own, path))
     _do_all(obsolete)
 
 
@@ -93,20 +92,15 @@ def _seal(path: Path, listed: Checkpoint) -> None:
     durable(path / RECORDED, with_checksum(seal))
 
 
-def _delete_if_own(path: Path, named: re.Match[str]) -> None:
-    """Delete ``path`` if a job has written it under that name. ``step-10-bf16`` may be a user's export."""
-    try:
-        names = sizes_in(path)
-        is_own = bool(named["draft"]) or any(name == POINTER or name.endswith(".shard") for name in names)
-        if not is_own and sums_of(0) in names:
-            written_as = read_sums(path, 0).checkpoint
-            is_own = written_as.endswith(f"/{path.name}") if written_as else len(named["lineage"]) == 8
-    except (FileNotFoundError, NotADirectoryError):
-        return
-    except BadCheckpoint:
-        is_own = len(named["lineage"]) == 8
-    if is_own:
-        delete(path)
+def _delete_if_own(path: Path) -> None:
+    """Delete ``path`` if this job has written it. ``step-10-bf16`` may be a user's export or copy."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        is_draft = NAME.fullmatch(path.name) is None
+        has_our_files = any(
+            name in (POINTER, sums_of(0)) or name.endswith(".shard") for name in sizes_in(path)
+        )
+        if is_draft or (has_our_files and is_original(path)):
+            delete(path)
 
 
 def probe(place: Path) -> None:

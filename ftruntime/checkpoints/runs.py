@@ -154,12 +154,18 @@ def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
     """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. The jobs
     with the ids ``others`` only share that folder.
 
-    That is the newest one of the latest run that has any, whether or not it is intact. A run's initial state
-    counts if it came from a checkpoint or has samples to skip. Raises BadCheckpoint.
+    That is the newest one of the latest run that has recorded any, whether or not it is intact. A run's
+    initial state counts if an operator has told that run to skip samples. Otherwise the run may never have
+    begun (!), so its initial state is used only without any other, and if it came from a checkpoint.
+    Raises BadCheckpoint.
     """
-    inherited = [path for path in checkpoints.glob(f"*/{INITIAL}") if _has_origin(path.parent)]
-    found = [*recorded(checkpoints), *inherited]
-    return max((path for path in found if not others or job_of(path) not in others), key=_age, default=None)
+
+    def own(paths: Iterable[Path]) -> list[Path]:
+        return [path for path in paths if not others or job_of(path) not in others]
+
+    initial = own(checkpoints.glob(f"*/{INITIAL}"))
+    found = own(recorded(checkpoints)) + [path for path in initial if (path.parent / SKIPS).exists()]
+    return max(found or filter(_has_origin, initial), key=_age, default=None)
 
 
 def job_of(checkpoint: Path) -> str:
@@ -168,9 +174,9 @@ def job_of(checkpoint: Path) -> str:
     return "" if run is None else run.job_id
 
 
-def _has_origin(folder: Path) -> bool:
-    run = read_run(folder)
-    return run is not None and (run.config.origin != Origin() or (folder / SKIPS).exists())
+def _has_origin(initial: Path) -> bool:
+    run = read_run(initial.parent)
+    return run is not None and run.config.origin != Origin()
 
 
 def era(checkpoint: Path) -> tuple[int, int]:

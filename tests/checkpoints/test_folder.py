@@ -56,7 +56,28 @@ def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
 def test_the_only_job_of_a_place_continues_in_any_folder_once_its_own_is_lost(tmp_path):
     first = saved_in(tmp_path / "place", tmp_path / "first", 4)
     shutil.rmtree(tmp_path / "first")
-    assert begins_with(tmp_path / "place", tmp_path / "second") == first
+    for name in ("second", "third"):
+        assert begins_with(tmp_path / "place", tmp_path / name) == first
+        shutil.rmtree(tmp_path / name)
+
+
+def test_a_job_takes_no_checkpoint_from_the_folder_of_another(tmp_path):
+    place = choose_checkpoints(tmp_path / "first", "")
+    write_run(place / "root", JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(tmp_path / "first")))
+    durable(place / "root/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    assert begins_with(place, tmp_path / "second") == ""
+    saved_in(place, tmp_path / "second", 9)
+    assert first_checkpoint(tmp_path / "first", place, None) == f"{place}/root/step-4-a"
+
+
+def test_a_copy_of_the_place_continues_its_job_on_any_host(tmp_path, monkeypatch):
+    saved_in(tmp_path / "place", tmp_path / "first", 4)
+    monkeypatch.setattr("socket.gethostname", lambda: "another-host")
+    shutil.rmtree(tmp_path / "first")
+    assert begins_with(shutil.copytree(tmp_path / "place", tmp_path / "volume"), tmp_path / "second")
+    copy = shutil.copytree(tmp_path / "place", tmp_path / "third/checkpoints")
+    assert first_checkpoint(copy.parent, choose_checkpoints(copy.parent, ""), None)
+    assert not begins_with(tmp_path / "place", tmp_path / "fourth"), "the first host may still train"
 
 
 def test_a_job_without_store_and_checkpoints_does_not_begin_anew(tmp_path):

@@ -17,12 +17,13 @@ import torch.distributed.checkpoint as dcp  # noqa: E402
 from ftruntime.checkpoints import BadCheckpoint, newest  # noqa: E402
 from ftruntime.checkpoints.catalogue import WITHDRAWN, damage  # noqa: E402
 from ftruntime.checkpoints.runs import Run, last_saved, origin_of, run_of, write_run, write_skips  # noqa: E402
-from ftruntime.protocol.config import JobConfig  # noqa: E402
+from ftruntime.protocol.config import JobConfig, Origin  # noqa: E402
 from ftruntime.protocol.errors import ConfigError  # noqa: E402
 from ftruntime.protocol.head import Checkpoint  # noqa: E402
 from ftruntime.protocol.ledger import SampleRange  # noqa: E402
 from ftruntime.train.checkpoints import tensor_files  # noqa: E402
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
+from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks  # noqa: E402
 from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
 from tests.train.test_shelf import flat, trained  # noqa: E402
 
@@ -30,9 +31,9 @@ from tests.train.test_shelf import flat, trained  # noqa: E402
 class Saving:
     """A job that saves in ``place``, and keeps two checkpoints."""
 
-    def __init__(self, place, trainee=None):
+    def __init__(self, place, trainee=None, root="root"):
         trainee = trainee or trained()
-        self.folder = place / "root"
+        self.folder = place / root
         self.state = flat(trainee)
         self.shelf = TorchShelf(self.folder, trainee, 0, 1, "0-0")
         self.listed = []
@@ -79,6 +80,17 @@ def test_no_flipped_bit_in_any_file_makes_a_job_resume_wrongly(job):
     assert not damage(path)
 
 
+def test_a_loaders_position_with_a_flipped_bit_is_not_used(tmp_path):
+    marks = Bookmarks(tmp_path, 4)
+    marks.save(Bookmark(4, 1, 2, b"state", "hash"))
+    content = (tmp_path / "4.bookmark").read_bytes()
+    assert marks.newest(4).epoch == 1
+    for at in range(len(content)):
+        (tmp_path / "4.bookmark").write_bytes(content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :])
+        with contextlib.suppress(ConfigError):
+            assert marks.newest(4) is None
+
+
 def test_a_checkpoint_alone_has_its_settings_and_skips(job, tmp_path):
     path = job.save(40)
     alone = shutil.copytree(path, tmp_path / "elsewhere" / "best")
@@ -99,6 +111,24 @@ def test_a_copy_of_a_withdrawn_checkpoint_is_not_continued(job):
     shutil.copytree(newer, newer.with_name("step-20.backup"))
     (newer / WITHDRAWN).touch()
     assert last_saved(job.folder.parent) == older
+
+
+def test_another_jobs_checkpoint_in_the_folder_is_neither_continued_nor_deleted(job, tmp_path):
+    other = Saving(tmp_path / "elsewhere", root="other")
+    guests = [shutil.copytree(path, job.folder / path.name) for path in (other.save(1), other.save(9))]
+    *_, newest_own = (job.save(step) for step in (2, 3, 4))
+    assert last_saved(job.folder.parent) == newest_own and not any(map(damage, guests))
+
+
+def test_the_initial_state_of_a_later_run_counts_only_with_an_order_to_skip(job):
+    saved = job.save(100)
+    later = job.folder.with_name("later")
+    config = JobConfig(origin=Origin(10, (10,)))
+    write_run(later, config.digest(), Run(config, number=1))
+    (later / "initial").mkdir()
+    assert last_saved(later.parent) == saved, "that run may have failed before it took the job over"
+    write_skips(later, [SampleRange(0, 12, 4)])
+    assert origin_of(last_saved(later.parent)) == Origin(10, (10,), (SampleRange(0, 12, 4),))
 
 
 def test_rotation_leaves_everything_that_the_job_did_not_write(job):

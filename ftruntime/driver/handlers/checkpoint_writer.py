@@ -15,6 +15,7 @@ from ftruntime.checkpoints import BadCheckpoint, Shelf
 from ftruntime.checkpoints.deadline import CALL_S, SLOWEST_BPS
 from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.memory import Bytes
+from ftruntime.observe import say
 from ftruntime.protocol.head import Checkpoint, Head
 from ftruntime.wire import Loop
 
@@ -48,6 +49,7 @@ class CheckpointWriter:
         if shelf is not None:
             self._disk.start()
         self._waiting = 0
+        self._is_ending = False
         self._recorded: tuple[Checkpoint, ...] = ()
         self._unmarked = False  # whether a recorded checkpoint may lack its mark
         self._last = ""  # name of the last checkpoint written here
@@ -146,17 +148,22 @@ class CheckpointWriter:
         def settle() -> None:
             assert shelf is not None
             if reason := _failure(lambda: shelf.settle(found, self._kept)):
-                self._loop.call(lambda: self._unsettled(reason))
+                problem = f"checkpoints cannot be sealed or deleted: {reason}"
+                if self._is_ending:  # the loop may never run again
+                    say(problem)
+                else:
+                    self._loop.call(lambda: self._unsettled(problem))
 
         if shelf is not None and unmarked:
             self._tasks.put(settle)
 
-    def _unsettled(self, reason: str) -> None:
+    def _unsettled(self, problem: str) -> None:
         self._unmarked = True
-        self._alert(f"checkpoints cannot be sealed or deleted: {reason}")
+        self._alert(problem)
 
     def flush(self, seconds: float) -> None:
         """Mark recorded checkpoints before an exit, so that another job can start from them."""
+        self._is_ending = True
         self._settle()
         is_idle = threading.Event()
         self._tasks.put(is_idle.set)
@@ -165,6 +172,7 @@ class CheckpointWriter:
 
     def close(self) -> None:
         """Stop taking work. The process waits a bounded time for the queued work before it ends."""
+        self._is_ending = True
         self._settle()
         self._tasks.put(None)
         if self._disk.is_alive():

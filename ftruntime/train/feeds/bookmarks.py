@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import xxhash
 
 from ftruntime import formats
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 
-FORMAT = 1
+FORMAT = 2  # 1 has no checksum at its end
+_SUM_BYTES = 8
 _KEPT_PER_LEVEL = 2
 
 
@@ -56,7 +58,8 @@ class Bookmarks:
         partial = self.folder / f"{uuid.uuid4().hex}.part"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            partial.write_bytes(formats.header(FORMAT) + msgspec.msgpack.encode(mark))
+            content = formats.header(FORMAT) + msgspec.msgpack.encode(mark)
+            partial.write_bytes(content + xxhash.xxh3_64_digest(content))
             partial.replace(self.folder / f"{mark.number}.bookmark")
             for number, path in self._files():
                 count = number // self.every
@@ -70,7 +73,7 @@ class Bookmarks:
             self._warned = True
 
     def newest(self, at_most: float) -> Bookmark | None:
-        """Return the latest readable bookmark at or before batch ``at_most``, or None. Raises ConfigError if
+        """Return the latest intact bookmark at or before batch ``at_most``, or None. Raises ConfigError if
         its format is too new."""
         for number, path in self._files():
             if number <= at_most:
@@ -78,6 +81,10 @@ class Bookmarks:
                     content = path.read_bytes()
                     if refusal := formats.refusal_of_blocks(content, FORMAT):
                         raise ConfigError(f"{path}: {refusal}")
+                    if not content.startswith(formats.header(1)):
+                        content, checksum = content[:-_SUM_BYTES], content[-_SUM_BYTES:]
+                        if checksum != xxhash.xxh3_64_digest(content):
+                            continue
                     return msgspec.msgpack.decode(content[formats.HEADER_BYTES :], type=Bookmark)
         return None
 

@@ -86,7 +86,7 @@ class JointShelf(TorchShelf):
     them writes for all."""
 
     def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
-        super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}")
+        super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}", inspects=False)
         self._positions = masters.whole.ranks
         self._indexes = indexes_for(self._positions)
         self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
