@@ -1,6 +1,6 @@
 """Measures a rank's save and restore beside torch's ``dcp.async_save`` and ``dcp.load``.
 
-    python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 3] [--write]
+    python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 4] [--disk-only] [--write]
 
 It needs s3fs, SeaweedFS (tests/checkpoints/s3.py), memory of four times the largest size, and disk space of
 twice that. ``--write`` puts the table into checkpoints.md.
@@ -25,11 +25,12 @@ import psutil
 import s3fs
 import torch
 import torch.distributed.checkpoint as dcp
+from xxhash import xxh3_64_digest
 
 from benchmarks.pages import write_measured
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
-from ftruntime.train.checkpoints.restore import copy_of
+from ftruntime.train.checkpoints.restore import copy_of, read_state
 from ftruntime.train.checkpoints.state_dicts import Names, nested
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.checkpoints.s3 import BUCKET, S3Server
@@ -80,35 +81,47 @@ def trainee_of(gbytes: float) -> TorchTrainee:
     return trainee
 
 
-def one_round(trainee: TorchTrainee, state: Any, place: Path) -> dict[str, tuple[Cost, Cost]]:
+def one_round(trainee: TorchTrainee, state: Any, place: Path, torch_first: bool) -> dict[str, list[Cost]]:
     """Return our cost and torch's for each kind of work. Both saves include their copy of the state."""
     shelf = TorchShelf(place / "ours", trainee, 0, 1, "0-0")
-    tensors = nested(Names(trainee).parts(state), 0)
+    names = Names(trainee)
     theirs = str(place / "torch")
 
     def save_with_torch() -> None:
-        future: Any = dcp.async_save(tensors, checkpoint_id=theirs, no_dist=True)
+        future: Any = dcp.async_save(nested(names.parts(state), 0), checkpoint_id=theirs, no_dist=True)
         future.result()
 
-    saves = (cost_of(lambda: shelf.write("step-1-a", copy_of(trainee))), cost_of(save_with_torch))
-    restored = []
-    restores = (
-        cost_of(lambda: restored.append(shelf.read("step-1-a", len(state)))),
-        cost_of(lambda: dcp.load(tensors, checkpoint_id=theirs, no_dist=True)),
-    )
-    assert memoryview(restored[0]) == memoryview(state), "the restored state differs"
+    def restore_with_torch(into: Any) -> None:
+        dcp.load(nested(names.parts(into), 0), checkpoint_id=theirs, no_dist=True)
+
+    works: dict[str, list[Callable[[], object]]] = {
+        "save": [lambda: shelf.write("step-1-a", copy_of(trainee)), save_with_torch],
+        "restore": [
+            lambda: shelf.read("step-1-a", len(state)),
+            lambda: restore_with_torch(np.zeros(len(state), np.uint8)),
+        ],
+        "restore in place": [
+            lambda: read_state(names, place / "ours" / "step-1-a", state, 0, 1),
+            lambda: restore_with_torch(state),
+        ],
+    }
+    # The second side gets the pages that the first has just freed, which can be cheaper.
+    order = -1 if torch_first else 1
+    digest = xxh3_64_digest(state)
+    costs = {work: [cost_of(side) for side in sides[::order]][::order] for work, sides in works.items()}
+    assert xxh3_64_digest(state) == digest, "the restored state differs"
     if is_url(place):
         s3fs.S3FileSystem().rm(str(place), recursive=True)
     else:
         shutil.rmtree(place)
-    return {"save": saves, "restore": restores}
+    return costs
 
 
 def rows(storage: str, place: Path, trainee: TorchTrainee, repeats: int) -> Iterator[str]:
     state = copy_of(trainee)
     gbytes = len(state) / 1e9
-    rounds = [one_round(trainee, state, place / f"{len(state)}-{number}") for number in range(repeats)]
-    for work in ("save", "restore"):
+    rounds = [one_round(trainee, state, place / f"{len(state)}-{at}", at % 2 == 1) for at in range(repeats)]
+    for work in rounds[0]:
         sides = zip(*(one[work] for one in rounds), strict=True)
         ours, theirs = (Cost(*map(statistics.median, zip(*side, strict=True))) for side in sides)
         figures = (
@@ -132,14 +145,17 @@ def bucket() -> Iterator[Path]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gbytes", type=float, nargs="+", default=[0.5, 5.0])
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, default=4)
+    parser.add_argument("--disk-only", action="store_true")
     parser.add_argument("--write", action="store_true")
     options = parser.parse_args()
     torch.set_num_threads(1)
     lines = [HEADER]
     print(HEADER)
-    with tempfile.TemporaryDirectory() as disk, bucket() as remote:
-        places = {"disk": Path(disk), "SeaweedFS": remote}
+    with tempfile.TemporaryDirectory() as disk, contextlib.ExitStack() as stack:
+        places = {"disk": Path(disk)}
+        if not options.disk_only:
+            places["SeaweedFS"] = stack.enter_context(bucket())
         for storage, place in places.items():  # so that no import is measured
             list(rows(storage, place, trainee_of(0.001), 1))
         for gbytes in options.gbytes:

@@ -199,16 +199,16 @@ def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
     return result
 
 
-def read_range(path: Path, start: int, end: int) -> bytearray:
-    """Return the bytes of a file from ``start`` up to ``end``, or up to its own end. Raises OSError."""
+def read_into(buffer: memoryview, path: Path, start: int) -> memoryview:
+    """Fill ``buffer`` with a file's bytes from ``start`` on, and return the part that the file was long
+    enough for. Raises OSError."""
     if (remote := as_object(path)) is not None:
-        return bytearray(remote.read_range(start, end))
-    content = bytearray(end - start)
+        content = remote.read_range(start, start + len(buffer))
+        buffer[: len(content)] = content
+        return buffer[: len(content)]
     with path.open("rb") as file:
         file.seek(start)
-        count = file.readinto(content)
-    del content[count:]
-    return content
+        return buffer[: file.readinto(buffer)]
 
 
 def with_checksum(value: object) -> bytes:
@@ -510,8 +510,9 @@ def checksum(file: Path, like: str = FAST) -> str:
     """Return the checksum of a file's content, of the same kind as ``like``. Raises OSError."""
     prefix, hasher = _hasher(like)
     size = file.stat().st_size
+    buffer = memoryview(bytearray(min(size, READ_BYTES)))
     for start in range(0, size, READ_BYTES):
-        hasher.update(read_range(file, start, min(start + READ_BYTES, size)))
+        hasher.update(read_into(buffer[: size - start], file, start))
     return f"{prefix}{hasher.hexdigest()}"
 
 

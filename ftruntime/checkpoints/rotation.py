@@ -29,7 +29,7 @@ from .catalogue import (
     files_of,
     is_original,
     publish,
-    read_range,
+    read_into,
     sizes_in,
     sums_of,
     with_checksum,
@@ -113,7 +113,8 @@ def probe(place: Path) -> None:
     durable(draft / sums_of(0))
     publish(draft, final)
     folder = files_of(final)
-    if data_of(0) not in sizes_in(folder) or read_range(folder / data_of(0), 8, 16) != content[8:]:
+    second_half = read_into(memoryview(bytearray(8)), folder / data_of(0), 8)
+    if data_of(0) not in sizes_in(folder) or second_half != content[8:]:
         raise OSError(f"{folder} does not hold what was just written there")
     with contextlib.suppress(OSError):  # such a job can save, and reports what it cannot delete
         delete(final)

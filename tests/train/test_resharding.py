@@ -89,8 +89,8 @@ def test_a_rank_of_twice_as_many_reads_only_its_rows(tmp_path, monkeypatch):
     monkeypatch.setitem(TENSORS, "columns", ((2048, 1024), 0))
     write(tmp_path, Mesh(1, 2, 1))
     sizes = []
-    read = tensor_files.read_range
-    monkeypatch.setattr(tensor_files, "read_range", lambda *at: sizes.append(at[2] - at[1]) or read(*at))
+    read = tensor_files.read_into
+    monkeypatch.setattr(tensor_files, "read_into", lambda *at: sizes.append(len(at[0])) or read(*at))
     restore(tmp_path, Mesh(1, 4, 1), 1)
     assert 1 <= sum(sizes) / len(Rank(Mesh(1, 4, 1), 1).state()) <= 1.2
     assert not refusals(tmp_path, Mesh(1, 1, 3))

@@ -11,12 +11,14 @@ import io
 import itertools
 import math
 import pickle
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 import xxhash
 from torch import Tensor
@@ -26,6 +28,7 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import WriteItem
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
+from torch.serialization import get_crc32_options, set_crc32_options
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
@@ -36,7 +39,7 @@ from ftruntime.checkpoints.catalogue import (
     checksum_of,
     data_of,
     durable,
-    read_range,
+    read_into,
     write_stream,
 )
 from ftruntime.checkpoints.object_path import Write
@@ -84,12 +87,12 @@ class _HashedItem:
                 self._write(view)
         except Exception as error:  # torch would replace it by an error about its archive
             self._error = error
-        self._whole_file.update(view)
         if len(view) == self._tensor_bytes >= BLOCK_BYTES:  # no other part of the archive is so large
             self.elements = self.length
         while view:
             part = view[: BLOCK_BYTES - self.length % BLOCK_BYTES]
             self._block.update(part)
+            self._whole_file.update(part)  # while the block is in the processor's cache
             self.length += len(part)
             view = view[len(part) :]
             if self.length % BLOCK_BYTES == 0:
@@ -124,7 +127,13 @@ class TensorWriter(StorageWriter):
 
         def write_file(number: int) -> list[WriteResult]:
             name = data_of(self._position, number)
-            return write_stream(self._folder / name, partial(self._save, name, items[number::count], planner))
+            save = partial(self._save, name, items[number::count], planner)
+            has_crc = get_crc32_options()
+            set_crc32_options(False)  # for this thread only. It is slow, and torch.load does not verify it
+            try:
+                return write_stream(self._folder / name, save)
+            finally:
+                set_crc32_options(has_crc)
 
         with ThreadPoolExecutor(count) as threads:
             files = list(threads.map(write_file, range(count))) if count > 1 else [write_file(0)]
@@ -234,8 +243,16 @@ def read_pieces(folder: Path, pieces: Iterable[Piece]) -> None:
             ranges[-1].append(piece)
         else:
             ranges.append([piece])
+    own = threading.local()
+
+    def read(pieces: Sequence[Piece]) -> None:
+        size = pieces[-1].end - pieces[0].start + 1
+        if len(getattr(own, "buffer", b"")) < size:  # each thread keeps its own, because new pages are slow
+            own.buffer = np.empty(max(size, READ_BYTES + 2 * BLOCK_BYTES), np.uint8).data
+        _read_range(own.buffer, folder, pieces)
+
     with ThreadPoolExecutor(THREADS) as threads:
-        list(threads.map(partial(_read_range, folder), ranges))
+        list(threads.map(read, ranges))
 
 
 def _continues(pieces: Sequence[Piece], piece: Piece) -> bool:
@@ -244,16 +261,17 @@ def _continues(pieces: Sequence[Piece], piece: Piece) -> bool:
     return adjoins and piece.end - pieces[0].start <= READ_BYTES
 
 
-def _read_range(folder: Path, pieces: Sequence[Piece]) -> None:
+def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> None:
     first, last = pieces[0], pieces[-1]
     file = folder / first.entry.relative_path
     blocks = _blocks(last.entry)
     ends_file = blocks is not None and blocks.is_last and last.end == last.entry.offset + last.entry.length
-    content = read_range(file, first.start, last.end + 1 if ends_file else last.end)
-    if len(content) != last.end - first.start:
+    size = last.end - first.start
+    content = read_into(buffer[: size + 1 if ends_file else size], file, first.start)
+    if len(content) != size:
         raise BadCheckpoint(f"{file} is damaged: it does not have the length that was written")
     for piece in pieces:
-        view = memoryview(content)[piece.start - first.start : piece.end - first.start]
+        view = content[piece.start - first.start : piece.end - first.start]
         blocks = _blocks(piece.entry)
         if blocks is not None and not _fits(view, blocks, (piece.start - piece.entry.offset) // BLOCK_BYTES):
             raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
