@@ -14,10 +14,11 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, below, files_of, holds, sizes_in
+from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, BadCheckpoint, below, files_of, holds, sizes_in
 from .notes import read_note, write_note
 from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
+from .runs import read_run
 
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
@@ -115,12 +116,22 @@ def _inherited(folder: Path, place: Path) -> set[str]:
     is_new = not (folder / JOB_ID).exists()
     others = other_jobs(folder, place)
     former = None if is_new else others.get(job_id_of(folder))
-    if is_new and len(homes := set(others.values())) == 1:
+    homes = set(others.values())
+    if is_new and len(homes) == 1 and _jobs_in(place) <= others.keys():
         (only,) = homes
         with contextlib.suppress(PermissionError):  # another user's folder
             if only.place != here.place or (only.host == here.host and not _uses(Path(only.folder), place)):
                 former = only
     return {job for job, home in others.items() if job and home == former}
+
+
+def _jobs_in(place: Path) -> set[str]:
+    """Return the ids of the jobs that have runs in ``place``. Raises OSError and ConfigError."""
+    try:
+        runs = [read_run(folder) for folder in {file.parent for file in place.glob("*/settings-*.json")}]
+    except BadCheckpoint as error:
+        raise ConfigError(str(error)) from None
+    return {run.job_id for run in runs if run is not None}
 
 
 def _uses(folder: Path, place: Path) -> bool:

@@ -53,6 +53,14 @@ def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
     assert begins_with(place, tmp_path / "first") == first
 
 
+def test_a_job_whose_folder_is_lost_takes_nothing_of_another_that_is_lost_too(tmp_path):
+    first = saved_in(tmp_path / "place", tmp_path / "first", 4)
+    saved_in(tmp_path / "place", tmp_path / "second", 9)
+    for name in ("first", "second"):
+        shutil.rmtree(tmp_path / name)
+    assert begins_with(tmp_path / "place", tmp_path / "first") == first
+
+
 def test_the_only_job_of_a_place_continues_in_any_folder_once_its_own_is_lost(tmp_path):
     first = saved_in(tmp_path / "place", tmp_path / "first", 4)
     shutil.rmtree(tmp_path / "first")
