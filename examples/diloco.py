@@ -74,6 +74,7 @@ if __name__ == "__main__":
         loader,
         accumulation=INNER_STEPS,
         metrics=["inner"],
+        buffers={"worker.*": "local"},  # a restart may reset them
         after_update=report,
         config={"lr_scaling": "none"},
         warm_up=False,  # no replica could repeat another's step, which depends on its inner optimizer

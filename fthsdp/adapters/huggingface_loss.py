@@ -17,7 +17,7 @@ import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -46,6 +46,7 @@ class Losses:
         self._announce = announce
         self._processes = job_size().data_ranks
         self._kind = Kind.UNKNOWN
+        self._counts = True  # whether the trainer has counted the labels of the last microbatch
 
     @contextmanager
     def as_whole_job(self) -> Iterator[None]:
@@ -58,11 +59,11 @@ class Losses:
 
     def examine(self, step: Step) -> None:
         """Find the kind of the loss, unless that is known, by two forward passes of one microbatch."""
-        for index in range(len(step)):
-            if self._kind != Kind.UNKNOWN:
+        for index in count():
+            if self._kind != Kind.UNKNOWN or not self._counts:
                 return
-            _, labels = self._counted(next(islice(step, index, None)))
-            if labels is None:
+            inputs = next(islice(step, index, None), None)
+            if inputs is None or (labels := self._counted(inputs)[1]) is None:
                 return
             # Taking the microbatch again seeds it again, so that both passes have the same dropout.
             whole, rest = (self._value(next(islice(step, index, None)), number) for number in (1, COUNTLESS))
@@ -114,6 +115,7 @@ class Losses:
         trainer = self._trainer
         with patch.object(trainer.args, "average_tokens_across_devices", False):
             (inputs,), labels = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
+        self._counts = labels is not None
         return inputs, labels
 
     def _run(self, inputs: Any, labels: Any, rounds: int, backward: Callable[[torch.Tensor], None]) -> None:

@@ -126,6 +126,8 @@ def diloco(folder):
     """The example with a kill. Each life notes the batches of its outer steps."""
 
     def noted(job, until=None):
+        if job.me.life:  # it has no warm-up in which to say so
+            Path("restarted").touch()
         for step in with_a_kill(steps, job, until):
             batches = list(step)
             yield step
