@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -34,6 +35,9 @@ class Dim(NamedTuple):
     name: str
     coordinate: int
     ranks: tuple[int, ...]
+
+
+_DIMS = WeakKeyDictionary[DeviceMesh, list[Dim]]()  # each start asks for those of every tensor
 
 
 class ReplicaLayout:
@@ -118,11 +122,14 @@ class ReplicaLayout:
 def dims_of(mesh: DeviceMesh) -> list[Dim]:
     """Return all dimensions of ``mesh`` as seen from this rank."""
     own = list(mesh.get_coordinate() or ())
-    ranks = mesh.mesh
-    return [
-        Dim(name, own[i], tuple(ranks.movedim(i, -1)[tuple(own[:i] + own[i + 1 :])].tolist()))
-        for i, name in enumerate(mesh.mesh_dim_names or [""] * mesh.ndim)
-    ]
+    known = _DIMS.get(mesh)
+    if known is None or [dim.coordinate for dim in known] != own:
+        ranks = mesh.mesh
+        known = _DIMS[mesh] = [
+            Dim(name, own[i], tuple(ranks.movedim(i, -1)[tuple(own[:i] + own[i + 1 :])].tolist()))
+            for i, name in enumerate(mesh.mesh_dim_names or [""] * mesh.ndim)
+        ]
+    return list(known)
 
 
 def _flatten(dims: list[Dim]) -> tuple[int, int]:

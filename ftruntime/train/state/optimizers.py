@@ -23,6 +23,7 @@ OBSERVERS: Final = (
     "ftruntime.train.loop.guards",
     "fthsdp.",
     "emulator.",
+    "_fthsdp.",
 )  # modules whose step hooks change nothing
 
 
@@ -166,7 +167,7 @@ def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
         return argument
 
     def run(params: Sequence[Any], grads: Sequence[Any], *more: Any, **options: Any) -> None:
-        if all(map(_are_sharded_alike, params, grads)):
+        if not torch.compiler.is_compiling() and all(map(_are_sharded_alike, params, grads)):
             kernel(shards(params), shards(grads), *map(shards, more), **options)
         else:
             kernel(params, grads, *more, **options)
