@@ -370,8 +370,9 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
 
 def _first_spoiling(run: Run) -> int:
     """Return the place among the records from which a fault has spoilt a gradient, or their end."""
+    spoiling = {index for index, fault in enumerate(run.faults) if isinstance(fault, SPOILS_A_STEP)}
     struck = ((place, each) for place, each in enumerate(run.records) if isinstance(each, Struck))
-    places = (place for place, each in struck if isinstance(run.faults[each.fault], SPOILS_A_STEP))
+    places = (place for place, each in struck if each.fault in spoiling)
     return next(places, len(run.records))
 
 
