@@ -495,7 +495,11 @@ class NodePool:
         for name, node in list(self._nodes.items()):
             if name in self._busy and self._records[node.host].excluded_by == "operator":
                 self._give_notice(self._busy[name], f"an operator has excluded host {node.host}")
-            if node.seen_tick < long_ago:
+            if not node.report.pids and self._tick - node.joined_tick < JOIN_TICKS:
+                # A new node imports torch, which holds its interpreter's lock while the libraries load.
+                if name in self._busy:
+                    self._busy[name].seen_tick = self._tick
+            elif node.seen_tick < long_ago:
                 node.connection.lose(f"silent for {SILENT_TICKS * HEARTBEAT_S:g} s")
         recently = self._tick - SILENT_TICKS // 3
         spares = sum(node.joined_tick <= long_ago and node.seen_tick >= recently for node in self._free())

@@ -149,11 +149,19 @@ def test_a_node_reports_between_the_starts_of_ranks_that_are_slow_to_start(site,
 
 
 def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site):
+    turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
     site.mute("c")
     site.expect("aabb", "eedd")
     assert site.ranks_on("c")
     site.unmute("c")
     turn_until(site.loop, lambda: not site.ranks_on("c"))
+
+
+def test_a_new_node_may_be_silent_until_it_has_started_ranks(site, monkeypatch):
+    monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
+    site.mute("e")
+    site.wait_out_silence()
+    assert site.pool.spares()[0] == ["e"]
 
 
 def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatch, capsys):
