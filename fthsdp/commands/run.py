@@ -311,13 +311,9 @@ def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]
         file, log = Path(folder, "summary.json"), Path(folder, "output")
         label = " ".join(f"{name}={value}" for name, value in values.items())
         click.echo(f"rehearsing {label}", err=True)
-        command = [
-            sys.executable,
-            "-m",
-            "fthsdp",
-            "run",
-            *_arguments(_with_values(o, values) | {"json_file": file}),
-        ]
+        own = _with_values(o, values) | {"json_file": file}
+        # With -P, a package in the working folder cannot hide one of fthsdp's.
+        command = [sys.executable, "-P", "-m", "fthsdp", "run", *_arguments(own)]
         with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
             try:
                 process.wait()
@@ -331,9 +327,9 @@ def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]
         result = json.loads(file.read_bytes())
     if result["fits"] is None and all(trial.summary["fits"] is not None for trial in earlier):
         click.echo("\n".join(last), err=True)
-    verdict = (
-        result["answer"] if result["fits"] is False else "; ".join(result["problems"]) or result["answer"]
-    )
+    verdict = result["answer"]
+    if result["problems"] and result["fits"] is not False:
+        verdict = "; ".join(result["problems"])
     click.echo(f"  {one_line(verdict)}", err=True)
     step = result["step"] and msgspec.convert(result["step"], Prediction)
     return search.Trial(values, result, step, one_line(verdict))
