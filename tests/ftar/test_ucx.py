@@ -61,5 +61,6 @@ def test_a_rank_whose_nics_cannot_reach_gpu_memory_is_warned(monkeypatch, driver
 
 def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_nccl(tmp_path):
     (tmp_path / "rdmap0/device").mkdir(parents=True)
-    (tmp_path / "rdmap0/device/driver").symlink_to("../../drivers/efa")
+    (tmp_path / "efa").mkdir()
+    (tmp_path / "rdmap0/device/driver").symlink_to("../../efa")
     assert "FTHSDP_SUMS=nccl" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
