@@ -23,9 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from benchmarks.ftar.ranks import engine_on, on_nixl
 from fthsdp.doctor.ring import in_background
 from ftruntime.ftar import Communicator, NativeLoop
-from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
+from tests.ftar.memory_wire import MemoryWire, Net
 
 MEMBERS = (MemberId(0, 1), MemberId(1, 1))
 CHUNK_BYTES = 16

@@ -11,10 +11,10 @@ import torch
 from ftruntime.driver.ring_bytes import ITEM, adder
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
 from ftruntime.ftar.device.stream import InterpreterStream
-from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing
+from tests.ftar.memory_wire import MemoryWire, Net
 
 QUICK = Patience(chunk=20.0, kernel=20.0, retries=5)
 UNLIMITED = 1 << 60

@@ -26,12 +26,12 @@ from emulator.rehearsal.mock_ftar import MockPlatform, MockStream
 from fthsdp import Trainer, replica_mesh
 from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
 from ftruntime.ftar.device import kernel_launcher as launcher
-from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.train.model import fsdp
 from ftruntime.train.model.accelerator import OnDevice
+from tests.ftar.memory_wire import MemoryWire, Net
 from tests.gpu.cases import run_cases
 from tests.train import scripts
 

@@ -10,7 +10,7 @@ from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
 from ftruntime.ftar.device.kernels import INTERPRETED
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.library.collective import Collective, Nccl
-from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
+from tests.ftar.memory_wire import MemoryWire, Net
 
 pytestmark = pytest.mark.real_time
 

@@ -13,13 +13,13 @@ import torch
 
 from conformance.wires import WireConformance
 from conformance.wires.suite import End, until
-from ftruntime.ftar.transport.memory_wire import MemoryWire, Net
 from ftruntime.ftar.transport.nixl_wire import EARLY, NUMBER, NixlCard, _Stream
 from ftruntime.ftar.transport.wire import Gone, WireError, encode
 from ftruntime.ftar.transport.wire_errors import error_class, is_dead
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk
+from tests.ftar.memory_wire import MemoryWire, Net
 
 pytestmark = pytest.mark.real_time
 

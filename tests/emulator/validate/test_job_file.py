@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fthsdp.validate import keys
+from docs import job_file_keys as keys
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job_file import parse_job, read_job
 from ftruntime.protocol.errors import ConfigError
@@ -41,7 +41,7 @@ def test_the_examples_can_be_read(path):
 
 
 def test_the_page_of_all_keys_is_up_to_date():
-    assert (DOCS / "job-file.md").read_text() == keys.page(), "run python -m fthsdp.validate.keys"
+    assert (DOCS / "job-file.md").read_text() == keys.page(), "run python -m docs.job_file_keys"
 
 
 def test_the_table_of_published_runs_is_what_the_program_prints():

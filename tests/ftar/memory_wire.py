@@ -19,10 +19,19 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from ftruntime.ftar.transport.wire import (
+    Done,
+    Failed,
+    Gone,
+    Heard,
+    WireError,
+    WireEvent,
+    WireMessage,
+    decode,
+    encode,
+)
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
-
-from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 
 Bytes = npt.NDArray[np.uint8]
 _keys = itertools.count(1)
