@@ -22,7 +22,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any, Final, NamedTuple, NoReturn
 
-from ftruntime.launch.warm_generators import reseed
+from ftruntime.launch.ranks.warm_generators import reseed
 
 START: Final = "import sys; from conformance.fork_server import serve; serve(int(sys.argv[1]))"
 

@@ -49,7 +49,7 @@ GROUPS: dict[str, dict[str, Command]] = {
     },
     "Operate": {
         "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
-        "tell": Command("ftruntime.launch.tell:tell", "Send an operator's command to a training job."),
+        "tell": Command("ftruntime.launch.orders.tell:tell", "Send an operator's command to a training job."),
         "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
         "check": Command(
             "fthsdp.commands.check:check_run", "Check the event logs of a finished training job."

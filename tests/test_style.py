@@ -197,6 +197,7 @@ FLOORS = {
         "train",
     ),
     "ftruntime/train": ("model", "membership", "state", "checkpoints", "feeds", "loop", "shrink"),
+    "ftruntime/launch": ("rules", "ranks", "nodes", "orders"),
     "ftruntime/driver": ("peers", "device", "handlers"),
     "ftruntime/ftar": ("transport", "device", "library native"),
 }

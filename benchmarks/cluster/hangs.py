@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.pages import write_measured
-from ftruntime.launch.host_records import HostRecords
+from ftruntime.launch.nodes.host_records import HostRecords
 
 JOB = Path(__file__).with_name("hanging_job.py")
 HOSTS = ("a", "b", "c", "d")

@@ -22,7 +22,7 @@ from pathlib import Path
 from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Entry, Job, Lost, Shape, TorchFT
 from benchmarks.pages import write_measured
 from emulator.workers.ports import free_port
-from ftruntime.launch.parent_death import bound
+from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.observe.start_phases import PHASES
 
 IMPORTS = "import os, torch, torch._dynamo; from fthsdp import Trainer; os._exit(0)"

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from ftruntime.launch.job import Job, Options
-from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
+from ftruntime.launch.ranks.parent_death import PR_SET_PDEATHSIG
 from ftruntime.protocol.config import Timeouts
 from ftruntime.train import Step
 

@@ -25,7 +25,7 @@ import psutil
 from benchmarks.training import shrink_jobs as jobs
 from benchmarks.training.shrink import MESHES, TOLERANCE
 from ftruntime.checkpoints import manifest, newest
-from ftruntime.launch.processes import kill_all
+from ftruntime.launch.ranks.processes import kill_all
 
 FTHSDP = (sys.executable, "-c", "from fthsdp.cli import main; main()")
 WAIT_S = 400.0

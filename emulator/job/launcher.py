@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import faultinject
-from ftruntime.launch.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
+from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig

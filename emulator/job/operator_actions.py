@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftruntime.launch.supervisor import Ended
+from ftruntime.launch.rules.supervisor import Ended
 from ftruntime.protocol.ids import Address, Position, Replica
 
 from .commands import AskToLeave, Detach, Life, Start

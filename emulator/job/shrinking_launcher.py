@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ftruntime.launch.supervisor import Ended
+from ftruntime.launch.rules.supervisor import Ended
 from ftruntime.protocol.ids import Incarnation, Position, Replica
 from ftruntime.protocol.shrink import ShrunkLayout
 

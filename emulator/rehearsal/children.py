@@ -17,8 +17,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER
 from ftruntime.launch.hook import HOOK, hook_variables
+from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 
 from ..gpu import backend, management
 from ..gpu.models import VISIBLE_DEVICES

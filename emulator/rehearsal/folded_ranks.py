@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from conformance.journals.run_log import FAULTS, INJECTED
 from ftruntime.driver import Settings
 from ftruntime.driver.process import AGAIN, OWN_FAULT
-from ftruntime.launch.parent_death import bound
+from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.observe import Observe, say
 
 from .report import append_line

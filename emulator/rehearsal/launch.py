@@ -17,9 +17,9 @@ from conformance.journals.run_log import FAULTS
 from faultinject import kind_of
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
-from ftruntime.launch.meeting import MeetingPoint
-from ftruntime.launch.processes import Process, ThisMachine, kill_all
-from ftruntime.launch.warm_ranks import WarmRanks
+from ftruntime.launch.ranks.meeting import MeetingPoint
+from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all
+from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop

@@ -15,12 +15,12 @@ import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 
-from ftruntime.launch import warm_server
-from ftruntime.launch.forks import Forked, Request, detach, request_fork, serve_forks
 from ftruntime.launch.hook import free_names
-from ftruntime.launch.processes import kill_all
-from ftruntime.launch.program import home_of
-from ftruntime.launch.warm_ranks import WarmRanks
+from ftruntime.launch.ranks import warm_server
+from ftruntime.launch.ranks.forks import Forked, Request, detach, request_fork, serve_forks
+from ftruntime.launch.ranks.processes import kill_all
+from ftruntime.launch.ranks.program import home_of
+from ftruntime.launch.ranks.warm_ranks import WarmRanks
 
 
 class ForkedOrigin:

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from ftruntime.launch.local_ranks import check_script
+from ftruntime.launch.ranks.local_ranks import check_script
 from ftruntime.protocol.errors import ConfigError
 
 LAUNCHERS = ("torchrun", "accelerate", "deepspeed")

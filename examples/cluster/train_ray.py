@@ -16,7 +16,7 @@ import sys
 
 import ray
 
-from ftruntime.launch.parent_death import bound
+from ftruntime.launch.ranks.parent_death import bound
 
 
 @ray.remote(max_retries=-1, retry_exceptions=[ChildProcessError], scheduling_strategy="SPREAD")

@@ -15,7 +15,9 @@ from typing import Final, NoReturn
 
 from .injector import Injector
 
-RLIMIT_LOCKS: Final = 10  # by which the launcher finds what a life leaves (``ftruntime.launch.descendants``)
+RLIMIT_LOCKS: Final = (
+    10  # by which the launcher finds what a life leaves (``ftruntime.launch.ranks.descendants``)
+)
 PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 

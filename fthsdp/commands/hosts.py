@@ -79,7 +79,7 @@ def _node_rehearsal(
 ) -> int:
     from emulator.gpu.models import parse_gpus
     from emulator.rehearsal.hosts import check_memory
-    from ftruntime.launch.local_ranks import check_script
+    from ftruntime.launch.ranks.local_ranks import check_script
 
     at, token = real.launcher_and_token(launcher)
     check_script(command)

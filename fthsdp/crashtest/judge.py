@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from faultinject import vocabulary as v
-from ftruntime.launch.error_output import ERROR_LINE
+from ftruntime.launch.ranks.error_output import ERROR_LINE
 from ftruntime.observe import short
 
 from . import compare, noise

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from conformance.fork_server import Fork, ForkServer
 from ftruntime.compiled import ROOT
-from ftruntime.launch.pidfd import pidfd
+from ftruntime.launch.ranks.pidfd import pidfd
 
 from ..cli import SHADOWED
 from . import submission

@@ -23,11 +23,11 @@ from typing import Final, NoReturn, TypeAlias
 import psutil
 
 from emulator.rehearsal.origin import ForkedOrigin, exit_status
-from ftruntime.launch.forks import PR_SET_CHILD_SUBREAPER
 from ftruntime.launch.hook import call_hook, free_names, private_names
-from ftruntime.launch.parent_death import PR_SET_PDEATHSIG
-from ftruntime.launch.program import LibraryImports, run_main
-from ftruntime.launch.warm_generators import noting_generators
+from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
+from ftruntime.launch.ranks.parent_death import PR_SET_PDEATHSIG
+from ftruntime.launch.ranks.program import LibraryImports, run_main
+from ftruntime.launch.ranks.warm_generators import noting_generators
 
 from .scratch import confine
 
@@ -41,7 +41,7 @@ PRELOADED: Final = (
     "torch.utils.serialization",
     "ftruntime.train.trainer",
     "ftruntime.launch.command",
-    "ftruntime.launch.tell",
+    "ftruntime.launch.orders.tell",
     "fthsdp.commands.status",
 )
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from fthsdp.cli import UserError, to_write
 from ftruntime.checkpoints.object_path import location
-from ftruntime.launch.parent_death import bound
+from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Endpoint, checked_token, local_address
 from ftruntime.wire.ends import family

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.launch.parent_death import bound
+from ftruntime.launch.ranks.parent_death import bound
 
 from .findings import Finding
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from .supervisor import ProcessState
-from .supervisor import ProcessState as State  # the name of the first release
+from .rules.supervisor import ProcessState
+from .rules.supervisor import ProcessState as State  # the name of the first release
 
 if TYPE_CHECKING:
     from .launcher import Launcher

@@ -15,9 +15,9 @@ from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
 from .job import Job, Options
-from .local_ranks import StartRank
-from .node import Node
-from .signals import on_notice
+from .nodes.node import Node
+from .ranks.local_ranks import StartRank
+from .ranks.signals import on_notice
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
 STEPS_LOST = 3  # exit status

@@ -32,20 +32,20 @@ from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
-from .error_output import ErrorOutput
 from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
-from .gpu_loss import GpuLoss, LocalGpus
 from .job_state import Absences, read_head
 from .launcher import FINAL, Launcher, ProcessState
-from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
-from .meeting import MeetingPoint
-from .node_pool import NodePool
-from .parent_death import bound
+from .nodes.node_pool import NodePool
 from .preflight import refuse_second
-from .processes import Process, ThisMachine, raise_file_limit
-from .signals import on_notice
+from .ranks.error_output import ErrorOutput
+from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from .ranks.meeting import MeetingPoint
+from .ranks.parent_death import bound
+from .ranks.processes import Process, ThisMachine, raise_file_limit
+from .ranks.signals import on_notice
+from .ranks.warm_ranks import WarmRanks
+from .rules.gpu_loss import GpuLoss, LocalGpus
 from .store import SupervisedStore
-from .warm_ranks import WarmRanks
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 

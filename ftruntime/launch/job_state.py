@@ -14,7 +14,7 @@ from ftruntime.protocol.record import gone
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity
 
-from .leader_requests import tell_leader
+from .orders.leader_requests import tell_leader
 
 TICK_S: Final = 1.0
 READ_S: Final = 2.0  # for the last look at the store

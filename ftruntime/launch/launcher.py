@@ -30,14 +30,14 @@ from ftruntime.protocol.steering import proceed
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
-from .blame import Charge, RankEnd, charge, describe_exit
-from .gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
-from .join_deadline import JoinDeadlines
-from .leader_requests import tell_leader
-from .processes import KILL_S, Hosts, Process, ThisMachine, kill_all
-from .supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
-from .supervisor import FINAL as FINAL
-from .supervisor import ProcessState as ProcessState
+from .orders.leader_requests import tell_leader
+from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
+from .rules.blame import Charge, RankEnd, charge, describe_exit
+from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
+from .rules.join_deadline import JoinDeadlines
+from .rules.supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
+from .rules.supervisor import FINAL as FINAL
+from .rules.supervisor import ProcessState as ProcessState
 
 REST_S = 1.0  # before the second restart in a row
 DRAIN_S = 1.0  # time for the last requests to reach the store

@@ -21,7 +21,7 @@ from ftruntime.stores.claim import is_claimed
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
 
-from .host_records import HostRecords
+from .nodes.host_records import HostRecords
 
 DEAD: Final = "dead"
 SILENT_S: Final = 30.0  # a job whose leaders all report nothing for this long, plus three steps, is stalled

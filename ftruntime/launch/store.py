@@ -9,8 +9,8 @@ from typing import Final
 from ftruntime.observe import say
 from ftruntime.wire import Loop
 
-from .processes import kill_all
-from .restart_policy import QUICK_S, RestartPolicy
+from .ranks.processes import kill_all
+from .rules.restart_policy import QUICK_S, RestartPolicy
 
 POLL_S: Final = 0.2
 LONGEST_S: Final = 6.2  # the longest delay before a restart

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
 from ftruntime import copies
-from ftruntime.launch.local_ranks import start_python
+from ftruntime.launch.ranks.local_ranks import start_python
 from ftruntime.train.loop.guards import refuse_steps_before_loop
 
 ROOT = Path(__file__).resolve().parents[2]

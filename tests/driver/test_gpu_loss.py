@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from ftruntime.driver.process import AGAIN
-from ftruntime.launch import launcher, node_pool
-from ftruntime.launch.gpu_loss import GpuLoss, is_gpu_loss
+from ftruntime.launch import launcher
+from ftruntime.launch.nodes import node_pool
+from ftruntime.launch.rules.gpu_loss import GpuLoss, is_gpu_loss
 from ftruntime.protocol.head import Steering
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.store import HeadChanged, LeaseChanged

@@ -19,10 +19,11 @@ from faultinject.shape import JobShape
 from fthsdp.cli import main
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
-from ftruntime.launch import locality, node, node_pool
-from ftruntime.launch.blame import RankEnd, charge
-from ftruntime.launch.host_records import HostRecords
-from ftruntime.launch.processes import kill_all
+from ftruntime.launch.nodes import node, node_pool
+from ftruntime.launch.nodes.host_records import HostRecords
+from ftruntime.launch.ranks import locality
+from ftruntime.launch.ranks.processes import kill_all
+from ftruntime.launch.rules.blame import RankEnd, charge
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.status_text import host_table
 from ftruntime.placement import Host, is_scattered, place_replica

@@ -11,8 +11,9 @@ import sys
 import psutil
 import pytest
 
-from ftruntime.launch import Launcher, ProcessState, launcher, supervisor
+from ftruntime.launch import Launcher, ProcessState, launcher
 from ftruntime.launch.__main__ import main
+from ftruntime.launch.rules import supervisor
 from ftruntime.stores import Where, claim
 from ftruntime.wire import Endpoint, Loop
 from tests.stores.served import ROOT, TOKEN

@@ -19,7 +19,7 @@ from conformance.journals.run_log import whole_log
 from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, watchdog
 from ftruntime.driver.handlers import wait_reports as waits
 from ftruntime.launch import preflight
-from ftruntime.launch.error_output import ErrorOutput
+from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.limits import LIVES_KEPT
 from ftruntime.observe import Observe, ObservedEvent
 from ftruntime.observe.log import Log

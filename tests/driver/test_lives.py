@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ftruntime.launch.join_deadline import JoinDeadlines
+from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.wire import Loop
 from tests.stores.served import ROOT
 from tests.wire.pair import turn_until

@@ -11,9 +11,10 @@ from click.testing import CliRunner
 
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.launch import Launcher, ProcessState, launcher, node, node_pool
-from ftruntime.launch.local_ranks import JobSpec
-from ftruntime.launch.node_pool import SILENT_TICKS
+from ftruntime.launch import Launcher, ProcessState, launcher
+from ftruntime.launch.nodes import node, node_pool
+from ftruntime.launch.nodes.node_pool import SILENT_TICKS
+from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId

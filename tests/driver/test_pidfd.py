@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from ftruntime.launch.pidfd import _by_number, pidfd
+from ftruntime.launch.ranks.pidfd import _by_number, pidfd
 
 
 @pytest.mark.parametrize("opened", [pidfd, _by_number])

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ftruntime.driver.journal import INCOMPLETE, Journal, delete_journal
-from ftruntime.launch import error_output
-from ftruntime.launch.error_output import ErrorOutput
+from ftruntime.launch.ranks import error_output
+from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.log.clock_names import UNKNOWN, recorded_clocks
 from ftruntime.log.rank_files import POSITIONS, rank_files, rank_name
 from ftruntime.wire import Loop

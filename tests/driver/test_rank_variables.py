@@ -3,7 +3,7 @@
 import os
 from types import SimpleNamespace
 
-from ftruntime.launch.local_ranks import JobSpec, LocalRanks
+from ftruntime.launch.ranks.local_ranks import JobSpec, LocalRanks
 from ftruntime.wire import Endpoint
 
 

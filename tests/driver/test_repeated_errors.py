@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftruntime.failure_record import VARIABLE, FailureRecord, take_failure, write_failure
-from ftruntime.launch.repeated_errors import RepeatedErrors
+from ftruntime.launch.rules.repeated_errors import RepeatedErrors
 
 
 def record(step, sample, error="OSError: no such folder"):

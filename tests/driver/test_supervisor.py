@@ -7,7 +7,7 @@ import random
 import pytest
 
 from ftruntime.failure_record import FailureRecord
-from ftruntime.launch.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
+from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
 
 BROKEN_GPU = LifeEnd("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
 BAD_SCRIPT = LifeEnd("ImportError", Ended.ERROR, node="a")

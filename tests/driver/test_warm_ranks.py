@@ -11,10 +11,10 @@ import textwrap
 import psutil
 import pytest
 
-from ftruntime.launch.forks import Forked
 from ftruntime.launch.hook import hook_variables
-from ftruntime.launch.program import LibraryImports
-from ftruntime.launch.warm_ranks import WarmRanks
+from ftruntime.launch.ranks.forks import Forked
+from ftruntime.launch.ranks.program import LibraryImports
+from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.wire import Loop
 from tests.stores.served import ROOT
 from tests.wire.pair import turn_until

@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import Future
 
 from ftruntime.driver import Driver
-from ftruntime.launch.head_change import HeadChange, Outcome
+from ftruntime.launch.orders.head_change import HeadChange, Outcome
 from ftruntime.protocol import steering
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ftruntime.copies import refuse_copies
+from ftruntime.launch.hook import call_hook
 
 from .forks import serve_forks
-from .hook import call_hook
 from .program import home_of, library_of, run_main
 from .warm_generators import noting_generators
 

@@ -19,6 +19,14 @@ from typing import Final
 import msgspec
 
 from ftruntime.driver.process import AGAIN
+from ftruntime.launch.ranks.error_output import ErrorOutput
+from ftruntime.launch.ranks.host_check import HostCheck
+from ftruntime.launch.ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from ftruntime.launch.ranks.locality import gpu_cores, own_place
+from ftruntime.launch.ranks.meeting import MeetingPoint
+from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit
+from ftruntime.launch.ranks.warm_ranks import WarmRanks
+from ftruntime.launch.rules.join_deadline import LOOKS
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -28,15 +36,7 @@ from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
-from .error_output import ErrorOutput
-from .host_check import HostCheck
-from .join_deadline import LOOKS
-from .local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
-from .locality import gpu_cores, own_place
-from .meeting import MeetingPoint
 from .node_messages import HEARTBEAT_S, Assignment, JobOver, NodeOrder, NodeReport, RankExit
-from .processes import Process, ThisMachine, kill_all, raise_file_limit
-from .warm_ranks import WarmRanks
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher

@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 
-from .blame import Charge
 from .families import KILL_S as KILL_S
 from .families import Families
 from .pidfd import pidfd

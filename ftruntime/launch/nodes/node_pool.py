@@ -30,17 +30,17 @@ from typing import Final
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.launch.ranks.processes import Process
+from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import say, short
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
-from .blame import Charge
 from .host_records import RETURNS, Excluder, HostRecords
-from .local_ranks import JobSpec
 from .node_messages import HEARTBEAT_S, Action, Assignment, JobOver, NodeOrder, NodeReport, RankExit
-from .processes import Process
 
 # Time is counted in ticks of HEARTBEAT_S, because ticks stand still while the launcher is suspended.
 SILENT_TICKS: Final = 10  # a node that has not reported for this long counts as silent

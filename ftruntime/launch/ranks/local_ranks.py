@@ -14,6 +14,8 @@ from typing import IO, Final
 import msgspec
 
 from ftruntime.failure_record import FailureRecord, take_failure
+from ftruntime.launch.hook import SITE
+from ftruntime.launch.rules.gpu_loss import LAYOUTS
 from ftruntime.log.rank_files import rank_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
@@ -22,7 +24,6 @@ from ftruntime.wire.interface import interface_name
 from ftruntime.wire.nccl_settings import nccl_settings
 
 from .error_output import ErrorOutput
-from .gpu_loss import LAYOUTS
 from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
@@ -54,7 +55,7 @@ class JobSpec(msgspec.Struct, frozen=True):
 def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
     """Start a Python script in a session of its own, so that Ctrl-C reaches only the launcher, which lets the
     ranks save their state. The script is stopped if it trains without joining the job (``copies.py``)."""
-    paths = filter(None, [str(Path(__file__).with_name("site")), environment.get("PYTHONPATH")])
+    paths = filter(None, [str(SITE), environment.get("PYTHONPATH")])
     environment = {**environment, "PYTHONPATH": os.pathsep.join(paths)}
     return subprocess.Popen(
         bound([sys.executable, *command]), env=environment, stderr=stderr, start_new_session=True

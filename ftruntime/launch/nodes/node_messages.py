@@ -8,11 +8,10 @@ from typing import Final, Literal
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
-
-from .local_ranks import JobSpec
 
 HEARTBEAT_S: Final = 1.0
 Action = Literal["run", "notice", "kill"]

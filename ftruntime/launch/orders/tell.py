@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 import click
 
+from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Connect, Unreachable, connect
 
-from .host_records import HostRecords
 from .leader_requests import Teller
 from .operator_orders import Operator, OrderFailed
 

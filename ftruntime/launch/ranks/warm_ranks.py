@@ -18,13 +18,13 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, ClassVar, Final, Protocol
 
+from ftruntime.launch.hook import SITE
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.wire import Loop, Timer
 from ftruntime.wire.loop import READ
 
 from .forks import Request, request_fork
-from .hook import SITE
 from .local_ranks import StartRank, start_python
 from .parent_death import bound
 from .processes import Process, kill_all
@@ -32,7 +32,7 @@ from .program import LIBRARIES, LibraryImports, library_of
 from .warm_server import RANK_VARIABLES, ROOM, Imports, Refusal
 
 VARIABLE: Final = "FTHSDP_PRELOAD"
-START: Final = "from ftruntime.launch.warm_server import main; main()"
+START: Final = "from ftruntime.launch.ranks.warm_server import main; main()"
 ROOM_BYTES: Final = 4096
 CHECK_S: Final = 30.0  # for the comparison of files
 # Torch imports these when a script first makes an optimizer or reads a checkpoint.

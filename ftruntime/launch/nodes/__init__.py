@@ -1,0 +1,1 @@
+"""Runs ranks on other hosts, and keeps a record of each host."""

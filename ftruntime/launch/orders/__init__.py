@@ -1,0 +1,1 @@
+"""Carries an operator's orders to a job."""

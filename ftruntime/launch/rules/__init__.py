@@ -1,0 +1,1 @@
+"""Decides when a replica is restarted or given up, and whom its failure is charged to."""
