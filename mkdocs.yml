@@ -30,6 +30,7 @@ nav:
   - Guides:
       - Train:
           - docs/train.md
+          - docs/phases.md
           - docs/data.md
           - docs/frameworks.md
           - docs/adapters.md
@@ -40,19 +41,15 @@ nav:
       - Operate:
           - docs/launch.md
           - docs/hosts.md
-          - docs/doctor.md
           - docs/operate.md
           - docs/steer.md
           - docs/resume.md
-          - docs/checkpoints.md
       - Try before a run:
           - docs/does-it-fit.md
           - docs/rehearse.md
-          - docs/rehearse-hosts.md
           - docs/step-time.md
           - docs/crashtest.md
           - docs/validate.md
-          - docs/plan-a-run.md
           - docs/failure-logs.md
           - docs/emulate.md
   - Reference:
@@ -107,6 +104,5 @@ nav:
           - docs/protocol/ending.md
       - Test fthsdp itself:
           - CONTRIBUTING.md
-          - docs/test.md
-          - faultinject/museum/README.md
+          - fthsdp/selftest/museum/README.md
           - emulator/museum/README.md

@@ -27,7 +27,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_JOB": ("the Trainer's `job=`", "The job's name, which separates jobs in one store."),
         "FTHSDP_JOB_ID": (
             "from token, name and store",
-            "Tells [jobs that share checkpoints](checkpoints.md#several-jobs-in-one-place) apart.",
+            "Tells [jobs that share checkpoints](resume.md#several-jobs-in-one-place) apart.",
         ),
         "FTHSDP_INTERFACE": (
             "the route to the store",
@@ -57,7 +57,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_MOCK_GPU": (
             "",
-            "A launcher and its nodes [rehearse](rehearse-hosts.md) on these mock GPUs, such as `h100:8`.",
+            "A launcher and its nodes [rehearse](rehearse.md#rehearse-on-several-hosts) on these mock GPUs, such as `h100:8`.",
         ),
         "FTHSDP_PRELOAD": (
             "",

@@ -76,12 +76,15 @@ GROUPS: dict[str, dict[str, Command]] = {
         ),
     },
     "Test fthsdp itself": {
-        "fuzz": Command("fthsdp.fuzz.command:fuzz", "Run random schedules of faults, and check every run."),
+        "fuzz": Command(
+            "fthsdp.selftest.fuzz.command:fuzz", "Run random schedules of faults, and check every run."
+        ),
         "explore": Command(
-            "fthsdp.commands.explore:explore", "Try every order of the events of a small job."
+            "fthsdp.selftest.explore.command:explore", "Try every order of the events of a small job."
         ),
         "mutants": Command(
-            "fthsdp.mutants.command:hunt_all", "Take safeguards out, and see whether a campaign notices."
+            "fthsdp.selftest.mutants.command:hunt_all",
+            "Take safeguards out, and see whether a campaign notices.",
         ),
         "conformance": Command(
             "fthsdp.commands.conformance:conformance", "Compare reports of suites, and drivers."

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PACKAGES: Final = ("ftruntime.", "emulator.")
+PACKAGES: Final = ("ftruntime.", "emulator.", "faultinject.", "fthsdp.")
 
 
 @cache

@@ -24,7 +24,7 @@ LIGHT = (
     "emulator.cli",
     "emulator.devices.corpus",
     "faultinject",
-    "faultinject.explore",
+    "fthsdp.selftest.explore",
     "conformance",
 )
 

@@ -1,4 +1,4 @@
-"""The conformance suite for runtimes on this one and on torchft, side by side (docs/test.md).
+"""The conformance suite for runtimes on this one and on torchft, side by side (CONTRIBUTING.md).
 
     TORCHFT_PYTHON=PATH pytest benchmarks/suites/runtimes.py --conformance-report=report
     fthsdp conformance matrix report/report.json

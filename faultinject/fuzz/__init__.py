@@ -1,6 +1,6 @@
 """Random cases for a campaign: what to draw, what is promised of it, and how to make a failing one small.
 
-Nothing here runs a case; ``fthsdp.fuzz`` does.
+Nothing here runs a case; ``fthsdp.selftest.fuzz`` does.
 """
 
 from .case import Case, draw_case

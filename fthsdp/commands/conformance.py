@@ -10,14 +10,14 @@ import click
 from conformance.results import differences, load
 
 from ..cli import OK, WRONG, UserError
-from ..parity.command import parity
+from ..selftest.parity.command import parity
 
 REPORT = click.Path(path_type=Path)
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def conformance() -> None:
-    """Compare reports of conformance suites, and drivers (docs/test.md).
+    """Compare reports of conformance suites, and drivers (CONTRIBUTING.md).
 
     \b
     Examples:

@@ -11,11 +11,11 @@ import click
 import msgspec
 
 from faultinject import KINDS, POINTS, JobShape, Patterns, Schedule, ScheduleError, draw, dump, dumps
+from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
 from ftruntime.formats import refusal_of_json
 
 from ..cli import OK, UserError, to_write
-from ..fuzz import formats
 
 NEVER_RUN = "no campaign is recorded in {}: how often each point is reached is not known"
 

@@ -20,9 +20,9 @@ from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError
-from ..fuzz.ray_engine import NoRay
 from .job import Job
 from .job_file import check_job
+from .ray_engine import NoRay
 from .runs import ENGINES, LOCAL, Broken
 
 if TYPE_CHECKING:

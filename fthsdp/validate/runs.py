@@ -26,9 +26,9 @@ from emulator.results.child_processes import obey_the_parent
 from emulator.results.run_folder import RunDir, write_atomic
 from ftruntime.protocol.errors import ConfigError
 
-from ..fuzz.ray_engine import in_cluster
 from .emulated import steps_of
 from .job import Job
+from .ray_engine import in_cluster
 from .seed import GO_ON, SeedResult, run_seed
 
 LOCAL, RAY = ENGINES = ("local", "ray")

@@ -15,7 +15,7 @@ from emulator.emulation import Emulation
 from emulator.engine.kernel import Kernel, Lane
 from faultinject import Schedule, loads
 from faultinject.fuzz import draw_case
-from fthsdp.fuzz.run import settings_of
+from fthsdp.selftest.fuzz.run import settings_of
 from ftruntime.log.eventlog import EventLog
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from conformance.checker import check
 from emulator.results.lost_time import attribute
-from faultinject.explore import Bounds, explore
 from faultinject.fuzz.case import draw_case
 from faultinject.vocabulary import Crash
-from fthsdp.fuzz.run import judge
+from fthsdp.selftest.explore import Bounds, explore
+from fthsdp.selftest.fuzz.run import judge
 
 from .whole_job import run
 

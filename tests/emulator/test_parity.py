@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
-from fthsdp.parity import drivers
-from fthsdp.parity.command import NAMES
+from fthsdp.selftest.parity import drivers
+from fthsdp.selftest.parity.command import NAMES
 
 pytestmark = pytest.mark.real_time
 

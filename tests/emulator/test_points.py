@@ -13,8 +13,8 @@ from emulator.job import launcher, shrinking_launcher
 from faultinject import KINDS, POINTS, Schedule, recognise
 from faultinject.vocabulary import Crash, Hang, LinkFlap, Pause, StoreEmpty
 from fthsdp.cli import main
-from fthsdp.fuzz import tally
-from fthsdp.fuzz.run import Verdict
+from fthsdp.selftest.fuzz import tally
+from fthsdp.selftest.fuzz.run import Verdict
 
 from .test_folding import both
 from .whole_job import run, settings_of

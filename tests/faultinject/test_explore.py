@@ -11,14 +11,14 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from faultinject.explore import Bounds, explore, walk
-from faultinject.explore.bounds import Start
-from faultinject.explore.job import Job
-from faultinject.explore.keys import key
-from faultinject.explore.search import Search
-from faultinject.explore.starts import start_world
-from faultinject.explore.world import Action
 from fthsdp.cli import main
+from fthsdp.selftest.explore import Bounds, explore, walk
+from fthsdp.selftest.explore.bounds import Start
+from fthsdp.selftest.explore.job import Job
+from fthsdp.selftest.explore.keys import key
+from fthsdp.selftest.explore.search import Search
+from fthsdp.selftest.explore.starts import start_world
+from fthsdp.selftest.explore.world import Action
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.advance import Next, advance
@@ -283,7 +283,7 @@ def test_bad_bounds_give_a_one_line_error(arguments, told):
 
 
 def test_progress_in_a_file_consists_of_whole_lines(monkeypatch):
-    monkeypatch.setattr("fthsdp.commands.explore.LINE_EVERY_S", 0)
+    monkeypatch.setattr("fthsdp.selftest.explore.command.LINE_EVERY_S", 0)
     done = CliRunner().invoke(main, ["explore", "--timers", "0", "--max-states", "50"])
     assert done.stderr.startswith("depth ") and done.stderr.endswith("\n") and "\r" not in done.stderr
 
@@ -293,7 +293,7 @@ def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
         if states > 20:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("fthsdp.commands.explore._ProgressLine.__call__", stop)
+    monkeypatch.setattr("fthsdp.selftest.explore.command._ProgressLine.__call__", stop)
     done = _command("--timers", "0", "--json")
     assert done.exit_code == 130 and "interrupted after" in done.stderr
     report = json.loads(done.stdout)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from faultinject.explore import Bounds, explore, walk
+from fthsdp.selftest.explore import Bounds, explore, walk
 from ftruntime.protocol import register
 from ftruntime.protocol import store as s
 from ftruntime.protocol.client import StoreClient

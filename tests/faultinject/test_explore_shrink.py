@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from faultinject.explore import Bounds, explore
-from faultinject.explore.search import Search, walk
+from fthsdp.selftest.explore import Bounds, explore
+from fthsdp.selftest.explore.search import Search, walk
 from ftruntime.protocol.leader import Leader
 from ftruntime.protocol.planner import Members
 

@@ -22,7 +22,7 @@ from faultinject.vocabulary import (
     StoreSlow,
     Zombie,
 )
-from fthsdp.fuzz.run import settings_of
+from fthsdp.selftest.fuzz.run import settings_of
 
 MANY = 500
 THREE = JobShape(replicas=3, ranks_per_replica=2, min_replicas=2)

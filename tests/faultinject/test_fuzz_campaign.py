@@ -19,10 +19,10 @@ import faultinject
 from faultinject.fuzz import draw_case
 from faultinject.vocabulary import Crash, NanGradient
 from fthsdp.cli import main
-from fthsdp.fuzz import command
-from fthsdp.fuzz.campaign import verdicts
-from fthsdp.fuzz.failure import smaller
-from fthsdp.fuzz.run import SLOW, STUCK, judge
+from fthsdp.selftest.fuzz import command
+from fthsdp.selftest.fuzz.campaign import verdicts
+from fthsdp.selftest.fuzz.failure import smaller
+from fthsdp.selftest.fuzz.run import SLOW, STUCK, judge
 from tests.museum import mutants
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,13 +14,13 @@ from click.testing import CliRunner
 
 from faultinject.fuzz import Case, draw_case
 from fthsdp.cli import main
-from fthsdp.fuzz.run import judge
-from fthsdp.mutants import command
-from fthsdp.mutants.child import Hunted, hunt
-from fthsdp.mutants.differences import place_of
-from fthsdp.mutants.page import page, survivors
-from fthsdp.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants, source_of
-from fthsdp.mutants.witnesses import witnesses
+from fthsdp.selftest.fuzz.run import judge
+from fthsdp.selftest.mutants import command
+from fthsdp.selftest.mutants.child import Hunted, hunt
+from fthsdp.selftest.mutants.differences import place_of
+from fthsdp.selftest.mutants.page import page, survivors
+from fthsdp.selftest.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants, source_of
+from fthsdp.selftest.mutants.witnesses import witnesses
 
 
 def run(*args):
@@ -96,7 +96,7 @@ def test_a_mutant_that_prevents_the_explorations_start_counts_as_caught():
 @pytest.mark.slow
 def test_explorations_that_also_fail_without_a_mutant_catch_none(monkeypatch):
     answers = {300: (1, "it breaks")}  # by the states that are asked for: what another process can be sent
-    monkeypatch.setattr("fthsdp.mutants.explored.caught_by_exploring", answers.get)
+    monkeypatch.setattr("fthsdp.selftest.mutants.explored.caught_by_exploring", answers.get)
     result = run("--only", "nobody-is-presumed", "--schedules", 1, "--states", 300, "-q")
     assert result.exit_code == 2 and result.stdout == ""
     assert "explorations fail without any mutant (it breaks): fix that first" in result.stderr
@@ -176,9 +176,9 @@ def test_an_edit_counts_as_reached_where_its_value_differs():
 @pytest.mark.slow
 def test_probes_do_not_change_a_run():
     program = (
-        "from fthsdp.mutants.noticing import could_notice; from fthsdp.mutants.table import mutants;"
+        "from fthsdp.selftest.mutants.noticing import could_notice; from fthsdp.selftest.mutants.table import mutants;"
         "found = could_notice(mutants(), 0, range(3));"
-        "from faultinject.fuzz import draw_case; from fthsdp.fuzz.run import judge;"
+        "from faultinject.fuzz import draw_case; from fthsdp.selftest.fuzz.run import judge;"
         "print([judge(draw_case(0, n)).checked for n in range(3)])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

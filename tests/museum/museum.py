@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from faultinject.museum import Player, Schedule, Violation, violations_without
+from fthsdp.selftest.museum import Player, Schedule, Violation, violations_without
 
 from . import mutants
 

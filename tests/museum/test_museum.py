@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from faultinject.museum import files, read, replay
+from fthsdp.selftest.museum import files, read, replay
 
 from .museum import replay_mutated, undisturbed
 
@@ -50,12 +50,12 @@ def test_removing_a_safeguard_is_harmless_without_the_schedules_faults(path):
 @pytest.mark.parametrize("path", FILES, ids=named)
 def test_the_museum_guide_lists_each_schedule(path):
     schedule = read(path)
-    guide = (ROOT / "faultinject/museum/README.md").read_text(encoding="utf-8")
+    guide = (ROOT / "fthsdp/selftest/museum/README.md").read_text(encoding="utf-8")
     assert f"| {schedule.number} | {schedule.title} | {schedule.rule} | `{path.name}` |" in guide
 
 
 def test_the_guides_table_of_reported_failures_names_existing_schedules():
-    guide = (ROOT / "faultinject/museum/README.md").read_text(encoding="utf-8")
+    guide = (ROOT / "fthsdp/selftest/museum/README.md").read_text(encoding="utf-8")
     table = guide.partition("| reported | replayed by |\n|---|---|\n")[2].partition("\n\n")[0]
     rows = [row.strip("| ").split(" | ") for row in table.splitlines()]
     assert len(rows) == 11

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from faultinject.museum import Player
-from faultinject.museum.exhibits import SMALL
-from faultinject.museum.stage import OLD
+from fthsdp.selftest.museum import Player
+from fthsdp.selftest.museum.exhibits import SMALL
+from fthsdp.selftest.museum.stage import OLD
 from ftruntime.protocol.config import load
 
 TRAIN = ["hold A store Commit", "hold B store Commit", "start A", "start B", "run", "expect plan A B"]

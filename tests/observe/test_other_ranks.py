@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from faultinject.explore.starts import PASSING
-from faultinject.explore.world import World
+from fthsdp.selftest.explore.starts import PASSING
+from fthsdp.selftest.explore.world import World
 from ftruntime.observe import Observer
 from ftruntime.protocol.ids import MemberId
 from tests.protocol.builders import job

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from faultinject.explore.nodes import BREAKDOWN_TIMERS
-from faultinject.explore.world import World
+from fthsdp.selftest.explore.nodes import BREAKDOWN_TIMERS
+from fthsdp.selftest.explore.world import World
 
 from .builders import job
 

@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from faultinject.explore.nodes import BREAKDOWN_TIMERS
-from faultinject.explore.world import World
+from fthsdp.selftest.explore.nodes import BREAKDOWN_TIMERS
+from fthsdp.selftest.explore.world import World
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m

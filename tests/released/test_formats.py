@@ -15,7 +15,7 @@ from conformance.results import load as load_report
 from emulator.config.settings_file import make_settings
 from emulator.results.run_folder import RunDir
 from fthsdp.commands.faults import _reached
-from fthsdp.fuzz.replay import read_case
+from fthsdp.selftest.fuzz.replay import read_case
 from ftruntime.checkpoints import PlainShelf, manifest, newest
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.runs import write_skips

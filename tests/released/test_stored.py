@@ -20,7 +20,7 @@ from conformance.journals.run_log import read_config
 from conformance.results import load as load_report
 from faultinject.recorded import read_events
 from fthsdp.cli import main
-from fthsdp.fuzz.replay import read_case
+from fthsdp.selftest.fuzz.replay import read_case
 from fthsdp.validate.answer import Answer
 from fthsdp.validate.job_file import read_job
 from ftruntime.observe.status import status

@@ -1,4 +1,4 @@
-"""The commands of scenario files. The protocol is the real one, the world is ``faultinject.explore.world``.
+"""The commands of scenario files. The protocol is the real one, the world is ``fthsdp.selftest.explore.world``.
 
     job KEY=VALUE ...        configuration (``catch_up.mode=zeros``); two small buckets unless said otherwise;
                              until=N: processes are asked for N steps
@@ -38,8 +38,8 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from faultinject.explore.world import Action
-from faultinject.explore.world_device import WorldDevice
+from fthsdp.selftest.explore.world import Action
+from fthsdp.selftest.explore.world_device import WorldDevice
 from ftruntime.protocol import events as e
 from ftruntime.protocol.config import load
 from ftruntime.protocol.ids import Address

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from faultinject.museum.stage import Stage
+from fthsdp.selftest.museum.stage import Stage
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s

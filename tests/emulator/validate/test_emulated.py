@@ -8,7 +8,7 @@ import pytest
 import faultinject
 from emulator.emulation import Emulation
 from faultinject.vocabulary import Crash, Hang
-from fthsdp.fuzz.run import Names
+from fthsdp.selftest.fuzz.run import Names
 from fthsdp.validate.emulated import RANKS, faults_of, moved, mtbf_seconds, settings_of, shape_of
 from fthsdp.validate.history import watch
 from fthsdp.validate.job_file import parse_job

@@ -10,7 +10,7 @@ from emulator.emulation import Emulation
 from emulator.rehearsal.planning import FILE, Planning
 from faultinject import Schedule
 from faultinject.vocabulary import Crash
-from fthsdp.fuzz.run import Names
+from fthsdp.selftest.fuzz.run import Names
 from fthsdp.validate.job import GIB
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.real_run import MeasuredRun, measure_log

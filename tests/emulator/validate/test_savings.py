@@ -13,7 +13,7 @@ from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
 from faultinject import Schedule
 from faultinject.vocabulary import Crash, Hang
-from fthsdp.fuzz.run import Names
+from fthsdp.selftest.fuzz.run import Names
 from fthsdp.validate.history import watch
 
 STEP_S, AT = 20.0, 112.0  # the failure: in the middle of a step

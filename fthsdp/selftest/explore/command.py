@@ -10,12 +10,11 @@ from typing import Any, get_args
 import click
 import msgspec
 
-from faultinject.explore import Bounds, Report
-from faultinject.explore.bounds import Start
-from faultinject.explore.search import Search, report_of
-from faultinject.explore.starts import NoWay
-
-from ..cli import INTERRUPTED, OK, WRONG, UserError
+from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
+from fthsdp.selftest.explore import Bounds, Report
+from fthsdp.selftest.explore.bounds import Start
+from fthsdp.selftest.explore.search import Search, report_of
+from fthsdp.selftest.explore.starts import NoWay
 
 GAVE_UP = 2
 LINE_EVERY_S = 10.0

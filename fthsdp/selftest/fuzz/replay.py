@@ -8,12 +8,11 @@ import click
 import msgspec
 
 from faultinject import ScheduleError, check
-from faultinject.fuzz import Case
+from faultinject.fuzz import Case, formats
+from fthsdp.cli import OK, WRONG, UserError
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, WRONG, UserError
-from . import formats
 from .failure import story
 from .run import run, settings_of
 

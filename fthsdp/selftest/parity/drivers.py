@@ -93,7 +93,7 @@ def _launch(config: JobConfig, folder: Path, orders: Path) -> None:
     command += ["--replicas", str(config.replicas), "--ranks", str(config.ranks_per_replica), "--history"]
     with (folder / "launch.log").open("wb") as said:
         job = subprocess.Popen(
-            [*command, "--", "-m", "fthsdp.parity.rank", str(orders)], stdout=said, stderr=said
+            [*command, "--", "-m", "fthsdp.selftest.parity.rank", str(orders)], stdout=said, stderr=said
         )
         try:
             job.wait(PATIENCE_S)

@@ -15,13 +15,12 @@ import msgspec
 from emulator.results.interrupts import heeding
 from emulator.results.run_folder import write_atomic
 from emulator.results.summary import release
-from faultinject.fuzz import draw_case
+from faultinject.fuzz import draw_case, formats
+from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
+from fthsdp.validate.ray_engine import NoRay
 
-from ..cli import INTERRUPTED, OK, WRONG, UserError
-from . import formats
 from .campaign import ENGINES, LOCAL, Broken, verdicts
 from .failure import FILES, smaller, write_failure
-from .ray_engine import NoRay
 from .replay import replay
 from .report import CampaignProgress, show
 from .run import Verdict

@@ -1,4 +1,4 @@
-"""Schedules that broke drafts of the protocol, and a player for them (faultinject/museum/README.md)."""
+"""Schedules that broke drafts of the protocol, and a player for them (fthsdp/selftest/museum/README.md)."""
 
 from .checks import Violation
 from .exhibits import Schedule, files, read, replay, violations_without

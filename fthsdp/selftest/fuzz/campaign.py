@@ -14,8 +14,8 @@ from itertools import count
 
 from emulator.results.child_processes import obey_the_parent
 from faultinject.fuzz import draw_case
+from fthsdp.validate.ray_engine import in_cluster
 
-from .ray_engine import in_cluster
 from .run import MOST_SECONDS, Verdict, judge, many
 
 BATCH = 8  # cases in one task: less than a second

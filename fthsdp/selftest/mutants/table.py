@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-ROOT = Path(__file__).resolve().parents[2]  # contains the packages
+ROOT = Path(__file__).resolve().parents[3]  # contains the packages
 
 
 class StaleMutant(Exception):

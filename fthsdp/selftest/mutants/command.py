@@ -15,9 +15,9 @@ from typing import NamedTuple
 import click
 
 from emulator.results.child_processes import obey_the_parent
+from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError, to_write
 from ftruntime.compiled import VARIABLE
 
-from ..cli import INTERRUPTED, OK, WRONG, UserError, to_write
 from .child import Hunted, confront, hunt
 from .noticing import could_notice
 from .page import beside, page, survivors

@@ -11,9 +11,9 @@ import click
 
 import faultinject
 from faultinject import Schedule, ScheduleError
+from fthsdp.cli import OK, WRONG, UserError
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, WRONG, UserError
 from .deaths import deaths
 from .decisions import LEFT_OUT, first_difference
 

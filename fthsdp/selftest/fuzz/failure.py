@@ -17,10 +17,9 @@ from conformance.checker import Violation, narrate
 from conformance.checker.readable import describe
 from emulator.config.settings_file import to_json
 from emulator.results.run_folder import write_atomic
-from faultinject.fuzz import Case, shrink
+from faultinject.fuzz import Case, formats, shrink
 from faultinject.fuzz.shrink import TRIES
 
-from . import formats
 from .run import SLOW, STUCK, Ran, Verdict, judge, run, settings_of
 
 CASE, SCHEDULE, SETTINGS = "case.json", "schedule.json", "settings.json"

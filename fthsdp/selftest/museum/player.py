@@ -35,7 +35,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from faultinject.explore.world import Action
+from fthsdp.selftest.explore.world import Action
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.events import BucketReady
 from ftruntime.protocol.head import Head, Status

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from faultinject.explore.honesty import dishonest
-from faultinject.explore.world import World
+from fthsdp.selftest.explore.honesty import dishonest
+from fthsdp.selftest.explore.world import World
 from ftruntime.protocol.head import Commit, Head, Status
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.plan import Plan

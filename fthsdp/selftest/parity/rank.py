@@ -1,4 +1,4 @@
-"""The process of one rank: ``ftruntime.launch`` runs it as ``python -m fthsdp.parity.rank FILE``.
+"""The process of one rank: ``ftruntime.launch`` runs it as ``python -m fthsdp.selftest.parity.rank FILE``.
 
 It trains a few numbers by gradient descent, and dies at the scheduled step.
 """

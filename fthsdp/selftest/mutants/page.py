@@ -58,7 +58,7 @@ INTRODUCTION = """\
 
 Each mutant takes one safeguard out of the protocol ([how](../../docs/test.md#mutants)). Its witness is the
 case that has caught it before: a drawn schedule, the exploration of a small job, or one of
-the exhibits of the [museum](../../faultinject/museum/README.md) and of
+the exhibits of the [museum](../../fthsdp/selftest/museum/README.md) and of
 [the emulator's museum](../../emulator/museum/README.md).
 This page was written by
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from faultinject.explore.world import World
+from fthsdp.selftest.explore.world import World
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import JobConfig

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from emulator.museum import exhibits
-from faultinject.museum import Player, files, read, violations_without
+from fthsdp.selftest.museum import Player, files, read, violations_without
 
 
 def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:
@@ -36,7 +36,7 @@ def _played(path: Path) -> str:
 def _emulated(file: Path, options: tuple[str, ...]) -> str:
     """The failure of an emulated exhibit, or "". A mutant may reorder events, so only a violated invariant, a
     job that does not end or an exception counts."""
-    from ..commands.emulate import emulate
+    from fthsdp.commands.emulate import emulate
 
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()) as said:
         words = ["--faults", str(file), *options, "--run-dir", f"{folder}/run", "--quiet", "--json"]

@@ -1,0 +1,1 @@
+"""What tests fthsdp itself: fuzzing, exploration, mutants, parity of drivers and the protocol's museum."""
