@@ -13,7 +13,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from fthsdp.validate.job import Job, Section
+from fthsdp.validate.job import PlannedJob, Section
 from fthsdp.validate.quantities import kind_of
 
 TITLE = """\
@@ -34,7 +34,7 @@ def page() -> str:
 
 
 def _sections() -> Iterator[tuple[str, type[Section]]]:
-    for name, kind in get_type_hints(Job).items():
+    for name, kind in get_type_hints(PlannedJob).items():
         if isinstance(kind, type) and issubclass(kind, Section):
             yield name, kind
 

@@ -31,7 +31,7 @@ Maker: TypeAlias = Callable[[Random, Rank, float, str], tuple[AnyFault, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class CauseOutcome:
     """One of the things that a cause does, ``percent`` of the times that it strikes."""
 
     percent: float
@@ -44,7 +44,7 @@ class Cause:
 
     name: str
     percent: float
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[CauseOutcome, ...]
     why: str
 
 
@@ -126,67 +126,67 @@ CAUSES: tuple[Cause, ...] = (
     Cause(
         "HBM3 memory",
         22.9,
-        (Outcome(100, _crash_rank),),
+        (CauseOutcome(100, _crash_rank),),
         "An uncorrectable memory error ends the CUDA context: local fatal, the process dies.",
     ),
     Cause(
         "PCIe device",
         18.0,
-        (Outcome(100, _crash_rank),),
+        (CauseOutcome(100, _crash_rank),),
         "The GPU or NIC falls off the bus: every call fails, and the process dies.",
     ),
     Cause(
         "NCCL time-out",
         9.0,
-        (Outcome(80, _stall), Outcome(20, _never_join)),
+        (CauseOutcome(80, _stall), CauseOutcome(20, _never_join)),
         "Nobody saw an error: a rank stopped in the middle of a collective, or never came to it.",
     ),
     Cause(
         "faulty GPU compute",
         7.4,
-        (Outcome(80, _crash_rank), Outcome(20, _nan)),
+        (CauseOutcome(80, _crash_rank), CauseOutcome(20, _nan)),
         "Mostly found by the device itself, which then raises; otherwise the numbers are plainly wrong.",
     ),
     Cause(
         "software",
         7.1,
-        (Outcome(100, _crash_rank),),
+        (CauseOutcome(100, _crash_rank),),
         "An exception or a segmentation fault ends one process.",
     ),
     Cause(
         "other",
         7.2,
-        (Outcome(50, _pause), Outcome(50, _slow_compute)),
+        (CauseOutcome(50, _pause), CauseOutcome(50, _slow_compute)),
         "Unexplained: read as what leaves no error behind, a process that stands still or limps for a while.",
     ),
     Cause(
         "host maintenance",
         6.2,
-        (Outcome(100, _crash_host),),
+        (CauseOutcome(100, _crash_host),),
         "The host is taken away with its 8 GPUs. The notice that may precede it is not made use of.",
     ),
     Cause(
         "kernel",
         5.8,
-        (Outcome(100, _crash_host),),
+        (CauseOutcome(100, _crash_host),),
         "A kernel panic ends every process of the host.",
     ),
     Cause(
         "reboot",
         5.6,
-        (Outcome(100, _crash_host_and_boot),),
+        (CauseOutcome(100, _crash_host_and_boot),),
         "The host ends and boots, so that its replica comes back later than after a crash.",
     ),
     Cause(
         "silent data corruption",
         5.5,
-        (Outcome(100, _corrupt),),
+        (CauseOutcome(100, _corrupt),),
         "A wrong bit in a result, and no error: the one cause that only a checker can see.",
     ),
     Cause(
         "network",
         5.3,
-        (Outcome(70, _flap), Outcome(30, _slow_link)),
+        (CauseOutcome(70, _flap), CauseOutcome(30, _slow_link)),
         "A link flaps, or loses bandwidth for minutes; the processes at its ends are well.",
     ),
 )

@@ -22,7 +22,7 @@ from faultinject.spares import Interruption
 from fthsdp.validate.capacity import spares_needed
 from fthsdp.validate.emulated import RANKS, moved
 from fthsdp.validate.gpu_loss import RATES, Model, Policy, at_rate, estimate, failures_until, policies
-from fthsdp.validate.job import Job, changed
+from fthsdp.validate.job import PlannedJob, changed
 from fthsdp.validate.job_file import read_job
 from ftruntime.protocol.errors import ConfigError
 
@@ -32,13 +32,13 @@ UNLIMITED = Policy(unlimited_spares=True)
 MODELLED_S = 14 * 86_400.0
 
 
-def failures(job: Job, policy: Policy, seconds: float) -> list[Interruption]:
+def failures(job: PlannedJob, policy: Policy, seconds: float) -> list[Interruption]:
     """Without shrinking, the first spares go replica by replica: spread evenly, they would complete none."""
     found = failures_until(job, seconds)
     return found if policy.domain_gpus else sorted(found, key=lambda f: (f[0].at, f[0].target().replica or 0))
 
 
-def emulated(job: Job, policy: Policy, spares: int, hours: float) -> tuple[float, float]:
+def emulated(job: PlannedJob, policy: Policy, spares: int, hours: float) -> tuple[float, float]:
     """Effective training time, and the share of time that all replicas stalled."""
     settings = policy.settings(changed(job, "run.hours", 2 * hours), spares)
     settings = replace(settings, max_virtual_hours=hours)
@@ -53,7 +53,9 @@ def emulated(job: Job, policy: Policy, spares: int, hours: float) -> tuple[float
     return found["effective_training_time"], sum(found["stall_seconds"].values()) / found["virtual_seconds"]
 
 
-def modelled(job: Job, policy: Policy, spares: int, seconds: float, grow_gain: float | None = None) -> float:
+def modelled(
+    job: PlannedJob, policy: Policy, spares: int, seconds: float, grow_gain: float | None = None
+) -> float:
     settings = replace(policy.settings(job, spares), grow_gain=grow_gain)
     return Model(job, settings).trained_share(failures(job, policy, seconds), 0.0, seconds)
 
@@ -68,7 +70,7 @@ def heading(title: str, *columns: str) -> None:
     print("|---" * len(columns) + "|")
 
 
-def emulated_table(job: Job, spares: int, hours: float) -> float:
+def emulated_table(job: PlannedJob, spares: int, hours: float) -> float:
     """Print the table of emulated runs. Return the share of time that stalls take at the job's own failure
     rate."""
     title = (
@@ -92,14 +94,14 @@ def emulated_table(job: Job, spares: int, hours: float) -> float:
     return sum(stalled.values()) / sum(stalled)
 
 
-def report_table(job: Job, stalled: float) -> None:
+def report_table(job: PlannedJob, stalled: float) -> None:
     found = estimate(job, stalled)
     heading("Modelled as in the report", "% of the time that trains", *(f"{rate:g} x" for rate in RATES))
     for curve in found.curves if found else ():
         row(curve.name, *(f"{100 * share:.1f}" for share in curve.effective))
 
 
-def variants_table(job: Job, stalled: float) -> None:
+def variants_table(job: PlannedJob, stalled: float) -> None:
     """Print how the gain of shrinking changes with the job's settings."""
     compared = [UNLIMITED, Policy(), *(p for p in policies(job) if p.domain_gpus == 64)]
     heading("Modelled for 14 days without spares, at the job's failure rate", "", *(p.name for p in compared))

@@ -21,7 +21,7 @@ import msgspec
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.compare import synchronous_of
 from fthsdp.validate.emulated import mtbf_seconds
-from fthsdp.validate.job import Job
+from fthsdp.validate.job import PlannedJob
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.runs import LOCAL
 from fthsdp.validate.validate import emulated, tasks_of
@@ -47,7 +47,7 @@ RUNS = (
 )
 
 
-def _emulated(job: Job, hours: float, seeds: int) -> str:
+def _emulated(job: PlannedJob, hours: float, seeds: int) -> str:
     job = msgspec.structs.replace(job, run=msgspec.structs.replace(job.run, hours=hours, seeds=seeds))
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as folder:
         tasks = tasks_of(job, None)

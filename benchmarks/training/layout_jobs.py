@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from ftruntime.launch.job import Job, Options
+from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.launch.ranks.parent_death import PR_SET_PDEATHSIG
 from ftruntime.protocol.config import Timeouts
 from ftruntime.train import Step
@@ -58,7 +58,7 @@ def run_job(main: Callable[[], None], ranks: int, folder: Path, **options: Any) 
     given = Options((__file__,), ranks=ranks, folder=folder, history=True, rest=0.0, tries=1, **options)
     output = folder / "output"
     with output.open("w") as file, contextlib.redirect_stderr(file):
-        succeeded = Job(given, partial(Forked, main)).run()
+        succeeded = LaunchedJob(given, partial(Forked, main)).run()
     if not succeeded:
         sys.exit(output.read_text()[-4000:])
     return sum(int(file.read_text()) - 1 for file in (folder / "lives").glob("*.lives"))

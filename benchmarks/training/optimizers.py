@@ -35,7 +35,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.training.layout_jobs import Forked
 from fthsdp import ConfigError, Trainer
-from ftruntime.launch.job import Job, Options
+from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.train.state.trainee import TorchTrainee
 
 BATCH = 4
@@ -166,7 +166,7 @@ def evaluate(optimizers: Sequence[Any]) -> None:
 def launch(makers: Sequence[Maker], until: int, folder: str) -> None:
     os.chdir(folder)
     options = Options((__file__,), replicas=2, rest=0.0, tries=2)
-    Job(options, partial(Forked, partial(train, makers, until))).run()
+    LaunchedJob(options, partial(Forked, partial(train, makers, until))).run()
 
 
 def screen(make: Maker) -> tuple[torch.Tensor, float] | str:

@@ -27,7 +27,7 @@ from examples.shrink import distributed, loss_of, mesh_of, sequences, transforme
 from fthsdp import Step, Trainer, Update
 from fthsdp.cli import main as command_line
 from ftruntime.checkpoints import newest
-from ftruntime.launch.job import Job, Options
+from ftruntime.launch.job import LaunchedJob, Options
 
 BATCH, MAX_NORM = 2, 0.3
 
@@ -134,7 +134,7 @@ def run(case: Case, folder: Path, script: Callable[[Case, Path], None] = train) 
         (__file__,), case.replicas, case.ranks, folder, history=True, rest=0.0, tries=3, on_gpu_loss="shrink"
     )
     with (folder / "output").open("w", buffering=1) as file, contextlib.redirect_stderr(file):
-        succeeded = Job(options, partial(Forked, main)).run()
+        succeeded = LaunchedJob(options, partial(Forked, main)).run()
     if not succeeded:
         sys.exit((folder / "output").read_text()[-4000:])
 

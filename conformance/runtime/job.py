@@ -32,7 +32,7 @@ class Wish(NamedTuple):
     fails: tuple[int, int] | None = None
 
 
-class Job(Protocol):
+class JobUnderTest(Protocol):
     """A job that trains until it is closed. The runtime's own mechanism restarts dead replicas.
 
     streams:     number of sample sequences, each trained from its start; each has an equal part of the
@@ -66,26 +66,26 @@ class Job(Protocol):
         """End every process."""
 
 
-def until(job: Job, done: Callable[[], bool], what: str) -> None:
+def until(job: JobUnderTest, done: Callable[[], bool], what: str) -> None:
     end = time.monotonic() + job.patience_s
     while not done():
         assert time.monotonic() < end, f"{what}: not within {job.patience_s:g} s; {_status(job)}"
         job.turn()
 
 
-def _status(job: Job) -> str:
+def _status(job: JobUnderTest) -> str:
     return "; ".join(
         f"replica {r} is at step {step(job, r)}, in life {job.life(r)}" for r in range(job.replicas)
     )
 
 
-def step(job: Job, replica: int) -> int:
+def step(job: JobUnderTest, replica: int) -> int:
     """The last step that the replica has applied; 0 before the first."""
     commits = job.commits(replica)
     return commits[-1].step if commits else 0
 
 
-def together(job: Job, steps: int) -> None:
+def together(job: JobUnderTest, steps: int) -> None:
     """Wait for ``steps`` more steps with the gradients of all replicas."""
     goal = max(step(job, replica) for replica in range(job.replicas)) + steps
 
@@ -96,7 +96,10 @@ def together(job: Job, steps: int) -> None:
     until(job, there, f"{steps} steps of all {job.replicas} replicas together")
 
 
-def longest_step(job: Job, replica: int, begin: float) -> float:
+def longest_step(job: JobUnderTest, replica: int, begin: float) -> float:
     """Seconds between two commits of ``replica``, of which the second came after ``begin``."""
     times = [commit.at for commit in job.commits(replica)]
     return max(b - a for a, b in pairwise(times) if b > begin)
+
+
+Job = JobUnderTest  # its released name

@@ -19,9 +19,9 @@ from typing import ClassVar
 
 from conformance.suite import Conformance, needs
 
-from .job import Job, Wish, longest_step, step, together, until
+from .job import JobUnderTest, Wish, longest_step, step, together, until
 
-Train = Callable[[Wish], Job]
+Train = Callable[[Wish], JobUnderTest]
 
 
 class RuntimeConformance(Conformance):
@@ -30,7 +30,7 @@ class RuntimeConformance(Conformance):
     stall_s:  the most that a death may add to a step of the others
     """
 
-    SEAMS: ClassVar = (Job,)
+    SEAMS: ClassVar = (JobUnderTest,)
     CAPABILITIES: ClassVar = {
         "fails": "a replica cannot be made to die between its sums and its vote",
         "stops": "its processes cannot be stopped and continued",
@@ -96,12 +96,12 @@ class RuntimeConformance(Conformance):
         together(job, 3)
 
 
-def _alone(job: Job, reached: int) -> int:
+def _alone(job: JobUnderTest, reached: int) -> int:
     """The number of steps after ``reached`` that were committed with one replica missing."""
     return sum(c.step > reached and c.members == job.replicas - 1 for c in job.commits(0))
 
 
-def _lose(job: Job, replica: int) -> None:
+def _lose(job: JobUnderTest, replica: int) -> None:
     """Kill the replica, and wait until it contributes again."""
     together(job, 3)
     life = job.life(replica)
@@ -110,7 +110,7 @@ def _lose(job: Job, replica: int) -> None:
     together(job, 3)
 
 
-def _counts(job: Job) -> list[Sequence[int]]:
+def _counts(job: JobUnderTest) -> list[Sequence[int]]:
     """Wait for a future step that all replicas report, and return each replica's sample counts."""
     begin = max(step(job, replica) for replica in range(job.replicas))
 
@@ -132,7 +132,7 @@ def _same(counts: list[Sequence[int]]) -> None:
         assert not differ, f"replica {replica} and replica 0 have applied {len(differ)} samples differently"
 
 
-def _once(job: Job, counts: list[Sequence[int]]) -> None:
+def _once(job: JobUnderTest, counts: list[Sequence[int]]) -> None:
     """Assert that a gapless prefix of each stream was applied exactly once."""
     for replica, one in enumerate(counts):
         own = len(one) // job.streams

@@ -87,7 +87,7 @@ _AMOUNTS = {
 }
 
 
-class Failure(NamedTuple):
+class LinkFailure(NamedTuple):
     """``time`` at which the sender learns; ``lost``: PeerLost, else Transient."""
 
     time: float
@@ -126,7 +126,7 @@ class LinkFaults:
         self._building = building
         self._reset_after = reset_after
         self._faults: list[LinkFault] = []
-        self._broken: dict[Link, Failure] = {}
+        self._broken: dict[Link, LinkFailure] = {}
         self._latest: dict[Link, float] = {}  # last arrival on a link while any fault was about
         self._sent: dict[Link, int] = {}  # messages on a lossy link
         self._drawn: dict[tuple[LinkFaultKind, float, Link], int] = {}  # draws made so far
@@ -177,12 +177,12 @@ class LinkFaults:
         late = self._late(link, opened)
         given_up = late == math.inf
         if opened + (0.0 if given_up else late) > now + self._reset_after:
-            return self._break(link, Failure(now + self._reset_after, True))
+            return self._break(link, LinkFailure(now + self._reset_after, True))
         if given_up or self._loses(link, opened):
-            return self._break(link, Failure(opened + TRANSIENT_AFTER, False))
+            return self._break(link, LinkFailure(opened + TRANSIENT_AFTER, False))
         return opened + late
 
-    def _break(self, link: Link, failure: Failure) -> float:
+    def _break(self, link: Link, failure: LinkFailure) -> float:
         self._broken[link] = failure
         self._lasts(link[0], failure.time)
         return math.inf
@@ -270,5 +270,5 @@ class LinkFaults:
         self._lasts(source, arrival)
         return arrival
 
-    def failure(self, source: Address, target: Address) -> Failure:
+    def failure(self, source: Address, target: Address) -> LinkFailure:
         return self._broken[source, target]

@@ -22,7 +22,7 @@ from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.ids import Address, Position, Replica
 
 from ..devices.hardware import NetworkConfig
-from .link_faults import Failure, LinkFault, LinkFaults
+from .link_faults import LinkFailure, LinkFault, LinkFaults
 
 CONTROL_BYTES: Final = 128  # any message that carries no chunk and no range
 ROUNDED: Final = 0.999  # factor that keeps a lower bound on latency safe from rounding
@@ -163,7 +163,7 @@ class Network:
         self._faults.add(fault)
         self.faulty = True
 
-    def failure(self, source: Address, target: Address) -> Failure:
+    def failure(self, source: Address, target: Address) -> LinkFailure:
         """How the last message for which ``arrival`` returned infinity fails."""
         return self._faults.failure(source, target)
 

@@ -19,7 +19,7 @@ from ftruntime.protocol.ids import Address
 from ftruntime.protocol.rank import Rank
 
 from ..job.commands import Inject
-from ..job.interface import Job
+from ..job.interface import EmulatedJob
 from ..job.process import CARRY_OUT, Process
 from .mark import Reached
 
@@ -29,7 +29,7 @@ OWN = (v.Crash, v.Hang, v.Pause, v.LinkFlap)  # faults of one rank that touch no
 class Points:
     """Counts the points that are reached, and triggers the faults that wait for them."""
 
-    def __init__(self, job: Job, schedule: Schedule) -> None:
+    def __init__(self, job: EmulatedJob, schedule: Schedule) -> None:
         self._job = job
         self._agenda = Agenda(schedule)
         self.reached: Counter[str] = Counter()

@@ -12,7 +12,7 @@ from ftruntime.protocol.ids import Position
 
 from ..job.commands import Life
 from ..job.hub import Hub
-from ..job.interface import Job
+from ..job.interface import EmulatedJob
 from ..job.process import Process
 from .overlap import Overlap
 
@@ -28,7 +28,7 @@ class Injector:
     careful:     positions at which messages of a ring may end in a no, though no link fails
     """
 
-    def __init__(self, job: Job, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
+    def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
         """The handlers by fault kind: ``effects`` run in every worker, ``of_the_hub`` only at the hub."""
         self.job, self._hub = job, hub
         self._effects, self._of_the_hub = effects | of_the_hub, of_the_hub

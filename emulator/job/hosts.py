@@ -17,7 +17,7 @@ from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
 from ftruntime.protocol.rank import Rank
 
 from .commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
-from .interface import Job
+from .interface import EmulatedJob
 from .process import Process
 from .process_faults import faults_of
 
@@ -31,7 +31,7 @@ class Hosts:
     warm_up:  how long the throw-away step of the present life takes, by replica
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: EmulatedJob) -> None:
         self._job = job
         self.teams: dict[Life, Team] = {}
         self.warm_up = [0.0] * job.config.replicas

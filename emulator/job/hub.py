@@ -19,7 +19,7 @@ from ftruntime.protocol.ids import Address, Incarnation, Replica, Step
 
 from ..cluster.consensus_store import EmulatedStore, Reply, StoreConfig
 from .commands import COMMAND_S, Forget, HubMessage, Inject, Life
-from .interface import Job
+from .interface import EmulatedJob
 from .process_state import ProcessState
 from .shrinking_launcher import ShrinkingLauncher
 from .spans import OnSpan, Spans
@@ -56,7 +56,9 @@ class Hub:
     rounds:  the number of the last round that was opened
     """
 
-    def __init__(self, job: Job, schedule: Schedule, store: StoreConfig, on_span: OnSpan | None) -> None:
+    def __init__(
+        self, job: EmulatedJob, schedule: Schedule, store: StoreConfig, on_span: OnSpan | None
+    ) -> None:
         self._job = job
         self.config, self.settings, self.kernel, self.log = job.config, job.settings, job.kernel, job.log
         self.command, self.reached = job.command, job.reached

@@ -1,4 +1,4 @@
-"""The interfaces through which the parts of a job use each other. ``Emulation`` implements ``Job``."""
+"""The interfaces through which the parts of a job use each other. ``Emulation`` implements ``EmulatedJob``."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class WorkersOfHub(Protocol):
     def see_off(self) -> float: ...
 
 
-class Job(JobOfProcess, Protocol):
+class EmulatedJob(JobOfProcess, Protocol):
     """One job, as hosts, hub, faults and shortcuts see it.
 
     positions:  that are run here

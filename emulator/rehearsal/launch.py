@@ -29,7 +29,7 @@ from ..gpu.models import parse_gpus
 from .children import Children
 from .faults import struck_file
 from .origin import ForkedOrigin
-from .report import Failure, Finding, Unfold, own_rank, read_reports, report, take_reports
+from .report import Finding, RankFailure, Unfold, own_rank, read_reports, report, take_reports
 from .settings import MAX_PROCESSES, Rehearsal
 from .step_time import take_recordings
 
@@ -124,7 +124,7 @@ def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
 
 def report_failure(folder: Path, text: str) -> None:
     """Report the uncaught exception of the calling rank."""
-    report(folder, Failure(own_rank(), text))
+    report(folder, RankFailure(own_rank(), text))
 
 
 def _run_replicas(rehearsal: Rehearsal) -> int:
@@ -159,7 +159,7 @@ def _run_once(rehearsal: Rehearsal) -> int:
 
     def exited(rank: int) -> None:
         if status := processes[rank].poll():
-            report(rehearsal.folder, Failure(str(rank), f"exit status {status}"))
+            report(rehearsal.folder, RankFailure(str(rank), f"exit status {status}"))
             loop.after(GRACE_S, loop.stop)
         if all(process.poll() is not None for process in processes.values()):
             loop.stop()

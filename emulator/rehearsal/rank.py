@@ -31,7 +31,7 @@ from ..gpu.models import VISIBLE_DEVICES
 from .deepspeed_adam import adapt_deepspeed
 from .hugging_face import adapt_hugging_face
 from .program import is_python
-from .report import Failure, Finding, Substitute, Unfold, Usage, own_rank, report
+from .report import Finding, RankFailure, Substitute, Unfold, Usage, own_rank, report
 from .settings import SETTINGS_VARIABLE, Rehearsal
 from .step_time import save_recording
 
@@ -83,7 +83,7 @@ def _settings() -> Rehearsal:
 
 
 def _report_error(rehearsal: Rehearsal, print_error: Callable[..., object], *raised: Any) -> None:
-    report(rehearsal.folder, Failure(own_rank(), f"{raised[0].__name__}: {raised[1]}"))
+    report(rehearsal.folder, RankFailure(own_rank(), f"{raised[0].__name__}: {raised[1]}"))
     print_error(*raised)
 
 

@@ -19,7 +19,7 @@ class Finding(msgspec.Struct, tag=True):
     text: str
 
 
-class Failure(msgspec.Struct, tag=True):
+class RankFailure(msgspec.Struct, tag="Failure"):
     """The error or exit status with which a rank ended."""
 
     rank: str
@@ -72,7 +72,7 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
-Report: TypeAlias = Finding | Failure | Usage | Sizes | RealPart | Substitute | Unfold
+Report: TypeAlias = Finding | RankFailure | Usage | Sizes | RealPart | Substitute | Unfold
 
 
 def own_rank() -> str:

@@ -15,7 +15,7 @@ from ..gpu.models import MIB, format_bytes, model_name
 from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
 from .faults import struck_file, victims
-from .report import Failure, Finding, RealPart, Report, Sizes, Substitute, Usage
+from .report import Finding, RankFailure, RealPart, Report, Sizes, Substitute, Usage
 from .settings import Rehearsal
 
 MAX_FINDINGS = 10
@@ -234,7 +234,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     yield from _overfull_gpus(reports)
     yield from _no_room_for_context(rehearsal, reports)
     if failed:
-        first = next((report for report in reports if isinstance(report, Failure)), None)
+        first = next((report for report in reports if isinstance(report, RankFailure)), None)
         if first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error
             yield f"rank {first.rank} failed: {first.text}"
         return

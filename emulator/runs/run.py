@@ -40,7 +40,7 @@ class RunError(Exception):
 
 
 @dataclass
-class Outcome:
+class RunOutcome:
     """The result of a run. ``offending``: the first events of each violated invariant."""
 
     summary: dict[str, Any]
@@ -88,7 +88,7 @@ def run(
     folder: RunDir,
     progress: Progress,
     meeting: Meeting | None = None,
-) -> Outcome:
+) -> RunOutcome:
     """Run, check, write.
 
     meeting: the rendezvous of externally started workers
@@ -114,7 +114,7 @@ def _run(
     window: int,
     began: float,
     meeting: Meeting | None,
-) -> Outcome:
+) -> RunOutcome:
     emulation = None
     try:
         path = folder.path / EVENTS
@@ -247,7 +247,7 @@ def _result(checker: Checker | None, reader: LogReader, failed: bool) -> Result:
 
 def _write(
     settings: RunSettings, folder: RunDir, emulation: Any, total: RunTotals, checked: Checked, ended: Ended
-) -> Outcome:
+) -> RunOutcome:
     failed = ended.error or checked.error
     if failed:
         folder.write_error(failed)
@@ -262,9 +262,9 @@ def _write(
     return _outcome(found, result, interrupted, last)
 
 
-def _outcome(found: dict[str, Any], result: Result, interrupted: bool, error: str) -> Outcome:
+def _outcome(found: dict[str, Any], result: Result, interrupted: bool, error: str) -> RunOutcome:
     offending = {name: each.first for name, each in result.invariants.items() if each.violated}
     failures = result.failures
     if interrupted or error:  # unchecked invariants are no failure of a partial run
         failures = [line for line in failures if line.split(":")[0] in offending]
-    return Outcome(found, result.expected, failures, offending, interrupted, error)
+    return RunOutcome(found, result.expected, failures, offending, interrupted, error)

@@ -16,7 +16,7 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address, Position, Round
 
-from ..job.interface import Job
+from ..job.interface import EmulatedJob
 from ..job.process import Process
 from ..job.process_state import ProcessState
 from .position_classes import Seating, classes, combined, link_colours
@@ -43,7 +43,7 @@ class Folds:
     seats:   (round, positions that were unfolded on purpose) of each seating
     """
 
-    def __init__(self, job: Job, faults: Schedule | DrawnFaults) -> None:
+    def __init__(self, job: EmulatedJob, faults: Schedule | DrawnFaults) -> None:
         self._job, self._faults = job, faults
         self._fan_out = job.config.fan_out
         self._links = link_colours(job.network.topology, self._fan_out)

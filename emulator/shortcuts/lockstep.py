@@ -26,7 +26,7 @@ from ftruntime.protocol.share import Share, ShareState
 from ftruntime.protocol.task import Task
 
 from ..engine.kernel import Handler, Lane
-from ..job.interface import Job
+from ..job.interface import EmulatedJob
 from ..job.process import RING, Process
 from ..job.process_state import ProcessState
 
@@ -126,7 +126,7 @@ class LockStep:
     deferred_lanes: how many lanes are at the end of a recording, untouched since
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: EmulatedJob) -> None:
         self._job = job
         self._replicas = range(job.config.replicas)
         self.folded = self.deferred_lanes = 0

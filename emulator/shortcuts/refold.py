@@ -17,7 +17,7 @@ from ftruntime.protocol.twin import image, resting, twin
 
 from ..devices.fingerprint import FingerprintDevice
 from ..engine.hashing import GOLDEN, mix
-from ..job.interface import Job
+from ..job.interface import EmulatedJob
 from ..job.process import Process
 from .position_classes import Seating
 
@@ -27,7 +27,7 @@ def state_of(position: Position, state: int) -> int:
     return mix(state ^ mix(position * GOLDEN + 1))
 
 
-def quiet(job: Job, round: Round, now: float) -> bool:
+def quiet(job: EmulatedJob, round: Round, now: float) -> bool:
     """Whether every process that there is applies ``round``, which all of them trained, and nothing else is
     going on that touches more than single positions."""
     if job.network.faulty or any(process.alive for process in job.zombies):
@@ -57,7 +57,7 @@ def _bare(device: FingerprintDevice, now: float) -> bool:
     return free and now < device.compute.free
 
 
-def position_key(job: Job, position: Position, now: float) -> tuple[object, ...]:
+def position_key(job: EmulatedJob, position: Position, now: float) -> tuple[object, ...]:
     """The state of ``position`` in all replicas. Positions with equal keys behave alike from here on."""
     found: list[object] = []
     for replica in range(job.config.replicas):
@@ -72,7 +72,7 @@ def position_key(job: Job, position: Position, now: float) -> tuple[object, ...]
     return tuple(found)
 
 
-def reseat(job: Job, old: Seating, new: Seating) -> list[list[Any]]:
+def reseat(job: EmulatedJob, old: Seating, new: Seating) -> list[list[Any]]:
     """Switch to the positions of ``new``. Returns the log fields of the newly run ones."""
     for process in job.processes.values():
         job.messages_of_the_dead += process.sent * process.weight
@@ -89,7 +89,7 @@ def reseat(job: Job, old: Seating, new: Seating) -> list[list[Any]]:
     return states
 
 
-def _share_out(job: Job, old: Seating, fresh: list[Position]) -> None:
+def _share_out(job: EmulatedJob, old: Seating, fresh: list[Position]) -> None:
     """Add shards for the ``fresh`` positions to all checkpoints, keeping any that exist."""
     for shards in job.storage.values():
         for position in fresh:
@@ -98,7 +98,7 @@ def _share_out(job: Job, old: Seating, fresh: list[Position]) -> None:
                 shards[position] = (state_of(position, model[0]), state_of(position, model[1]))
 
 
-def _seat(job: Job, replica: Replica, old: Seating, fresh: list[Position]) -> list[Any]:
+def _seat(job: EmulatedJob, replica: Replica, old: Seating, fresh: list[Position]) -> list[Any]:
     """Create processes for ``fresh`` in ``replica``, and return their log fields."""
     mates = job.hosts.teams[job.processes[replica, 0].life]
     said: list[list[int]] = []
@@ -110,7 +110,7 @@ def _seat(job: Job, replica: Replica, old: Seating, fresh: list[Position]) -> li
     return [replica, leader.member.incarnation, leader.device.step, leader.device.lineage, said]
 
 
-def _double(job: Job, model: Process, position: Position) -> Process:
+def _double(job: EmulatedJob, model: Process, position: Position) -> Process:
     """Clone ``model`` for ``position`` in mid-update, and schedule its Applied event."""
     address = (model.address[0], position)
     device = model.device.twin(position, state_of(position, model.device.state))

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
 
-from .repairs import Failure
+from .repairs import HostFailure
 
 # Among this many gaps between random failures, one outlasts all others in 1 of 2,000 logs.
 GAPS_FOR_A_PAUSE = 16
 LEAST_SECONDS = 2 * 3600.0  # Failures that all lie closer together are one burst, and show no rate.
 
 
-def without_pauses(failures: Sequence[Failure]) -> tuple[list[Failure], list[float]]:
+def without_pauses(failures: Sequence[HostFailure]) -> tuple[list[HostFailure], list[float]]:
     """Return the sorted failures with each pause shortened to a usual gap, and the seconds of the pauses.
 
     A pause is a gap that is longer than all shorter gaps together. It comes from a wrong date, or from logs

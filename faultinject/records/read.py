@@ -20,7 +20,7 @@ from . import kernel_log, kubernetes, slurm
 from .columns import find_columns, header_names, rows_of
 from .host_lists import EVERY_HOST, hosts_in
 from .pauses import without_pauses
-from .repairs import Failure, Paired, paired
+from .repairs import HostFailure, Paired, paired
 from .rows import Hints, Row, RowFilter, listed, printable
 from .table import Table, find_table, likely_header, objects, table_of, text_of
 from .times import read_duration, read_times
@@ -218,7 +218,7 @@ def _for_each_host(rows: Sequence[Row]) -> list[Row]:
     return found
 
 
-def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[Failure]:
+def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[HostFailure]:
     """Read the times of the rows, and sort those that have one. Starts and ends share a unit and an order."""
     ended = [row for row in rows if row.end]
     cells = [*((row.line, row.time) for row in rows), *((row.line, row.end) for row in ended)]
@@ -240,11 +240,11 @@ def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[Failure]:
         repair = read_duration((row.line, row.repair), repair_column)
         if end is not None:
             repair = max(repair or 0.0, end - start)
-        failures.append(Failure(start, printable(row.host), printable(row.cause), row.states, repair))
+        failures.append(HostFailure(start, printable(row.host), printable(row.cause), row.states, repair))
     return sorted(failures, key=lambda failure: (failure.seconds, failure.host, failure.cause))
 
 
-def _paired(rows: list[Failure], hints: Hints) -> Paired:
+def _paired(rows: list[HostFailure], hints: Hints) -> Paired:
     """Rows that carry their own end or repair time are whole failures, and are not paired."""
     if not rows or (not hints.ends and hints.columns.state == ()):
         return Paired(rows)
@@ -257,7 +257,7 @@ def _paired(rows: list[Failure], hints: Hints) -> Paired:
     return found
 
 
-def _without_repeats(failures: Sequence[Failure]) -> list[Failure]:
+def _without_repeats(failures: Sequence[HostFailure]) -> list[HostFailure]:
     """Merge the rows that repeat a failure of the same host; the worst effect among them counts.
 
     A host that is out for repair may repeat its error for hours. A row with a repair time of its own is
@@ -267,7 +267,7 @@ def _without_repeats(failures: Sequence[Failure]) -> list[Failure]:
     newest: dict[
         str, tuple[int, float]
     ] = {}  # For each host: the index in ``kept``, and its last row's time.
-    kept: list[Failure] = []
+    kept: list[HostFailure] = []
     for row in failures:
         index, last_seconds = newest.get(row.host, (-1, 0.0))
         before = kept[index] if index >= 0 and row.host else None
@@ -287,7 +287,7 @@ def _without_repeats(failures: Sequence[Failure]) -> list[Failure]:
     return kept
 
 
-def _numbered(failures: Sequence[Failure], cluster_hosts: int) -> tuple[Event, ...]:
+def _numbered(failures: Sequence[HostFailure], cluster_hosts: int) -> tuple[Event, ...]:
     """Number the hosts. A failure without a named host gets one of its own, anywhere among the others."""
     named = sorted({failure.host for failure in failures if failure.host}, key=_natural)
     rng = Random(0)

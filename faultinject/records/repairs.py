@@ -21,7 +21,7 @@ _END = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class HostFailure:
     """A row whose times have been read. ``repair_seconds`` is None unless the log says it."""
 
     seconds: float
@@ -39,13 +39,13 @@ class Paired:
     state:  the index in ``Failure.states`` of the cell that marked the ends; past them, the cause did
     """
 
-    failures: list[Failure]
+    failures: list[HostFailure]
     ends: int = 0
     state: int = 0
     unmatched: int = 0
 
 
-def paired(rows: Sequence[Failure], end_values: Sequence[str]) -> Paired:
+def paired(rows: Sequence[HostFailure], end_values: Sequence[str]) -> Paired:
     """Pair the starts and ends among ``rows``, which are sorted by time.
 
     end_values:  the user's patterns for the state of an end row; without them, usual words are tried
@@ -65,13 +65,13 @@ def paired(rows: Sequence[Failure], end_values: Sequence[str]) -> Paired:
     return Paired(list(rows))
 
 
-def _cell(row: Failure, state: int) -> str:
+def _cell(row: HostFailure, state: int) -> str:
     return row.states[state] if state < len(row.states) else row.cause
 
 
-def _pair(rows: Sequence[Failure], state: int, is_end: Callable[[str], bool]) -> Paired:
+def _pair(rows: Sequence[HostFailure], state: int, is_end: Callable[[str], bool]) -> Paired:
     """An end closes its host's oldest open failure of the same cause, or else all of the host's open ones."""
-    failures: list[Failure] = []
+    failures: list[HostFailure] = []
     open_by_host: dict[str, dict[str, list[int]]] = {}
     ends = 0
     unmatched = 0

@@ -15,7 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError
 from .faults import check_kinds, read_case
-from .job import PATIENCE_S, STEPS, Job, words
+from .job import PATIENCE_S, STEPS, CrashTestJob, words
 from .report import Report
 from .report_files import as_json, as_junit
 from .servers import Servers
@@ -105,7 +105,7 @@ def _test(options: dict[str, Any]) -> int:
     only, without = ([kind for kind in options[name].split(",") if kind] for name in ("only", "without"))
     check_kinds([*only, *without])
     cases = [read_case(case) for case in options["faults"]] or options["cases"]
-    job = Job(
+    job = CrashTestJob(
         command=options["command"],
         resume=options["resume"],
         reference=words(options["reference"]),

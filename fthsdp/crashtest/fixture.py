@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from .faults import read_case
-from .job import PATIENCE_S, STEPS, Job, words
+from .job import PATIENCE_S, STEPS, CrashTestJob, words
 from .report import Report
 from .servers import Servers
 from .session import CrashTest
@@ -48,7 +48,7 @@ class CrashTester:
         check:   fail the calling test unless the report is ``ok``
         Raises ConfigError if the job cannot be tested, and ScheduleError for bad faults.
         """
-        job = Job(
+        job = CrashTestJob(
             command=words(command),
             resume=resume,
             reference=words(reference),

@@ -24,7 +24,7 @@ SHARED_OPTIONS: Final = ("store", "checkpoints", "ranks_per_node")
 
 
 @dataclass(frozen=True)
-class Job:
+class CrashTestJob:
     """What to test, and how. ``fthsdp crashtest --help`` describes the fields. Raises ConfigError."""
 
     command: tuple[str, ...]

@@ -14,7 +14,7 @@ UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "ch
 
 
 @dataclass
-class Failure:
+class FailedCase:
     """A case that fails, after shrinking.
 
     case:    its faults in words
@@ -63,7 +63,7 @@ class Report:
     unstruck_cases: int = 0
     exercised: Counter[Aspect] = field(default_factory=Counter)
     failed: set[Aspect] = field(default_factory=set)
-    failures: list[Failure] = field(default_factory=list)
+    failures: list[FailedCase] = field(default_factory=list)
     reference: int = 0
     notes: list[str] = field(default_factory=list)
     recovered: int = 0

@@ -37,7 +37,7 @@ from .checkpoints import (
     step_in_name,
     step_of,
 )
-from .job import Job, program_of, with_launch_options, words
+from .job import CrashTestJob, program_of, with_launch_options, words
 from .log import TestFault, read_records
 from .operator import Operator
 from .records import ENOUGH, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
@@ -66,7 +66,7 @@ class Scheduler:
 
     def __init__(
         self,
-        job: Job,
+        job: CrashTestJob,
         folder: Path,
         servers: Servers,
         stopping: threading.Event,

@@ -23,10 +23,10 @@ from .compare import Comparison
 from .faults import Case, Menu, as_json, describe
 from .findings import Aspect, Finding, matches
 from .history import has_regular_groups, history_of
-from .job import PATIENCE_S, STEPS, Job, program_of
+from .job import PATIENCE_S, STEPS, CrashTestJob, program_of
 from .judge import Judge, Verdict, replica_left_out, why_unfinished
 from .records import Configured, Operation, Read, Struck, Update, WarmedUp, weights_digest
-from .report import Failure, Report, Result
+from .report import FailedCase, Report, Result
 from .run import Run
 from .scheduler import Scheduler
 from .servers import Servers
@@ -37,7 +37,7 @@ SHRINK_RUNS: Final = 6  # that one failure is worth
 SHRUNK: Final = 4  # different failures that are worth it
 
 
-class Outcome(NamedTuple):
+class CaseOutcome(NamedTuple):
     case: Case
     run: Run
     verdict: Verdict
@@ -74,7 +74,9 @@ class CrashTest:
     Methods raise ConfigError if the job cannot be tested, and ScheduleError for bad faults.
     """
 
-    def __init__(self, job: Job, servers: Servers, say: Callable[[str], object] = lambda line: None) -> None:
+    def __init__(
+        self, job: CrashTestJob, servers: Servers, say: Callable[[str], object] = lambda line: None
+    ) -> None:
         self.job = job
         self.report = Report()
         self._servers = servers
@@ -144,7 +146,7 @@ class CrashTest:
         for folder in set(self._folder.iterdir()) - kept if kept else [self._folder]:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def execute(self, job: Job, **settings: Any) -> Run:
+    def execute(self, job: CrashTestJob, **settings: Any) -> Run:
         """Run ``job`` once. ``settings`` are those of ``Scheduler``."""
         folder = self._folder / str(next(self._numbers))
         return Scheduler(job, folder, self._servers, self._stopping, **settings).run()
@@ -198,7 +200,7 @@ class CrashTest:
             note = f"the undisturbed runs round differently, so the tolerance rises to {tolerance:.2g}"
             self.report.notes.append(note)
 
-    def _execute_undisturbed(self, job: Job, **settings: Any) -> Run:
+    def _execute_undisturbed(self, job: CrashTestJob, **settings: Any) -> Run:
         run = self.execute(job, **settings)
         why = why_unfinished(run)
         history = history_of(run.records)
@@ -239,13 +241,13 @@ class CrashTest:
 
     # -- with faults ---------------------------------------------------------------------------
 
-    def try_case(self, case: Case) -> Outcome:
+    def try_case(self, case: Case) -> CaseOutcome:
         """Run one case. A stall and a missing replica rest on time, so they must happen twice."""
         settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
         run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled or replica_left_out(run):
             run = self.execute(self.job, **settings)
-        return Outcome(case, run, self.judge_run(run))
+        return CaseOutcome(case, run, self.judge_run(run))
 
     def judge_run(self, run: Run) -> Verdict:
         return self.judge.judge(run)
@@ -255,7 +257,7 @@ class CrashTest:
 
         Cases with the same symptoms are reported as one failure. With a ``menu`` it is shrunk first.
         """
-        failed: dict[frozenset[tuple[Aspect, str]], Outcome] = {}
+        failed: dict[frozenset[tuple[Aspect, str]], CaseOutcome] = {}
         alike: dict[frozenset[tuple[Aspect, str]], list[str]] = defaultdict(list)
         try:
             with self._threads(jobs) as threads:
@@ -288,7 +290,7 @@ class CrashTest:
         finally:
             threads.shutdown(cancel_futures=True)
 
-    def _count(self, outcome: Outcome) -> str:
+    def _count(self, outcome: CaseOutcome) -> str:
         """Add a case to the report, and return its result in a few words."""
         report = self.report
         report.cases += 1
@@ -311,7 +313,7 @@ class CrashTest:
         counts = "".join(f", steps {what}: {count}" for what, count in steps.items() if count)
         return f"passed{counts}" if struck else "never struck"
 
-    def _shrunk(self, outcome: Outcome, menu: Menu) -> Outcome:
+    def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
         self._say(f"shrinking {describe(outcome.case)}")
         tried = {outcome.case}
         while len(tried) <= SHRINK_RUNS and not outcome.run.submissions[-1].stalled:
@@ -324,7 +326,7 @@ class CrashTest:
         return outcome
 
     def _fail(self, what: str, findings: list[Finding], run: Run, case: Case = ()) -> None:
-        self.report.failures.append(Failure(what, findings, run.output, self.replay_command(case)))
+        self.report.failures.append(FailedCase(what, findings, run.output, self.replay_command(case)))
 
     def replay_command(self, case: Case) -> str:
         """Return the shell command that runs ``case`` again."""

@@ -24,7 +24,7 @@ from .capacity import Check
 from .compare import Part, System, parts, systems, with_absence
 from .emulated import away_seconds, mtbf_seconds
 from .gpu_loss import GpuLossEstimate
-from .job import Job
+from .job import PlannedJob
 from .plan import Plan, plan
 from .record import duration_text, reading
 from .seed import AWAY, SHRUNK, SeedResult
@@ -89,10 +89,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     assumptions: list[Assumption] = []
     survey: Survey = Survey()
     bursts: list[str] = []
-    job: Job
+    job: PlannedJob
 
 
-def refused(job: Job, checks: list[Check]) -> Answer:
+def refused(job: PlannedJob, checks: list[Check]) -> Answer:
     """The answer for a job that fails a capacity check, which needs no emulation."""
     return Answer(
         version=release(),
@@ -109,7 +109,7 @@ def refused(job: Job, checks: list[Check]) -> Answer:
 
 
 def answer(
-    job: Job,
+    job: PlannedJob,
     checks: list[Check],
     runs: Sequence[SeedResult],
     drill: SeedResult,
@@ -155,14 +155,14 @@ def answer(
     )
 
 
-def _struck(job: Job, run: SeedResult) -> float:
+def _struck(job: PlannedJob, run: SeedResult) -> float:
     """Count the failures of a run. One near its end counts by the part of its cost that falls into the
     run."""
     away = away_seconds(job)
     return sum(min(1.0, (run.seconds - strike.at) / away) for strike in run.history.strikes)
 
 
-def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
+def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
     """Return the emulated training time. The loss from shrunk replicas stems mostly from failures before the
     run, so it is averaged separately."""
     left = _left_by_failures(job, runs)
@@ -173,7 +173,7 @@ def _effective(job: Job, runs: Sequence[SeedResult]) -> Spread:
     return Spread(*(max(0.0, share) for share in shares))
 
 
-def _left_by_failures(job: Job, runs: Sequence[SeedResult]) -> Spread:
+def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
     """Training time at the job's failure rate. If no failure occurred, each is assumed to cost one replica a
     restart, and at worst all replicas."""
     struck = [_struck(job, run) for run in runs]
@@ -184,7 +184,7 @@ def _left_by_failures(job: Job, runs: Sequence[SeedResult]) -> Spread:
     return share_left(each_costs(lost, struck), mtbf_seconds(job))
 
 
-def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
+def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
     """Lost shares by phase. With the training time they add up to 1."""
     struck, names, gap = sum(_struck(job, run) for run in runs), runs[0].lost, mtbf_seconds(job)
     shrunk = {SHRUNK: fmean(run.lost[SHRUNK] for run in runs)} if job.shrinks else {}
@@ -195,7 +195,7 @@ def _lost(job: Job, runs: Sequence[SeedResult], effective: Spread) -> dict[str, 
 
 
 def _with_long_term_losses(
-    job: Job, runs: Sequence[SeedResult], emulated: Spread
+    job: PlannedJob, runs: Sequence[SeedResult], emulated: Spread
 ) -> tuple[Spread, dict[str, float]]:
     """Take the losses that are not emulated from the training time, one after the other."""
     lost = _lost(job, runs, emulated)
@@ -210,7 +210,7 @@ def _with_long_term_losses(
     return Spread(emulated.mean * left, emulated.low * left, emulated.high * left), lost
 
 
-def _compared(job: Job, emulated: Spread, lost: dict[str, float]) -> list[System]:
+def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list[System]:
     """Compare the systems. Maintenance and a lack of spare hosts cost each of them the same share."""
     losses = long_term_losses(job)
     absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
@@ -219,7 +219,7 @@ def _compared(job: Job, emulated: Spread, lost: dict[str, float]) -> list[System
     return [with_absence(system, absent) for system in found]
 
 
-def _burst_lines(job: Job, bursts: Sequence[SeedResult]) -> list[str]:
+def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
     """Say what the survey of all failures found, and what the runs of its worst bursts showed."""
     found = survey(job)
     if not found.seconds:
@@ -242,7 +242,7 @@ def _reasons(checks: Sequence[Check]) -> list[str]:
     ]
 
 
-def _lost_steps_check(job: Job, runs: Sequence[SeedResult], bursts: Sequence[SeedResult]) -> Check:
+def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Sequence[SeedResult]) -> Check:
     """Check the steps that the runs lost, or those that the outages of the whole plan would lose."""
     lost = max(sum(run.rolled_back for run in runs), *(run.rolled_back for run in bursts), 0)
     why = f"{lost:,} committed steps were lost to rollbacks"
@@ -278,7 +278,7 @@ def _safety_check(runs: Sequence[SeedResult], drill: SeedResult, bursts: Sequenc
 
 
 def _effective_check(
-    job: Job, effective: Spread, lost: dict[str, float], runs: Sequence[SeedResult]
+    job: PlannedJob, effective: Spread, lost: dict[str, float], runs: Sequence[SeedResult]
 ) -> Check:
     """Check that the whole confidence interval of the training time lies above the threshold."""
     least = job.accept.effective_training_time
@@ -299,7 +299,7 @@ def _effective_check(
     )
 
 
-def _training_time_text(job: Job, effective: Spread, runs: Sequence[SeedResult]) -> str:
+def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult]) -> str:
     """The training time, and what it rests on."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
@@ -312,7 +312,7 @@ def _training_time_text(job: Job, effective: Spread, runs: Sequence[SeedResult])
     return f"{effective.mean:.1%} of the time trains ({spread}, from {struck:,} failures)"
 
 
-def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
+def _stall_check(job: PlannedJob, runs: Sequence[SeedResult]) -> Check:
     longest = max((stall.seconds for run in runs for stall in run.history.stalls), default=0.0)
     limit = job.accept.longest_stall_seconds
     return Check(
@@ -326,7 +326,7 @@ def _stall_check(job: Job, runs: Sequence[SeedResult]) -> Check:
     )
 
 
-def _stall_remedy(job: Job, seconds: float) -> str:
+def _stall_remedy(job: PlannedJob, seconds: float) -> str:
     if seconds < job.runtime.timeouts.get("close", Timeouts().close):
         return "a shorter runtime.timeouts.chunk finds what hangs sooner"
     left = job.layout.replicas - max((burst.replicas for burst in survey(job).worst), default=0)

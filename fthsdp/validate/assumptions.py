@@ -6,7 +6,7 @@ import msgspec
 
 from .availability import spares_held
 from .emulated import away_seconds, mtbf_seconds
-from .job import Job, Source
+from .job import PlannedJob, Source
 from .record import duration_text
 from .sizes import state_bytes_per_parameter
 
@@ -20,7 +20,7 @@ class Assumption(msgspec.Struct, frozen=True):
     source: Source
 
 
-def assumptions(job: Job) -> list[Assumption]:
+def assumptions(job: PlannedJob) -> list[Assumption]:
     """Return the job's figures, those that weigh most first."""
     cluster = job.cluster
     model = job.model
@@ -51,7 +51,7 @@ def assumptions(job: Job) -> list[Assumption]:
     return [Assumption(name, value, key, job.source_of(key)) for name, value, key in figures]
 
 
-def _repair_seconds(job: Job) -> float:
+def _repair_seconds(job: PlannedJob) -> float:
     """Return the mean time for which a host that needs a spare is out."""
     usual = 3600 * job.failures.repair_hours
     times = [seconds for event in job.recorded if (seconds := event.out_seconds(usual))]

@@ -10,7 +10,7 @@ from faultinject.causes import CAUSES
 from faultinject.spares import BREAK_HOSTS
 
 from .emulated import away_seconds, mtbf_seconds
-from .job import MONTH_HOURS, Job
+from .job import MONTH_HOURS, PlannedJob
 from .sizes import storage_seconds
 from .survey import survey
 
@@ -22,7 +22,7 @@ UNLIKELY = 0.05  # With fewer expected outages, a plan has none with 95 % confid
 TAIL_DEVIATIONS = 10
 
 
-def long_term_losses(job: Job) -> dict[str, float]:
+def long_term_losses(job: PlannedJob) -> dict[str, float]:
     """Return the share of the remaining training time that each of these losses takes, if it takes any."""
     losses = {
         ROLLBACKS: _rollback_share(job),
@@ -32,13 +32,13 @@ def long_term_losses(job: Job) -> dict[str, float]:
     return {name: min(1.0, share) for name, share in losses.items() if share}
 
 
-def maintenance_share(job: Job) -> float:
+def maintenance_share(job: PlannedJob) -> float:
     """Return the share of the time that each replica is away for maintenance and the restart after it."""
     hours = job.plan.maintenance_hours
     return (hours + away_seconds(job) / 3600) / MONTH_HOURS if hours else 0.0
 
 
-def hosts_in_repair(job: Job) -> float:
+def hosts_in_repair(job: PlannedJob) -> float:
     """Return how many hosts are in repair at a time, on average."""
     if job.recorded:
         return survey(job).mean_hosts_out
@@ -46,7 +46,7 @@ def hosts_in_repair(job: Job) -> float:
     return breaking * 3600 * job.failures.repair_hours / mtbf_seconds(job)
 
 
-def spares_needed(job: Job, rate: float = 1.0) -> int:
+def spares_needed(job: PlannedJob, rate: float = 1.0) -> int:
     """Return the spare hosts that a job needs at ``rate`` times its failure rate: the mean number of hosts in
     repair plus two standard deviations, or the peak of its log if that is higher."""
     mean = rate * hosts_in_repair(job)
@@ -54,7 +54,7 @@ def spares_needed(job: Job, rate: float = 1.0) -> int:
     return math.ceil(max(mean + 2 * math.sqrt(mean), rate * peak))
 
 
-def spares_held(job: Job) -> int:
+def spares_held(job: PlannedJob) -> int:
     """Return the spare hosts that are paid for: the job file's, or so many that hardly any replica waits."""
     if job.layout.spare_hosts is not None:
         return job.layout.spare_hosts
@@ -64,7 +64,7 @@ def spares_held(job: Job) -> int:
     )
 
 
-def waiting_share(job: Job, spares: int) -> float:
+def waiting_share(job: PlannedJob, spares: int) -> float:
     """Return the share of the training time that is lost because all ``spares`` are in use.
 
     The number of hosts in repair is taken to be Poisson distributed. Each one beyond the spares stops a
@@ -83,7 +83,7 @@ def waiting_share(job: Job, spares: int) -> float:
     return share
 
 
-def outages_in_plan(job: Job) -> float:
+def outages_in_plan(job: PlannedJob) -> float:
     """Return how often all replicas are expected to be down at once during the planned days."""
     found = survey(job)
     planned_s = 86_400 * job.plan.days
@@ -96,13 +96,13 @@ def outages_in_plan(job: Job) -> float:
     return outages if outages > UNLIKELY else 0.0
 
 
-def steps_per_rollback(job: Job) -> float:
+def steps_per_rollback(job: PlannedJob) -> float:
     """Return the mean number of steps since the last checkpoint, or since the start if none is saved."""
     planned_steps = 86_400 * job.plan.days / job.model.step_seconds
     return min(job.runtime.checkpoint_every or planned_steps, planned_steps) / 2
 
 
-def _rollback_share(job: Job) -> float:
+def _rollback_share(job: PlannedJob) -> float:
     """An outage costs the steps since the last checkpoint and the time to read it. Its restarts are counted
     with those of all other failures."""
     seconds = steps_per_rollback(job) * job.model.step_seconds + storage_seconds(job)

@@ -16,7 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .availability import spares_needed
 from .emulated import settings_of
-from .job import GIB, Job, changed
+from .job import GIB, PlannedJob, changed
 from .sizes import (
     BACKWARD,
     checkpoint_bytes,
@@ -48,7 +48,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
     mend: str = ""
 
 
-def capacity(job: Job) -> list[Check]:
+def capacity(job: PlannedJob) -> list[Check]:
     """All checks, in the order of the report."""
     found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, storage, timeouts)]
     if not (tapped := tap(job)).ok:
@@ -56,7 +56,7 @@ def capacity(job: Job) -> list[Check]:
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
-def gpu_memory(job: Job, suggest: bool = True) -> Check:
+def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Check the peak memory of a GPU."""
     used = gpu_bytes(job) / GIB
     limit = job.accept.memory_share * job.cluster.hbm_gib
@@ -69,7 +69,7 @@ def gpu_memory(job: Job, suggest: bool = True) -> Check:
     return Check(name="GPU memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
-def host_memory(job: Job, suggest: bool = True) -> Check:
+def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Memory of a host: states that wait to be fetched."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
@@ -82,7 +82,7 @@ def host_memory(job: Job, suggest: bool = True) -> Check:
     return Check(name="host memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
-def network(job: Job, suggest: bool = True) -> Check:
+def network(job: PlannedJob, suggest: bool = True) -> Check:
     """Check that the exchange between replicas ends within the backward pass."""
     rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
     used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
@@ -94,7 +94,7 @@ def network(job: Job, suggest: bool = True) -> Check:
     return Check(name="network", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 
 
-def catch_up(job: Job, suggest: bool = True) -> Check:
+def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
     """A fetch must end within the steps that may be held, or it begins again for ever."""
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
@@ -103,7 +103,7 @@ def catch_up(job: Job, suggest: bool = True) -> Check:
     return Check(name="catch-up", ok=used <= limit, used=used, limit=limit, unit="steps", why=why, mend=mend)
 
 
-def tap(job: Job) -> Check:
+def tap(job: PlannedJob) -> Check:
     """Check that the sums reach a returning replica as fast as they are made. Otherwise all replicas wait."""
     used, limit = tap_seconds(job), job.model.step_seconds
     why = f"the sums of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
@@ -111,7 +111,7 @@ def tap(job: Job) -> Check:
     return Check(name="tap", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 
 
-def _catch_up_remedy(job: Job) -> str:
+def _catch_up_remedy(job: PlannedJob) -> str:
     used = held_steps(job)
     wider = changed(job, "runtime.window", used)
     if used <= LONGEST_WINDOW and host_memory(wider, suggest=False).ok:
@@ -123,7 +123,7 @@ def _catch_up_remedy(job: Job) -> str:
     )
 
 
-def store(job: Job, suggest: bool = True) -> Check:
+def store(job: PlannedJob, suggest: bool = True) -> Check:
     """Writes to the consensus store: each leader that is ready asks for the commit, and renews its lease."""
     lease = job.runtime.timeouts.get("lease", Timeouts().lease)
     used = job.layout.replicas * (1 / job.model.step_seconds + RENEWALS / lease)
@@ -138,7 +138,7 @@ def store(job: Job, suggest: bool = True) -> Check:
     )
 
 
-def storage(job: Job) -> Check:
+def storage(job: PlannedJob) -> Check:
     """Check that the storage has written a checkpoint before the next is due."""
     every = job.runtime.checkpoint_every
     used = storage_seconds(job) if every else 0.0
@@ -160,7 +160,7 @@ def storage(job: Job) -> Check:
     )
 
 
-def spare_hosts(job: Job) -> Check:
+def spare_hosts(job: PlannedJob) -> Check:
     """Spare hosts against the hosts in repair at a time. Emulated runs that start with no broken host are too
     short to show a shortage."""
     assert job.layout.spare_hosts is not None, "without a number there is always one"
@@ -175,14 +175,14 @@ def spare_hosts(job: Job) -> Check:
     )
 
 
-def _absorbed_hosts(job: Job) -> int:
+def _absorbed_hosts(job: PlannedJob) -> int:
     """Broken hosts that replicas can do without. Each may lose half of its GPUs; since failures are not
     spread evenly, a quarter is counted."""
     each = max(job.cluster.gpus_per_host, job.shrink.domain_gpus)
     return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
 
 
-def _larger_replicas(job: Job, check: Callable[[Job, bool], Check]) -> str:
+def _larger_replicas(job: PlannedJob, check: Callable[[PlannedJob, bool], Check]) -> str:
     """Suggest the largest smaller number of replicas with which ``check`` passes, or return "".
 
     Fewer replicas of the same GPUs are larger ones, and each GPU has a smaller shard.
@@ -202,7 +202,7 @@ def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
 # -- time-outs --------------------------------------------------------------------------------------
 
 
-def timeouts(job: Job) -> Check:
+def timeouts(job: PlannedJob) -> Check:
     """Check that each timeout outlasts what it waits for, and that a step fits into a round."""
     try:
         found = settings_of(job, 0).job_config().timeouts
@@ -223,7 +223,7 @@ def timeouts(job: Job) -> Check:
     return Check(name="time-outs", ok=True, used=job.model.step_seconds, limit=found.round, unit="s", why=why)
 
 
-def _nearest_timeouts(job: Job) -> str:
+def _nearest_timeouts(job: PlannedJob) -> str:
     """Suggest the fewest timeout increases with which the job can run."""
     values = {**msgspec.to_builtins(Timeouts()), **job.runtime.timeouts}
     before = dict(values)

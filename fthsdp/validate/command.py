@@ -12,7 +12,7 @@ from .answer import Answer, refused
 from .capacity import capacity
 from .emulated import steps_of
 from .gpu_loss import estimate
-from .job import Job
+from .job import PlannedJob
 from .job_file import read_job
 from .lanes import Lanes
 from .options import command_line, folder, run_options, say, tell, with_runs, write_answer
@@ -73,7 +73,9 @@ def validate(
     return OK if found.go else WRONG
 
 
-def _answer(job: Job, out: Path, jobs: int, engine: str, quiet: bool) -> tuple[Answer, list[SeedResult]]:
+def _answer(
+    job: PlannedJob, out: Path, jobs: int, engine: str, quiet: bool
+) -> tuple[Answer, list[SeedResult]]:
     checks = capacity(job)
     if not all(check.ok for check in checks):
         return refused(job, checks), []

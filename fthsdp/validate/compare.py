@@ -21,7 +21,7 @@ from faultinject.recovery import (
 )
 
 from .emulated import away_seconds
-from .job import Job
+from .job import PlannedJob
 from .seed import SeedResult
 from .sizes import storage_seconds
 
@@ -75,21 +75,21 @@ _PARTS = (
 )  # fmt: skip
 
 
-def synchronous_of(job: Job, gap: float) -> float:
+def synchronous_of(job: PlannedJob, gap: float) -> float:
     """Share of the time that the same job trains if it goes back to its last checkpoint at every failure."""
     checkpoints = job.checkpoints
     interval = checkpoints.minutes_between and 60 * checkpoints.minutes_between
     return synchronous_share(gap, away_seconds(job), checkpoint_seconds(job), interval)
 
 
-def checkpoint_seconds(job: Job) -> float:
+def checkpoint_seconds(job: PlannedJob) -> float:
     """A synchronous job's pause for a checkpoint: the job file's value, or else the longer of the default and
     the time that the storage needs."""
     said = job.checkpoints.pause_seconds
     return said if said is not None else max(CHECKPOINT_S, storage_seconds(job))
 
 
-def systems(job: Job, effective: float, missing: float, gap: float) -> list[System]:
+def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> list[System]:
     """Compare the systems, before the losses that all of them share (``with_absence``).
 
     effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away

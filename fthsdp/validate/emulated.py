@@ -27,7 +27,7 @@ from faultinject.spares import broken_gpus, with_repairs
 from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Pause
 from ftruntime.protocol.config import JobConfig
 
-from .job import GIB, Job
+from .job import GIB, PlannedJob
 from .record import scale_of
 from .sizes import sizes, traffic_bytes
 
@@ -38,7 +38,7 @@ GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds even
 ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room is judged by ``capacity.py``
 
 
-def settings_of(job: Job, seed: int) -> RunSettings:
+def settings_of(job: PlannedJob, seed: int) -> RunSettings:
     """The emulation of one seed. Raises ConfigError for settings that cannot run, as time-outs."""
     runtime = job.runtime
     state = sizes(job).state / GIB
@@ -73,7 +73,7 @@ def settings_of(job: Job, seed: int) -> RunSettings:
     return replace(settings, step_seconds=max(settings.step_seconds - APPLY_S, settings.step_seconds / 2))
 
 
-def _shrinking(job: Job, settings: RunSettings) -> RunSettings:
+def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
     """A microbatch gets a sample for each GPU, so that a domain that is left out takes its part along."""
     gpus, shrink = job.ranks_per_replica, job.shrink
     return replace(
@@ -90,12 +90,12 @@ def _shrinking(job: Job, settings: RunSettings) -> RunSettings:
     )
 
 
-def steps_of(job: Job) -> int:
+def steps_of(job: PlannedJob) -> int:
     """The number of steps that one run commits."""
     return max(1, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
-def _overrides(job: Job) -> dict[str, object]:
+def _overrides(job: PlannedJob) -> dict[str, object]:
     window = job.runtime.window
     return {
         "timeouts": job.runtime.timeouts,
@@ -104,19 +104,19 @@ def _overrides(job: Job) -> dict[str, object]:
     }
 
 
-def _last_bucket(job: Job) -> dict[str, Any]:
+def _last_bucket(job: PlannedJob) -> dict[str, Any]:
     """Return settings that emulate only the last gradient bucket. The others are hidden behind the backward
     pass, which ``capacity.py`` checks."""
     mib = max(1, math.ceil(traffic_bytes(job) / job.model.buckets / 2**20))
     return {"buckets": 1, "bucket_mib": mib, "chunk_mib": math.ceil(mib / job.layout.replicas)}
 
 
-def shape_of(job: Job) -> JobShape:
+def shape_of(job: PlannedJob) -> JobShape:
     """The whole job, as faults see it."""
     return job.shape
 
 
-def mtbf_seconds(job: Job) -> float:
+def mtbf_seconds(job: PlannedJob) -> float:
     """Return the time between failures of the whole job: the log's, scaled to the job's size, or else the job
     file's, or else the published one."""
     if job.recorded:
@@ -125,7 +125,7 @@ def mtbf_seconds(job: Job) -> float:
     return faultinject.default_mtbf(shape_of(job)) if minutes is None else minutes * 60
 
 
-def away_seconds(job: Job) -> float:
+def away_seconds(job: PlannedJob) -> float:
     """Downtime after a failure, of a replica or a whole synchronous job: the job file's value, or the
     published time for the job's size.
 
@@ -137,7 +137,7 @@ def away_seconds(job: Job) -> float:
     return job.failures.restart_seconds or max(parts, recovery(gpus, cold=False).seconds)
 
 
-def faults_of(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     """Return the faults of the whole job, mapped to the ranks that are emulated.
 
     A replica that restarts always finds a spare host: a shortage takes days to build up, and is computed in
@@ -186,7 +186,7 @@ def _silent_first(
             yield faults
 
 
-def faults_with_repairs(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     """Yield the failures of a job that has already run for as long as a repair takes. The GPUs that are still
     in repair break at time 0, since a few hours that began with all GPUs whole would never run out of spares.
     """
@@ -204,7 +204,7 @@ def faults_with_repairs(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
                 yield (replace(fault, at=0.0, duration=left_s, cause=""),)
 
 
-def _broken_gpus(job: Job, fault: GpuBroken) -> tuple[int, ...]:
+def _broken_gpus(job: PlannedJob, fault: GpuBroken) -> tuple[int, ...]:
     """Return the GPUs that break. Drawn faults name hosts of 8 GPUs, which become hosts of the job's size."""
     gpus = broken_gpus(fault, job.shape)[1]
     if fault.host is None:
@@ -215,7 +215,7 @@ def _broken_gpus(job: Job, fault: GpuBroken) -> tuple[int, ...]:
 
 
 def _interruptions(
-    job: Job, seed: int, begin_s: float, repair_s: float | None
+    job: PlannedJob, seed: int, begin_s: float, repair_s: float | None
 ) -> Iterator[tuple[AnyFault, ...]]:
     """Return the job's failures from second ``begin_s`` on. With ``repair_s``, GPUs stay broken."""
     if job.recorded:
@@ -235,7 +235,7 @@ def _interruptions(
     return drawn if repair_s is None else with_repairs(drawn, repair_s)
 
 
-def _begin_seconds(job: Job, seed: int) -> float:
+def _begin_seconds(job: PlannedJob, seed: int) -> float:
     """Return where a run begins among the job's failures. Each seed begins before another logged one."""
     if job.burst_at is not None:
         return job.burst_at
@@ -245,7 +245,7 @@ def _begin_seconds(job: Job, seed: int) -> float:
     return strikes[int(seed * GOLDEN_RATIO % 1 * len(strikes))] - LEAD_STEPS * job.model.step_seconds
 
 
-def drawn_faults(job: Job, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def drawn_faults(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     patterns = Patterns(**{name: getattr(job.failures, name) for name in Patterns.__struct_fields__})
     return faultinject.interruptions(
         shape_of(job), seed=seed, mtbf_seconds=mtbf_seconds(job), patterns=patterns

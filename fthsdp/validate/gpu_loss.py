@@ -35,7 +35,7 @@ from ftruntime.protocol.batch import microbatch_counts
 
 from .availability import spares_needed
 from .emulated import away_seconds, faults_with_repairs, mtbf_seconds, settings_of
-from .job import Job, changed
+from .job import PlannedJob, changed
 
 RATES = (0.5, 1.0, 1.25, 2.0, 4.0)  # multiples of the job's failure rate
 DOMAIN_GPUS = (8, 64, 72)
@@ -61,7 +61,7 @@ class Policy(msgspec.Struct, frozen=True):
         power = f", +{self.extra_power:.0%} power" if self.extra_power else ""
         return f"nonuniform, {self.domain_gpus} GPUs{power}"
 
-    def settings(self, job: Job, spares: int, seed: int = 0) -> RunSettings:
+    def settings(self, job: PlannedJob, spares: int, seed: int = 0) -> RunSettings:
         """The emulation of ``job`` under this policy."""
         shrink = msgspec.structs.replace(
             job.shrink, by=self.by, domain_gpus=self.domain_gpus, extra_power=self.extra_power
@@ -85,7 +85,7 @@ class GpuLossEstimate(msgspec.Struct, frozen=True):
     curves: list[Curve]
 
 
-def policies(job: Job) -> list[Policy]:
+def policies(job: PlannedJob) -> list[Policy]:
     """The ways in which the job's replicas are large enough to shrink."""
     sizes, gpus = sorted({*DOMAIN_GPUS, job.shrink.domain_gpus}), job.ranks_per_replica
     powers = sorted({0.0, job.shrink.extra_power})
@@ -93,17 +93,17 @@ def policies(job: Job) -> list[Policy]:
     return left_out + [Policy(size, power) for power in powers for size in sizes if 2 <= size <= gpus]
 
 
-def at_rate(job: Job, rate: float) -> Job:
+def at_rate(job: PlannedJob, rate: float) -> PlannedJob:
     """``job`` with ``rate`` times as many failures, of the published causes."""
     minutes = mtbf_seconds(job) / rate / 60
     return changed(msgspec.structs.replace(job, recorded=()), "failures.mtbf_minutes", minutes)
 
 
-def failures_until(job: Job, end_s: float, seed: int = 0) -> list[Interruption]:
+def failures_until(job: PlannedJob, end_s: float, seed: int = 0) -> list[Interruption]:
     return list(takewhile(lambda faults: (faults[0].at or 0.0) < end_s, faults_with_repairs(job, seed)))
 
 
-def estimate(job: Job, stalled: float) -> GpuLossEstimate | None:
+def estimate(job: PlannedJob, stalled: float) -> GpuLossEstimate | None:
     """Model each policy at several failure rates, or return None if the model does not apply. ``stalled`` is
     the emulated share of the time that all replicas wait."""
     repair_s, gaps_s = 3600 * job.failures.repair_hours, [mtbf_seconds(job) / rate for rate in RATES]
@@ -126,7 +126,7 @@ def estimate(job: Job, stalled: float) -> GpuLossEstimate | None:
 class Model:
     """The replicas of ``job`` under the policy of ``settings``, from one failure or repair to the next."""
 
-    def __init__(self, job: Job, settings: RunSettings) -> None:
+    def __init__(self, job: PlannedJob, settings: RunSettings) -> None:
         self._shape, self._config, self._pool = job.shape, settings.job_config(), GpuPool(settings)
         join_s = JOIN_STEPS * job.model.step_seconds
         self._restart_s = away_seconds(job) + join_s

@@ -259,10 +259,15 @@ class Source(msgspec.Struct, frozen=True):
     note: str = ""
 
 
-DERIVED = ("recorded", "read", "sources", "burst_at")  # These fields of ``Job`` are no keys of a job file.
+DERIVED = (
+    "recorded",
+    "read",
+    "sources",
+    "burst_at",
+)  # These fields of ``PlannedJob`` are no keys of a job file.
 
 
-class Job(Section, frozen=True, kw_only=True):
+class PlannedJob(Section, frozen=True, kw_only=True):
     """A job file, and what was derived from it.
 
     recorded, read:  the failures of ``failures.trace``, and how that log was read
@@ -312,7 +317,7 @@ class Job(Section, frozen=True, kw_only=True):
         )
 
 
-def changed(job: Job, path: str, value: object) -> Job:
+def changed(job: PlannedJob, path: str, value: object) -> PlannedJob:
     """Return ``job`` with another value at a ``path`` such as "layout.replicas". The size of the replicas and
     ``min_replicas`` then follow from their number."""
     section, _, key = path.partition(".")

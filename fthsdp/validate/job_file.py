@@ -24,7 +24,7 @@ from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 from .folders import Figures, figures_of, open_folder
-from .job import DERIVED, MONTH_HOURS, Job, Section, Source
+from .job import DERIVED, MONTH_HOURS, PlannedJob, Section, Source
 from .quantities import SHARES, amount, full_name, kind_of
 from .record import log_sources, repair_times
 from .yaml_text import KeyPath, Lines, file_text, parsed
@@ -63,7 +63,7 @@ _FROM_ZERO = (
 )
 
 
-def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] = ()) -> Job:
+def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] = ()) -> PlannedJob:
     """Return the job of a job file, or of the folder of a rehearsal or a run. Raises ConfigError.
 
     folders:   more folders; they supply the figures that are not typed
@@ -87,7 +87,7 @@ def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] =
     return _with_log(job, base) if job.failures.trace else job
 
 
-def parse_job(text: str) -> Job:
+def parse_job(text: str) -> PlannedJob:
     """Return the job of a text. An error begins with the line, as ", line 3: ...", or with ": "."""
     return _converted(*_typed(text), {})
 
@@ -97,7 +97,7 @@ def _typed(text: str) -> tuple[dict[str, Any], Lines]:
     values, lines = parsed(text)
     if not isinstance(values, dict):
         raise ConfigError(f": {shown(values)} is no job; write sections, as cluster: and model:")
-    _known(values, Job, (), lines)
+    _known(values, PlannedJob, (), lines)
     return values, lines
 
 
@@ -126,7 +126,7 @@ def _flat(values: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Job:
+def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> PlannedJob:
     """Complete the typed ``values`` with the ``figures`` of folders, and check the job."""
     sources = dict.fromkeys(_flat(values), Source("typed"))
     if "model.optimizer" in sources and "model.state_bytes" not in figures:
@@ -144,14 +144,14 @@ def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Job:
         elif isinstance(value, float) and source.kind != "typed" and value != section[key]:
             sources[path] = Source("typed", f"in place of {value:.4g}, {source.kind} ({source.note})")
     try:
-        job = msgspec.convert(values, Job, strict=False)
+        job = msgspec.convert(values, PlannedJob, strict=False)
     except msgspec.ValidationError as error:
         raise _at(lines, *_misfit(values, str(error))) from None
     check_job(job, lines)
     return msgspec.structs.replace(job, name=printable(job.name), sources=sources)
 
 
-def _with_log(job: Job, base: Path) -> Job:
+def _with_log(job: PlannedJob, base: Path) -> PlannedJob:
     failures = job.failures
     hosts = (failures.trace_gpus or job.cluster.gpus) // job.cluster.gpus_per_host
     try:
@@ -169,7 +169,7 @@ def _with_log(job: Job, base: Path) -> Job:
     return msgspec.structs.replace(job, sources=job.sources | log_sources(job))
 
 
-def check_job(job: Job, lines: Lines | None = None) -> None:
+def check_job(job: PlannedJob, lines: Lines | None = None) -> None:
     """Raises ConfigError for the first invalid value, prefixed with its line if ``lines`` has it."""
     for place, complaint in _complaints(job):
         raise _at(lines or {}, tuple(place.split(".")), complaint)
@@ -276,13 +276,13 @@ def _expected(what: str, place: KeyPath) -> str:
 
 def _choices(place: KeyPath) -> tuple[str, ...]:
     """The allowed values at ``place``, if it is a Literal."""
-    kind: Any = Job
+    kind: Any = PlannedJob
     for key in place:
         kind = get_type_hints(kind).get(key) if hasattr(kind, "__struct_fields__") else None
     return get_args(kind) if get_origin(kind) is Literal else ()
 
 
-def _complaints(job: Job) -> Iterator[tuple[str, str]]:
+def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     """(place, what is wrong) of numbers out of range, and of settings that contradict each other."""
     for section in job.__struct_fields__:
         if isinstance(getattr(job, section), Section):
@@ -331,7 +331,7 @@ def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str
             yield place, f"{place} {value:g} does not fit; it is a share, at most 1"
 
 
-def _shrink_complaints(job: Job) -> Iterator[tuple[str, str]]:
+def _shrink_complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     if job.layout.spare_hosts is None:
         what = "runtime.on_gpu_loss shrink does nothing while there is always a spare host"
         yield "runtime.on_gpu_loss", f"{what}; set layout.spare_hosts, 0 or more"
@@ -347,7 +347,7 @@ def _shrink_complaints(job: Job) -> Iterator[tuple[str, str]]:
         yield "shrink.domain_gpus", f"{what}; write {least} to {most:,}"
 
 
-def _layout_complaints(job: Job) -> Iterator[tuple[str, str]]:
+def _layout_complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     layout, gpus = job.layout, job.cluster.gpus
     if job.min_replicas > layout.replicas:
         least = f"layout.min_replicas {job.min_replicas}"

@@ -20,7 +20,7 @@ from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError
-from .job import Job
+from .job import PlannedJob
 from .job_file import check_job
 from .ray_engine import NoRay
 from .runs import ENGINES, LOCAL, Broken
@@ -77,7 +77,7 @@ def run_options(out: str) -> Callable[[F], F]:
     return decorate
 
 
-def with_runs(job: Job, seeds: int | None, hours: float | None, jobs: int) -> Job:
+def with_runs(job: PlannedJob, seeds: int | None, hours: float | None, jobs: int) -> PlannedJob:
     """The job with --seeds and --hours applied. Raises UserError."""
     if not 1 <= jobs <= MOST_JOBS:
         raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_JOBS}, as {os.cpu_count() or 1}")

@@ -16,7 +16,7 @@ from ftruntime.protocol.config import JobConfig
 from .availability import maintenance_share, spares_held, spares_needed
 from .capacity import gpu_memory, network
 from .compare import System
-from .job import MONTH_HOURS, Job, changed
+from .job import MONTH_HOURS, PlannedJob, changed
 from .seed import AWAY, stalled_share
 from .sizes import checkpoint_bytes
 from .spread import Spread
@@ -75,7 +75,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(
-    job: Job,
+    job: PlannedJob,
     effective: Spread,
     lost: Mapping[str, float],
     systems: list[System],
@@ -100,18 +100,18 @@ def plan(
     )
 
 
-def _paid_gpus(job: Job) -> int:
+def _paid_gpus(job: PlannedJob) -> int:
     """GPUs of the cluster that no replica uses serve as spares before more are added."""
     used = job.layout.replicas * job.ranks_per_replica
     return max(job.cluster.gpus, used + spares_held(job) * job.cluster.gpus_per_host)
 
 
-def _storage_tb(job: Job) -> float:
+def _storage_tb(job: PlannedJob) -> float:
     kept = JobConfig().checkpoints_kept if job.runtime.checkpoint_every else 0
     return kept * checkpoint_bytes(job) / 1e12
 
 
-def _bill(job: Job, system: System) -> Bill:
+def _bill(job: PlannedJob, system: System) -> Bill:
     days = job.plan.days / max(system.effective, 1e-6)
     gpu_hours = 24 * days * _paid_gpus(job)
     storage_cost = 24 * days / MONTH_HOURS * _storage_tb(job) * job.plan.storage_price
@@ -122,7 +122,7 @@ def _bill(job: Job, system: System) -> Bill:
 
 
 def _worse(
-    job: Job, effective: Spread, lost: Mapping[str, float], go: bool, longest_stall_s: float
+    job: PlannedJob, effective: Spread, lost: Mapping[str, float], go: bool, longest_stall_s: float
 ) -> Iterator[Worse]:
     """Yield the training time under worse assumptions. Each loss grows in proportion to the failure rate and
     to its own duration."""
@@ -150,7 +150,7 @@ def _worse(
             yield Worse(what, mean, low, go and low >= job.accept.effective_training_time)
 
 
-def _sizes(job: Job, lost: Mapping[str, float]) -> Iterator[Size]:
+def _sizes(job: PlannedJob, lost: Mapping[str, float]) -> Iterator[Size]:
     """Other numbers of replicas, which divide the GPUs into whole hosts. More of them lose less at a failure,
     and each GPU holds more of the model."""
     gpus, own = job.layout.replicas * job.ranks_per_replica, job.layout.replicas
@@ -166,7 +166,7 @@ def _sizes(job: Job, lost: Mapping[str, float]) -> Iterator[Size]:
         yield Size(replicas, gpus // replicas, max(0.0, share), 1 / replicas, memory.used, fits)
 
 
-def _maintenance(job: Job) -> str:
+def _maintenance(job: PlannedJob) -> str:
     hours = job.plan.maintenance_hours
     if not hours:
         return "none is planned (plan.maintenance_hours)"
@@ -174,7 +174,7 @@ def _maintenance(job: Job) -> str:
     return f"{hours:g} hours a month for every host take {share}; verdict, days and cost include it"
 
 
-def _building(job: Job) -> str:
+def _building(job: PlannedJob) -> str:
     buildings = min(job.cluster.buildings, job.layout.replicas)
     if buildings == 1:
         return "all replicas lie in one building: without it nothing trains until it is back"

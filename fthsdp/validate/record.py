@@ -9,14 +9,14 @@ from faultinject.cause_names import EFFECTS
 from faultinject.recorded import Event, Found, gap_seconds
 from faultinject.records.rows import printable
 
-from .job import Job, Source
+from .job import PlannedJob, Source
 
 # A log with this many times fewer failures than published for the job's size is from a smaller cluster.
 TOO_QUIET = 10.0
 SHOWN_CAUSES = 5  # for each effect; the report and summary.json list more
 
 
-def scale_of(job: Job) -> float:
+def scale_of(job: PlannedJob) -> float:
     """Return the ratio of the job's size to that of the logged cluster.
 
     Without ``failures.trace_gpus`` it is 1, unless the log has far too few failures for that. The log is
@@ -34,7 +34,7 @@ def repair_times(events: Iterable[Event]) -> list[float]:
     return [event.repair_seconds for event in events if event.repair_seconds]
 
 
-def log_sources(job: Job) -> dict[str, Source]:
+def log_sources(job: PlannedJob) -> dict[str, Source]:
     """Return the sources of the figures that the job's log supplies."""
     name = printable(job.failures.trace)
     if scale_of(job) == 1.0:
@@ -49,7 +49,7 @@ def log_sources(job: Job) -> dict[str, Source]:
     return {"failures.mtbf_minutes": rate} | ({"failures.repair_hours": repair} if timed else {})
 
 
-def reading(job: Job) -> list[str]:
+def reading(job: PlannedJob) -> list[str]:
     """Summarise the job's log in lines; there are none without a log."""
     found = job.read
     if found is None:
@@ -98,7 +98,7 @@ def _causes(found: Found) -> Iterator[str]:
             yield f"{meaning}: {', '.join(named)}{more}"
 
 
-def _repairs(job: Job) -> str:
+def _repairs(job: PlannedJob) -> str:
     times = repair_times(job.recorded)
     usual = f"{job.failures.repair_hours:.4g} h (failures.repair_hours)"
     if not times:
@@ -123,7 +123,7 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.3g} s"
 
 
-def _scaled(job: Job, a_day: float) -> str:
+def _scaled(job: PlannedJob, a_day: float) -> str:
     recorded = job.failures.trace_gpus
     gpus = job.layout.replicas * job.ranks_per_replica
     scale = scale_of(job)

@@ -15,7 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 from . import figures
 from .answer import LONGEST_STALL, Answer, median_of
 from .history import DOWN, History
-from .job import Job
+from .job import PlannedJob
 from .lanes import Lanes
 from .record import rate_text
 from .terminal import basis, decision, headline
@@ -63,7 +63,9 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> 
     )
 
 
-def rendered(name: str, summary: Any, charts: dict[str, figures.Figure], job: Job, **values: Any) -> str:
+def rendered(
+    name: str, summary: Any, charts: dict[str, figures.Figure], job: PlannedJob, **values: Any
+) -> str:
     """Render the template ``name`` as a self-contained page.
 
     summary: embedded as JSON; charts: by the id of the element that each is drawn in

@@ -27,7 +27,7 @@ from emulator.results.run_folder import RunDir, write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from .emulated import steps_of
-from .job import Job
+from .job import PlannedJob
 from .ray_engine import in_cluster
 from .seed import GO_ON, SeedResult, run_seed
 
@@ -41,7 +41,7 @@ OnProgress = Callable[[int], object]  # gets the steps committed by all runs
 class Task(NamedTuple):
     """One seed of one job. ``keep``: folder for what its run leaves behind, on this machine only."""
 
-    job: Job
+    job: PlannedJob
     seed: int
     keep: Path | None = None
 

@@ -17,7 +17,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .emulated import faults_of, settings_of
 from .history import History, watch
-from .job import Job
+from .job import PlannedJob
 from .lanes import Lanes, lanes
 
 GO_ON = "go-on"
@@ -70,7 +70,7 @@ class ProgressFile(Progress):
             self._path.write_text(str(run.step_reached))
 
 
-def run_seed(job: Job, seed: int, keep: Path | None = None, noted: Path | None = None) -> SeedResult:
+def run_seed(job: PlannedJob, seed: int, keep: Path | None = None, noted: Path | None = None) -> SeedResult:
     """Emulate ``seed`` of ``job`` and check its log.
 
     keep:   folder for what the run leaves behind (docs/emulate.md); None: nothing is kept
@@ -81,7 +81,7 @@ def run_seed(job: Job, seed: int, keep: Path | None = None, noted: Path | None =
         return _run(job, seed, keep or Path(scratch) / "run", ProgressFile(noted))
 
 
-def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
+def _run(job: PlannedJob, seed: int, path: Path, progress: Progress) -> SeedResult:
     settings = settings_of(job, seed)
     folder = RunDir.create(path, settings)
     try:
@@ -112,7 +112,7 @@ def _run(job: Job, seed: int, path: Path, progress: Progress) -> SeedResult:
     )
 
 
-def _shares(job: Job, stalls: Stalls, seconds: float) -> dict[str, float]:
+def _shares(job: PlannedJob, stalls: Stalls, seconds: float) -> dict[str, float]:
     """Shares of lost time by cause. The remainder is attributed to absent replicas."""
     lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
     if job.shrinks:

@@ -12,7 +12,7 @@ from emulator.cluster.network import Topology
 from emulator.devices.hardware import ComputeConfig, NetworkConfig
 from ftruntime.rank_memory import GRADIENT_COPIES, GRADIENT_VALUE_BYTES, slot_bytes, wire_bytes
 
-from .job import GIB, Job
+from .job import GIB, PlannedJob
 
 # The bytes of a gradient value, by the precision that the model computes in.
 VALUE_BYTES = {"bf16": GRADIENT_VALUE_BYTES, "fp32": GRADIENT_VALUE_BYTES}
@@ -30,11 +30,11 @@ class Sizes(NamedTuple):
     slots: int
 
 
-def state_bytes_per_parameter(job: Job) -> float:
+def state_bytes_per_parameter(job: PlannedJob) -> float:
     return job.model.state_bytes or OPTIMIZER_BYTES[job.model.optimizer]
 
 
-def sizes(job: Job) -> Sizes:
+def sizes(job: PlannedJob) -> Sizes:
     """Return the sizes at one GPU. Its replica holds the whole model once."""
     parameters = job.model.parameters / job.ranks_per_replica
     return Sizes(
@@ -45,13 +45,13 @@ def sizes(job: Job) -> Sizes:
     )
 
 
-def gpu_bytes(job: Job) -> int:
+def gpu_bytes(job: PlannedJob) -> int:
     """Return the peak memory of a GPU."""
     s = sizes(job)
     return s.state + s.slots + s.activations + GRADIENT_COPIES * s.gradients
 
 
-def host_bytes(job: Job) -> int:
+def host_bytes(job: PlannedJob) -> int:
     """Return the peak memory of a host. A donor keeps frozen states there; a returning replica keeps the
     state that it fetches, and the sums of the steps that the others train meanwhile."""
     s = sizes(job)
@@ -60,22 +60,22 @@ def host_bytes(job: Job) -> int:
     return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher)
 
 
-def checkpoint_bytes(job: Job) -> int:
+def checkpoint_bytes(job: PlannedJob) -> int:
     """Return the size of a checkpoint, which is the state of one replica."""
     return sizes(job).state * job.ranks_per_replica
 
 
-def storage_seconds(job: Job) -> float:
+def storage_seconds(job: PlannedJob) -> float:
     """Return how long the storage needs to write or to read a checkpoint."""
     return checkpoint_bytes(job) / (job.checkpoints.storage_gbytes * 1e9)
 
 
-def traffic_bytes(job: Job) -> int:
+def traffic_bytes(job: PlannedJob) -> int:
     """Return the size of one GPU's gradients on the network between replicas."""
     return wire_bytes(sizes(job).gradients, job.runtime.wire_dtype)
 
 
-def fetch_seconds(job: Job) -> float:
+def fetch_seconds(job: PlannedJob) -> float:
     """Return how long the GPUs of a host need to fetch their states: a copy to the donor's host, then the
     link that they share, then a copy to the device."""
     state = sizes(job).state
@@ -83,7 +83,7 @@ def fetch_seconds(job: Job) -> float:
     return 2 * state / ComputeConfig().copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)
 
 
-def tap_seconds(job: Job) -> float:
+def tap_seconds(job: PlannedJob) -> float:
     """Return how long a host's link needs to tap the sums of one step, or 0 without a tap."""
     if job.runtime.catch_up != "tap":
         return 0.0
@@ -91,12 +91,12 @@ def tap_seconds(job: Job) -> float:
     return shared * sizes(job).gradients / (job.cluster.host_gbps * 1e9 / 8)
 
 
-def held_steps(job: Job) -> int:
+def held_steps(job: PlannedJob) -> int:
     """Return how many steps the others train while a replica fetches. It must hold their sums."""
     return math.ceil(fetch_seconds(job) / job.model.step_seconds) + 1
 
 
-def ftar_seconds(job: Job) -> float:
+def ftar_seconds(job: PlannedJob) -> float:
     """Return the time of a step's gradients in the ring over all replicas, at its slowest link."""
     replicas = job.layout.replicas
     if replicas == 1:
@@ -110,7 +110,7 @@ def ftar_seconds(job: Job) -> float:
     return hops * (traffic_bytes(job) / replicas * byte + latency)
 
 
-def network_of(job: Job) -> NetworkConfig:
+def network_of(job: PlannedJob) -> NetworkConfig:
     """Describe the job's network as the emulator does."""
     cluster = job.cluster
     return NetworkConfig(

@@ -18,7 +18,7 @@ from faultinject.recorded import BOOT_SECONDS, Event, period_seconds, placed
 from faultinject.vocabulary import Crash, Hang
 
 from .emulated import away_seconds, drawn_faults
-from .job import Job
+from .job import PlannedJob
 from .record import scale_of
 
 WORST_BURSTS = 3
@@ -59,7 +59,7 @@ class _Down(NamedTuple):
     out_seconds: float = 0.0
 
 
-def survey(job: Job) -> Survey:
+def survey(job: PlannedJob) -> Survey:
     """Survey the job's log, or its planned days if it draws power cuts. Other jobs get an empty survey."""
     if job.recorded:
         hosts = -(-job.ranks_per_replica // job.cluster.gpus_per_host)
@@ -90,7 +90,7 @@ def _of_log(
     return _surveyed(downs(), size[0], period_s, max(MOST_FAILURES, len(events)))
 
 
-def _drawn(job: Job) -> Iterator[_Down]:
+def _drawn(job: PlannedJob) -> Iterator[_Down]:
     shape = job.shape
     away_s = away_seconds(job)
     for faults in drawn_faults(job, 0):

@@ -16,7 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .answer import TRAINING_TIME, Answer, refused
 from .capacity import Check, capacity
-from .job import Job, Source, changed
+from .job import PlannedJob, Source, changed
 from .job_file import check_job
 from .runs import Task
 from .seed import SeedResult
@@ -45,10 +45,10 @@ class Swept(msgspec.Struct, frozen=True, kw_only=True):
     axes: list[str]
     points: list[Point]
     best: dict[str, Any] | None
-    job: Job
+    job: PlannedJob
 
 
-def axis(job: Job, text: str) -> Axis:
+def axis(job: PlannedJob, text: str) -> Axis:
     """Parse a text such as "replicas=4,8" into a setting and its values. Raises ConfigError."""
     name, equals, values = text.partition("=")
     if not equals or not values:
@@ -57,7 +57,7 @@ def axis(job: Job, text: str) -> Axis:
     return place, tuple(_value(job, place, value.strip()) for value in values.split(","))
 
 
-def _place(job: Job, name: str) -> str:
+def _place(job: PlannedJob, name: str) -> str:
     """The whole name of a setting, which may be given without its section, or by its beginning."""
     every = [f"{s}.{key}" for s in SECTIONS for key in getattr(job, s).__struct_fields__]
     keys = [place.partition(".")[2] for place in every]
@@ -73,7 +73,7 @@ def _place(job: Job, name: str) -> str:
     raise ConfigError(f"--vary {name} is no setting; {choose(name, keys)}")
 
 
-def _value(job: Job, place: str, text: str) -> Any:
+def _value(job: PlannedJob, place: str, text: str) -> Any:
     """Parse ``text`` to the setting's type, and validate the job with it."""
     section, _, key = place.partition(".")
     plain = msgspec.to_builtins(getattr(job, section))
@@ -90,7 +90,7 @@ def _value(job: Job, place: str, text: str) -> Any:
     return value
 
 
-def combinations(job: Job, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], Job]]:
+def combinations(job: PlannedJob, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], PlannedJob]]:
     """Every combination of values, and the job with them. Raises ConfigError."""
     found = []
     for values in product(*(values for _, values in axes)):
@@ -110,9 +110,9 @@ def combinations(job: Job, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], 
 class Plan:
     """What must be run for a sweep: ``tasks``, of all jobs that fit their machines."""
 
-    def __init__(self, job: Job, axes: Sequence[Axis]) -> None:
+    def __init__(self, job: PlannedJob, axes: Sequence[Axis]) -> None:
         self._job, self._axes = job, [place for place, _ in axes]
-        self._points: list[tuple[tuple[Any, ...], Job, list[Check], int]] = []  # ..., number of tasks
+        self._points: list[tuple[tuple[Any, ...], PlannedJob, list[Check], int]] = []  # ..., number of tasks
         self.tasks: list[Task] = []
         for values, other in combinations(job, axes):
             checks = capacity(other)

@@ -10,7 +10,7 @@ import msgspec
 from .answer import Answer, answer
 from .capacity import Check
 from .emulated import away_seconds, mtbf_seconds
-from .job import Job, changed
+from .job import PlannedJob, changed
 from .runs import OnProgress, ResultCache, Task, carry_out
 from .seed import SeedResult
 from .survey import Burst, survey
@@ -22,7 +22,7 @@ DRILL_CHECKPOINTS = 10  # steps between checkpoints; a drill sometimes loses all
 BURST_MARGIN_STEPS = 10  # A burst's run trains this long before the burst, and after its restarts.
 
 
-def drill_of(job: Job) -> Job:
+def drill_of(job: PlannedJob) -> PlannedJob:
     """The same job with failures so close together that a quarter of its replicas is always away.
 
     It shows that the protocol holds under the job's own causes; its effective time is meaningless.
@@ -37,7 +37,7 @@ def drill_of(job: Job) -> Job:
     return changed(often, "run.hours", DRILL_STEPS * job.model.step_seconds / 3600)
 
 
-def burst_job(job: Job, burst: Burst) -> Job:
+def burst_job(job: PlannedJob, burst: Burst) -> PlannedJob:
     """Return the same job, cut to the time around one burst of its failures."""
     margin_s = BURST_MARGIN_STEPS * job.model.step_seconds
     begin_s = max(burst.begin, burst.end - 2 * away_seconds(job))
@@ -46,7 +46,7 @@ def burst_job(job: Job, burst: Burst) -> Job:
     return msgspec.structs.replace(around, burst_at=begin_s - margin_s)
 
 
-def tasks_of(job: Job, out: Path | None) -> list[Task]:
+def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
     """Return the drill, a run for each seed, and one for each of the worst bursts.
 
     out:  the folder in which the first seed's run is kept, if any
@@ -59,14 +59,14 @@ def tasks_of(job: Job, out: Path | None) -> list[Task]:
     ]
 
 
-def answer_of(job: Job, checks: list[Check], results: Sequence[SeedResult]) -> Answer:
+def answer_of(job: PlannedJob, checks: list[Check], results: Sequence[SeedResult]) -> Answer:
     """Return the answer from the results of ``tasks_of``, in their order."""
     end = 1 + job.run.seeds
     return answer(job, checks, results[1:end], results[0], results[end:])
 
 
 def emulated(
-    job: Job,
+    job: PlannedJob,
     checks: list[Check],
     tasks: list[Task],
     out: Path,

@@ -27,7 +27,7 @@ from .device.kernel_launcher import KernelLauncher
 from .device.sum_buffers import SumBuffers
 from .exchange import Exchange, Patience, RoundSpec, is_cut
 from .grants import CUT_DRAIN_S, Grants, Writer
-from .native.loop import SIGNALS_VERSION, NativeLoop, Outcome
+from .native.loop import SIGNALS_VERSION, NativeLoop, NativeOutcome
 from .native_exchange import NativeExchange
 from .python_exchange import PythonExchange
 from .transport.member_cards import MemberCard, Process, read_card
@@ -412,9 +412,9 @@ class Communicator:
         for round, peer in list(self._late_rounds.items()):
             assert self.loop is not None
             outcome = self.loop.outcome(round)
-            if outcome is not Outcome.PENDING:
+            if outcome is not NativeOutcome.PENDING:
                 del self._late_rounds[round]
-            if outcome is Outcome.DONE:
+            if outcome is NativeOutcome.DONE:
                 self._send_quiet(peer, round)
 
     # -- the end of a round --------------------------------------------------------------------

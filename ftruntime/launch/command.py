@@ -14,7 +14,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
-from .job import Job, Options
+from .job import LaunchedJob, Options
 from .nodes.node import Node
 from .ranks.local_ranks import StartRank
 from .ranks.signals import on_notice
@@ -107,7 +107,7 @@ def launch(**options: Any) -> int:
 def run_job(options: Options, start_rank: StartRank | None = None) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
     try:
-        job = Job(options, start_rank)
+        job = LaunchedJob(options, start_rank)
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         say(f"the job does not start: {error}")

@@ -73,7 +73,7 @@ class Options:
     min_replicas: int = 0  # the MIN of --replicas MIN:MAX
 
 
-class Job:
+class LaunchedJob:
     """A job that this process launches and supervises. ``start_rank`` replaces the warm process.
 
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.

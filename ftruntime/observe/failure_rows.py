@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from .observer import NOTICES
-from .report import LEFT, Failure, Report
+from .report import LEFT, Report, ReportedFailure
 
 SAME_S: Final = 10.0  # the reports of one failure come within this time of each other
 LEASE_S: Final = 120.0  # except for the end of the lease, which may come this much later
@@ -21,7 +21,7 @@ TELLING: Final = ("", "own-fault", "exit")
 class Sighting(NamedTuple):
     """One failure as one source has reported it."""
 
-    failure: Failure
+    failure: ReportedFailure
     source: str
 
 

@@ -22,7 +22,7 @@ from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record, Stance
 
 from .observed_event import ObservedEvent, Sink
-from .report import FAILURES, LEFT, Failure, Report, host_name, short
+from .report import FAILURES, LEFT, Report, ReportedFailure, host_name, short
 from .stalls import StallClock
 from .start_phases import StartPhases, describe_return
 from .stderr import say
@@ -96,7 +96,7 @@ class Observer:
         self._follows = False  # another rank of this replica has ended, and it is not known here why
         self._fetch: Lineage = ""
         self._staged: set[int] = set()
-        self._failures: deque[Failure] = deque(maxlen=FAILURES)
+        self._failures: deque[ReportedFailure] = deque(maxlen=FAILURES)
 
     # -- called by the driver ------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class Observer:
             round = self._round
         last = self._failures[-1] if self._failures else None
         if last is None or (last.culprit, last.cause, last.round) != (culprit, cause, round):
-            self._failures.append(Failure(self._wall(), round, culprit, cause, event))
+            self._failures.append(ReportedFailure(self._wall(), round, culprit, cause, event))
             self._emit(event, culprit=culprit, cause=cause)
 
     # -- events --------------------------------------------------------------------------------

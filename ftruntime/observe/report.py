@@ -25,7 +25,7 @@ LEFT: Final = "left"  # the kind of an end that was asked for, and so is no fail
 WORDS: Final = 240  # characters of a cause
 
 
-class Failure(msgspec.Struct, frozen=True, array_like=True):
+class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
     """Something that went wrong, as its observer saw it.
 
     time:     Unix seconds
@@ -71,7 +71,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     ranges: int = 0
     step_seconds: float = 0.0
     lost: dict[str, float] = {}
-    failures: tuple[Failure, ...] = ()
+    failures: tuple[ReportedFailure, ...] = ()
     slow: str = ""
     waiting: str = ""
     hosts: tuple[str, ...] = ()
@@ -125,3 +125,6 @@ class Board:
         now = time.monotonic()
         kept = (self._reports[key] for key in sorted(self._reports))
         return tuple(msgspec.structs.replace(report, age_s=now - arrived) for report, arrived in kept)
+
+
+Failure = ReportedFailure  # its released name

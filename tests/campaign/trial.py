@@ -16,7 +16,7 @@ from fthsdp.crashtest.compare import Comparison
 from fthsdp.crashtest.faults import FIRST_POINT, NEED_CHECKPOINTS, ON_REQUEST, SUPPORTED, Case, Menu, as_json
 from fthsdp.crashtest.findings import PARTS, Aspect, Finding
 from fthsdp.crashtest.history import History, history_of
-from fthsdp.crashtest.job import Job
+from fthsdp.crashtest.job import CrashTestJob
 from fthsdp.crashtest.judge import SPOILS_A_STEP, Verdict, newest_save, why_unfinished
 from fthsdp.crashtest.log import TestFault
 from fthsdp.crashtest.run import Run
@@ -74,7 +74,7 @@ class Trial(CrashTest):
         self._is_right_undisturbed = True  # otherwise each case would only repeat that failure
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
         shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
-        job = Job(
+        job = CrashTestJob(
             command=("fthsdp", "launch", *shape, "--", "-m", f"{PACKAGE}.train", recipe.as_json()),
             patience_s=PATIENCE_S + LAST_SAVE_S * recipe.replicas,
             folder=folder,
@@ -199,7 +199,7 @@ class Trial(CrashTest):
         if unobserved := [number for number, step in enumerate(steps) if not step.batches]:
             return [Finding(Aspect.SAMPLES, unobserved[0], "no attempt has computed the samples of its plan")]
         command = ("-m", f"{PACKAGE}.plain", self.recipe.as_json(), msgspec.json.encode(steps).decode())
-        plain = self.execute(Job(command=command, folder=self.job.folder))
+        plain = self.execute(CrashTestJob(command=command, folder=self.job.folder))
         if why := why_unfinished(plain):
             return [Finding(Aspect.SAMPLES, None, f"the plain loop cannot repeat the run: {why}")]
         expected = history_of(plain.records).steps

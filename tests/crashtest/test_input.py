@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from faultinject import ScheduleError, loads
 from fthsdp.cli import main
 from fthsdp.crashtest.checkpoints import Save
-from fthsdp.crashtest.job import Job
+from fthsdp.crashtest.job import CrashTestJob
 from fthsdp.crashtest.scratch import COPIED_BYTES, mirror, writable_folders
 from fthsdp.crashtest.submission import import_libraries
 
@@ -81,7 +81,7 @@ def test_package_of_a_tested_module_is_not_run_outside_the_sandbox(tmp_path):
 
 
 def test_absolute_paths_into_the_users_folder_lead_into_the_scratch_folder(tmp_path):
-    job = Job(("true", f"--out={tmp_path}/out", f"{tmp_path}-other"), folder=tmp_path)
+    job = CrashTestJob(("true", f"--out={tmp_path}/out", f"{tmp_path}-other"), folder=tmp_path)
     assert job.relocated(job.command, tmp_path / "w") == [
         "true",
         f"--out={tmp_path}/w/out",

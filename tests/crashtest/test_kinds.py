@@ -12,7 +12,7 @@ import pytest
 
 from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.fixture import CrashTester
-from fthsdp.crashtest.job import Job
+from fthsdp.crashtest.job import CrashTestJob
 from fthsdp.crashtest.session import CrashTest
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
@@ -21,7 +21,7 @@ COMMAND = ("fthsdp", "launch", "--replicas", "2", "--", "converted.py")
 
 @pytest.fixture(scope="module")
 def test():
-    job = Job(COMMAND, folder=Path(__file__).parent / "scripts", patience_s=60)
+    job = CrashTestJob(COMMAND, folder=Path(__file__).parent / "scripts", patience_s=60)
     with (
         contextlib.closing(CrashTester()) as tester,
         contextlib.closing(CrashTest(job, tester.servers)) as made,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emulator.cluster.link_faults import TRANSIENT_AFTER, Failure, Group, LinkFault, LinkFaultKind
+from emulator.cluster.link_faults import TRANSIENT_AFTER, Group, LinkFailure, LinkFault, LinkFaultKind
 from emulator.cluster.network import CONTROL_BYTES, Network, NetworkConfig
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
@@ -108,7 +108,7 @@ def test_a_long_partition_resets_the_connection_once():
     link = ((0, 0), (1, 0))
     network.add(LinkFault(LinkFaultKind.DOWN, 0.0, 100.0, target=Group(buildings=frozenset({1}))))
     assert network.arrival(*link, 1, 5.0) == math.inf
-    assert network.failure(*link) == Failure(5.0 + SMALL.reset_after_s, True)
+    assert network.failure(*link) == LinkFailure(5.0 + SMALL.reset_after_s, True)
     assert network.arrival(*link, 1, 6.0) == math.inf
     assert network.failure(*link).time == 5.0 + SMALL.reset_after_s, "one connection, one reset"
     assert network.connected(*link, 30.0) == math.inf
@@ -138,7 +138,7 @@ def test_a_lossy_link_breaks_connections_deterministically():
         network.add(LinkFault(LinkFaultKind.LOSSY, 0.0, 1e3, amount=0.3, seed=seed))
         for number in range(200):
             if network.arrival((0, 0), (1, 0), 1, float(number)) == math.inf:
-                assert network.failure((0, 0), (1, 0)) == Failure(number + TRANSIENT_AFTER, False)
+                assert network.failure((0, 0), (1, 0)) == LinkFailure(number + TRANSIENT_AFTER, False)
                 lost.append(number)
         return lost
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fthsdp.cli import main
 from fthsdp.selftest.explore import Bounds, explore, walk
 from fthsdp.selftest.explore.bounds import Start
-from fthsdp.selftest.explore.job import Job
+from fthsdp.selftest.explore.job import ExploredJob
 from fthsdp.selftest.explore.keys import key
 from fthsdp.selftest.explore.search import Search
 from fthsdp.selftest.explore.starts import start_world
@@ -103,7 +103,7 @@ def _quiet_answer(world, job):
 @pytest.mark.parametrize("seed", range(8))
 def test_the_compact_row_encoding_follows_the_same_moves_as_full_worlds(seed):
     rng, bounds = random.Random(seed), Bounds(rounds=1, timers=1000)
-    job, world = Job(bounds), start_world(bounds)
+    job, world = ExploredJob(bounds), start_world(bounds)
     row = job.row(world)
     for _ in range(400):
         while (quiet := _quiet_answer(world, job)) is not None:

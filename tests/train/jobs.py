@@ -24,7 +24,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from benchmarks.training.layout_jobs import TIMEOUTS, Forked
 from fthsdp import Trainer, replica_mesh
-from ftruntime.launch.job import Job, Options
+from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.train import configure
 
 from . import two_phases
@@ -46,7 +46,7 @@ def launch(script, folder, **options):
     folder.mkdir(exist_ok=True)
     given = Options((__file__,), folder=folder, history=True, rest=0.0, **{"tries": 2, **options})
     with (folder / "output").open("a", buffering=1) as file, contextlib.redirect_stderr(file):
-        (folder / "status").write_text("0" if Job(given, partial(Forked, main)).run() else "1")
+        (folder / "status").write_text("0" if LaunchedJob(given, partial(Forked, main)).run() else "1")
 
 
 def with_a_kill(steps, job, until=None):

@@ -34,7 +34,7 @@ from .layout import (
     Row,
     Seat,
 )
-from .nodes import OVER, Outcome
+from .nodes import OVER, EventOutcome
 from .registers import Served
 from .under_way import Move, UnderWay
 
@@ -122,7 +122,7 @@ class Carrier(UnderWay):
             return ()  # a dead rank: what arrives there is gone
         return self._carry_out(new, i, self.nodes.step(new[i], event))
 
-    def _carry_out(self, new: list[int], i: int, outcome: Outcome) -> Wrong:
+    def _carry_out(self, new: list[int], i: int, outcome: EventOutcome) -> Wrong:
         seat = i // self.width
         if outcome.ending or not outcome.node:
             wrong = self.invariants.grows(tuple(new), seat) if outcome.ending == GROWS else ()

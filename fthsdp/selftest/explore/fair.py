@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from ftruntime.protocol.head import Status
 
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 from .nodes import BREAKDOWN_TIMERS
 
 REPAIR = 8  # every so many moves launchers and leases get their turn, if others go on
@@ -23,7 +23,7 @@ LOOKS = ("poll", "renew")
 class Fair:
     """Chooses one move after another. ``held`` selects moves that are withheld."""
 
-    def __init__(self, job: Job, held: Callable[[Move], bool] = lambda move: False) -> None:
+    def __init__(self, job: ExploredJob, held: Callable[[Move], bool] = lambda move: False) -> None:
         self._job, self._held = job, held
         self._last: dict[tuple[object, ...], int] = {}  # when something last happened there
         self._turn = -1

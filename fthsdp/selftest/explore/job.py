@@ -49,7 +49,7 @@ class Duration(enum.IntEnum):
     TIMEOUT = 7
 
 
-class Job(Carrier):
+class ExploredJob(Carrier):
     """See ``moves``."""
 
     # -- from a world ----------------------------------------------------------------------------

@@ -6,12 +6,12 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 
 SHOWN = ("round", "seq", "count", "index", "yes", "complete", "verdict", "step", "member", "live")
 
 
-def label(job: Job, row: Row, move: Move) -> str:
+def label(job: ExploredJob, row: Row, move: Move) -> str:
     """What ``move`` means in ``row``, in one line."""
     nodes, places = job.nodes, job.places
     match move:
@@ -32,7 +32,7 @@ def label(job: Job, row: Row, move: Move) -> str:
     return str(move)
 
 
-def _about_store(job: Job, row: Row, kind: str, r: int) -> str:
+def _about_store(job: ExploredJob, row: Row, kind: str, r: int) -> str:
     nodes = job.nodes
     match kind:
         case "request" | "lose":

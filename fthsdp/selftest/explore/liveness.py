@@ -8,7 +8,7 @@ from __future__ import annotations
 from ftruntime.protocol.ids import MemberId
 
 from .fair import Fair
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 
 LIMIT = 2000  # moves of one continuation
 
@@ -16,7 +16,7 @@ LIMIT = 2000  # moves of one continuation
 class Liveness:
     """``continued`` counts the states that were followed to a commit by all, or to a state that was."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: ExploredJob) -> None:
         self._job = job
         self._live: set[Row] = set()
         self.continued = 0

@@ -80,7 +80,7 @@ class Node:
         return self.rank.leader is not None and self.rank.leader.layout is not None
 
 
-class Outcome(NamedTuple):
+class EventOutcome(NamedTuple):
     """``node`` 0: the process ended itself. ``wrong``: what this step violates."""
 
     node: int
@@ -104,8 +104,8 @@ class Nodes:
         self.requests: Table[s.Request] = Table()
         self.answers: Table[s.Answer] = Table()
         self.changes: Table[s.Change] = Table()
-        self._steps: dict[tuple[int, Event], Outcome] = {}
-        self._started: dict[tuple[Address, int, ShrunkLayout | None], Outcome] = {}
+        self._steps: dict[tuple[int, Event], EventOutcome] = {}
+        self._started: dict[tuple[Address, int, ShrunkLayout | None], EventOutcome] = {}
 
     @property
     def steps(self) -> int:
@@ -119,7 +119,7 @@ class Nodes:
             self.calls.append(node.calls)
         return number
 
-    def step(self, number: int, event: Event) -> Outcome:
+    def step(self, number: int, event: Event) -> EventOutcome:
         """Let ``event`` happen at node ``number``. Kinds of events, with what follows the kind:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
@@ -131,7 +131,7 @@ class Nodes:
             found = self._steps[number, event] = self._run(self.table[number], event)
         return found
 
-    def start(self, at: Address, life: int, layout: ShrunkLayout | None = None) -> Outcome:
+    def start(self, at: Address, life: int, layout: ShrunkLayout | None = None) -> EventOutcome:
         """A launcher starts the process at ``at`` for the ``life``-th time (0: the first)."""
         found = self._started.get((at, life, layout))
         if found is None:
@@ -142,7 +142,7 @@ class Nodes:
             found = self._started[at, life, layout] = self._harvest(world, at, None, 0)
         return found
 
-    def _run(self, node: Node, event: Event) -> Outcome:
+    def _run(self, node: Node, event: Event) -> EventOutcome:
         world = World(self.config)
         world.blind = self._blind
         at = node.at
@@ -156,7 +156,7 @@ class Nodes:
         try:
             self._happen(world, at, event)
         except Exception as error:  # any exception from the protocol is a violation
-            return Outcome(0, (), (), (f"{type(error).__name__} at {at}: {error}",))
+            return EventOutcome(0, (), (), (f"{type(error).__name__} at {at}: {error}",))
         return self._harvest(world, at, node, node.promised)
 
     def _happen(self, world: World, at: Address, event: Event) -> None:
@@ -183,7 +183,7 @@ class Nodes:
             case _:
                 raise ValueError(f"no event {event}")
 
-    def _harvest(self, world: World, at: Address, before: Node | None, promised: Round) -> Outcome:
+    def _harvest(self, world: World, at: Address, before: Node | None, promised: Round) -> EventOutcome:
         sends = tuple(
             (to, self.messages.number(message))
             for (a, to), q in world.links.items()
@@ -192,7 +192,7 @@ class Nodes:
         )
         asked = world.requests.get(at[0], ()) if at[1] == 0 else ()
         if at not in world.ranks:
-            return Outcome(0, sends, (), (), OVER if world.over else world.exits[-1][1])
+            return EventOutcome(0, sends, (), (), OVER if world.over else world.exits[-1][1])
         rank, device = world.ranks[at], world.devices[at]
         wrong = [f"device {at}: {text}" for text in device.wrong]
         if before is not None:
@@ -210,7 +210,7 @@ class Nodes:
             waits = not isinstance(request, s.Put | s.Renew)
             requests.append((call if waits else 0, self.requests.number(request)))
         node = Node(at, rank, device, world.timers[at], promised)
-        return Outcome(self.number(node), sends, tuple(requests), tuple(wrong))
+        return EventOutcome(self.number(node), sends, tuple(requests), tuple(wrong))
 
 
 def _seen(rank: Rank) -> Round:

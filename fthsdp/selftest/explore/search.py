@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from .bounds import Bounds
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 from .labels import label
 from .liveness import Liveness
 from .report import Report, Violation
@@ -28,7 +28,7 @@ class Search:
 
     def __init__(self, bounds: Bounds) -> None:
         self.began = time.perf_counter()
-        self.bounds, self.job = bounds, Job(bounds)
+        self.bounds, self.job = bounds, ExploredJob(bounds)
         self.liveness = Liveness(self.job)
         self.start = start_row(self.job)
         self.transitions = self.depth = self.beyond = self.at_rest = self.walks = 0

@@ -24,7 +24,7 @@ from ftruntime.protocol.plan import Kind
 
 from .bounds import Bounds
 from .fair import Fair
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 from .world import World
 
 CALLS = ("request", "answer", "watch")
@@ -57,7 +57,7 @@ def start_world(bounds: Bounds) -> World:
     return world
 
 
-def start_row(job: Job) -> Row:
+def start_row(job: ExploredJob) -> Row:
     """The start state as a row of ``job``, with the full budget. Some starts are built on rows, which can
     represent zombies. Raises NoWay."""
     row = job.row(start_world(job.bounds))
@@ -68,7 +68,7 @@ def start_row(job: Job) -> Row:
     return job.refill(row)
 
 
-def _abandon(job: Job, row: Row) -> Row:
+def _abandon(job: ExploredJob, row: Row) -> Row:
     row = _play(job, row, lambda row: _half_way(job, row))
     head = job.head(row)
     assert head is not None
@@ -79,7 +79,7 @@ def _abandon(job: Job, row: Row) -> Row:
     return _play(job, row, lambda row: _trains_anew(job, row), lambda m: m in at_it or m[:2] in at_it)
 
 
-def _half_way(job: Job, row: Row) -> bool:
+def _half_way(job: ExploredJob, row: Row) -> bool:
     """Whether replica 1's record shows held rounds that continue from its state."""
     for member, record in job.registers.table[row[job.register]].records.items():
         if (
@@ -91,12 +91,12 @@ def _half_way(job: Job, row: Row) -> bool:
     return False
 
 
-def _trains_anew(job: Job, row: Row) -> bool:
+def _trains_anew(job: ExploredJob, row: Row) -> bool:
     head = job.head(row)
     return head is not None and head.end.step == 0 and head.plan.kind is Kind.TRAIN
 
 
-def _succeed(job: Job, row: Row) -> Row:
+def _succeed(job: ExploredJob, row: Row) -> Row:
     old = job.replicas * job.width  # replica 1's zombie seat follows that of replica 0
     old += job.width
     row = _play(job, row, lambda row: _sends_chunk(job, row))
@@ -106,18 +106,21 @@ def _succeed(job: Job, row: Row) -> Row:
     )
 
 
-def _sends_chunk(job: Job, row: Row) -> bool:
+def _sends_chunk(job: ExploredJob, row: Row) -> bool:
     slot = job.link(job.width, 0)
     return row[slot] > 0 and isinstance(job.nodes.messages[job.first(row, slot)], Chunk)
 
 
-def _successor_trains(job: Job, row: Row) -> bool:
+def _successor_trains(job: ExploredJob, row: Row) -> bool:
     head = job.head(row)
     return head is not None and any(m.replica == 1 and m.incarnation > 1 for m in head.plan.contributors)
 
 
 def _play(
-    job: Job, row: Row, reached: Callable[[Row], bool], held: Callable[[Move], bool] = lambda move: False
+    job: ExploredJob,
+    row: Row,
+    reached: Callable[[Row], bool],
+    held: Callable[[Move], bool] = lambda move: False,
 ) -> Row:
     """Run moves in a fair order, except those that are ``held``, until ``reached``."""
     fair = Fair(job, held)

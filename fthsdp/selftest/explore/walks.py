@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 
-from .job import Job, Move, Row
+from .job import ExploredJob, Move, Row
 
 FAULTS = frozenset({"crash", "restart", "succeed", "sever", "lapse", "forget", "lose", "shrink", "repair"})
 FREE_TIMERS = frozenset({"renew", "poll"})
@@ -23,7 +23,7 @@ RATES = (0.01, 0.03, 0.1)  # of a fault at each move, as long as the budget last
 class Walk:
     """Chooses the moves of one walk."""
 
-    def __init__(self, job: Job, seed: str) -> None:
+    def __init__(self, job: ExploredJob, seed: str) -> None:
         self._job = job
         self._random = random.Random(seed)
         self._rate = self._random.choice(RATES)

@@ -87,7 +87,7 @@ class Costs(NamedTuple):
     thread_ns: int  # CPU time of the polling thread: those two, and polls that found nothing
 
 
-class Outcome(enum.IntEnum):
+class NativeOutcome(enum.IntEnum):
     FAILED = -1
     DONE = 0
     PENDING = 1
@@ -189,10 +189,10 @@ class NativeLoop:
         """End the round: the loop publishes, posts and acknowledges nothing more for it."""
         _call("end", self._handle)
 
-    def outcome(self, round: Round) -> Outcome:
+    def outcome(self, round: Round) -> NativeOutcome:
         """Return whether the writes of the ended ``round`` are done, pending or failed. FAILED is reported
         only once."""
-        return Outcome(_call("outcome", self._handle, round))
+        return NativeOutcome(_call("outcome", self._handle, round))
 
 
 def _close(handle: int, pid: int, registered: dict[int, Any]) -> None:
