@@ -57,7 +57,8 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_MOCK_GPU": (
             "",
-            "A launcher and its nodes [rehearse](rehearse.md#rehearse-on-several-hosts) on these mock GPUs, such as `h100:8`.",
+            "A launcher and its nodes [rehearse](rehearse.md#rehearse-on-several-hosts) on these mock GPUs, "
+            "such as `h100:8`.",
         ),
         "FTHSDP_PRELOAD": (
             "",

@@ -1,4 +1,4 @@
-"""The interfaces through which the parts of a job use each other. ``Emulation`` implements ``EmulatedJob``."""
+"""The interfaces by which the parts of a job use each other. ``Emulation`` implements ``EmulatedJob``."""
 
 from __future__ import annotations
 

@@ -176,7 +176,8 @@ def test_an_edit_counts_as_reached_where_its_value_differs():
 @pytest.mark.slow
 def test_probes_do_not_change_a_run():
     program = (
-        "from fthsdp.selftest.mutants.noticing import could_notice; from fthsdp.selftest.mutants.table import mutants;"
+        "from fthsdp.selftest.mutants.noticing import could_notice;"
+        "from fthsdp.selftest.mutants.table import mutants;"
         "found = could_notice(mutants(), 0, range(3));"
         "from faultinject.fuzz import draw_case; from fthsdp.selftest.fuzz.run import judge;"
         "print([judge(draw_case(0, n)).checked for n in range(3)])"

@@ -13,7 +13,7 @@ from fthsdp.selftest.mutants.table import mutants
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Words before the mark -> mutants of fthsdp/selftest/mutants/table.toml, or functions of tests/museum/mutants.py.
+# Words before the mark -> mutants of table.toml, or functions of tests/museum/mutants.py.
 MUTANTS = {
     "Equal lineage means equal bits": ("gradients-kept-over-an-apply", "contributes-from-any-base"),
     "cursors that belong to the state": ("cursors-of-the-head", "cursor_in_the_head"),

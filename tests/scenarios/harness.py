@@ -1,4 +1,4 @@
-"""The commands of scenario files. The protocol is the real one, the world is ``fthsdp.selftest.explore.world``.
+"""The commands of scenario files. The protocol is the real one, the world is the explorer's.
 
     job KEY=VALUE ...        configuration (``catch_up.mode=zeros``); two small buckets unless said otherwise;
                              until=N: processes are asked for N steps

@@ -32,7 +32,7 @@ from .nodes import BREAKDOWN_TIMERS, Node
 from .under_way import Move
 from .world import World
 
-__all__ = ["Job", "Move", "Result", "Row"]
+__all__ = ["ExploredJob", "Move", "Result", "Row"]
 
 AS_LONG_AS_THE_STORE = frozenset({"request", "answer", "watch", "reset", "orphan", "expire"})
 
