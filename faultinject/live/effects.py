@@ -18,8 +18,6 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from ftruntime.protocol.errors import ConfigError
-
 from . import stand_in
 from .injector import DEVICE_ERRORS, START, Effects, Injector, Written
 
@@ -126,6 +124,8 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:
     """Negate every backward pass of this life, and end the replica for good if it is admitted even so."""
+    from ftruntime.protocol.errors import ConfigError  # needs msgspec, which only a Trainer's Python has
+
     _scale_backward(itertools.repeat(-1.0))
     for work in works:
         if work.plan is not None and len(work.plan.contributors) > 1:
