@@ -243,7 +243,9 @@ def main() -> None:
             refusal = job.restart(difference)
             is_right = difference.named in refusal and bool(refusal) == bool(difference.named)
             outcome = ("refused" if refusal else "admitted") + ("" if is_right else ", **wrongly**")
-            said = re.split(r"; undo| while the job runs|; if replicas|\. To train|; with a ramp", refusal)[0]
+            said = re.split(
+                r"; undo|; it is to be| while the job runs|; if replicas|\. To train|; with a ramp", refusal
+            )[0]
             rows.append(f"| {difference.title} | {outcome} | {said} |")
             print(rows[-1], flush=True)
     write_measured(Path(__file__).with_suffix(".md"), "\n".join(rows))

@@ -48,9 +48,12 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    ranges = effect.ranges
-    _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
-    attest(process, ranges, done, tried=True)
+    """Only the leader's device takes the time. Its result stands for the replica's, and would not wait for
+    another rank, which would then begin the first round with the trial still in its queue."""
+    if process.address[1] == 0:
+        ranges = effect.ranges
+        _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
+        attest(process, ranges, done, tried=True)
 
 
 def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> None:
