@@ -89,6 +89,7 @@ FIELDS: dict[str, Field] = {
     "folder": Field("same, moved, checkpoints_only, begin_with, unmounted or url", _any),
     "operation": Field("the number of a file operation, an integer, 0 or more", _from_zero),
     "order": Field("save, leave, go_back, stop or skip", _any),
+    "symptom": Field("uncorrectable_ecc or hang", _any),
     "duration": _SECONDS,
     "delay": _SECONDS,
     "seconds": _SECONDS,

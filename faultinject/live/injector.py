@@ -166,7 +166,8 @@ class Injector:
         if kind := self._device_fault:
             import torch
 
-            self._device_fault = ""
+            if kind == "out_of_memory":  # the other errors stay, as CUDA's do
+                self._device_fault = ""
             lost = getattr(torch, "AcceleratorError", RuntimeError)  # it came with torch 2.8
             error = torch.OutOfMemoryError if kind == "out_of_memory" else lost
             raise error(f"{DEVICE_ERRORS[kind]} (injected)")
