@@ -24,16 +24,17 @@ NOT_THE_SCRIPTS: Final = frozenset(
     (*PACKAGES, *sys.stdlib_module_names, "conformance", "emulator", "faultinject", "sitecustomize", "torch")
 )
 JOINERS: Final = ("Trainer", "Job", "Driver", "MegatronJob", "FaultTolerantTrainer", "fault_tolerant")
-NO_LIGHTNING: Final = "Lightning's Trainer is not supported, so convert the loop (docs/frameworks.md)"
+FRAMEWORKS: Final = "(docs/frameworks.md in fthsdp's sources)"
+NO_LIGHTNING: Final = f"Lightning's Trainer is not supported, so convert the loop {FRAMEWORKS}"
 # By a module that the script has imported; the first one counts.
 REMEDIES: Final = {
-    "deepspeed.runtime": "DeepSpeed is not supported (docs/frameworks.md)",
-    "torchtitan.trainer": "launch -m fthsdp.titan in place of -m torchtitan.train (docs/frameworks.md)",
-    "transformers.trainer": "use fault_tolerant(Trainer), from fthsdp.huggingface (docs/frameworks.md)",
-    "megatron.core": "train through MegatronJob, from fthsdp.megatron (docs/frameworks.md)",
+    "deepspeed.runtime": f"DeepSpeed is not supported {FRAMEWORKS}",
+    "torchtitan.trainer": f"launch -m fthsdp.titan in place of -m torchtitan.train {FRAMEWORKS}",
+    "transformers.trainer": f"use fault_tolerant(Trainer), from fthsdp.huggingface {FRAMEWORKS}",
+    "megatron.core": f"train through MegatronJob, from fthsdp.megatron {FRAMEWORKS}",
     "lightning.pytorch": NO_LIGHTNING,
     "pytorch_lightning": NO_LIGHTNING,
-    "torch": "import fthsdp's Trainer, and train through it (docs/train.md)",
+    "torch": "import fthsdp's Trainer, and train through it (docs/train.md in fthsdp's sources)",
 }
 # The modules of the stock loops that adapters replace. A step from there is refused in any script.
 STOCK_LOOPS: Final = ("torchtitan.trainer", "transformers.trainer")
@@ -41,7 +42,7 @@ STOCK_LOOPS: Final = ("torchtitan.trainer", "transformers.trainer")
 WRAPPERS: Final = frozenset(
     ("accelerate.optimizer", "lightning.fabric.wrappers", "lightning_fabric.wrappers")
 )
-RECIPE: Final = "follow the recipe for Accelerate and Fabric (docs/frameworks.md)"
+RECIPE: Final = f"follow the recipe for Accelerate and Fabric {FRAMEWORKS}"
 _handles: list[Any] = []
 
 

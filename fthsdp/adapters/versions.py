@@ -32,7 +32,7 @@ def refuse(package: str, missing: str) -> NoReturn:
         raise ConfigError(f"{package} is not installed: install {extra}") from None
     raise ConfigError(
         f"{package} {version} lacks {missing}, which its adapter needs: install a release that "
-        "docs/frameworks.md lists, or a newer fthsdp"
+        "docs/frameworks.md in fthsdp's sources lists, or a newer fthsdp"
     )
 
 

@@ -135,7 +135,7 @@ def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
     if o["on_gpu_loss"] == "shrink":  # it reshards the real state, which placeholders and folded ranks lack
         raise ConfigError(
             "--on-gpu-loss shrink does not run on mock GPUs: give it to fthsdp launch with a small model on "
-            "CPUs, or to fthsdp emulate (docs/shrink.md)"
+            "CPUs, or to fthsdp emulate (docs/shrink.md in fthsdp's sources)"
         )
     _, on_host = parse_gpus(o["mock_gpu"])
     if not is_python(o["command"]):

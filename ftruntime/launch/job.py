@@ -355,7 +355,8 @@ class LaunchedJob:
     def _failures(self) -> list[str]:
         """Say why replicas were given up, in one line for all that share a reason."""
         if self._states() == {ProcessState.DONE} and self._never_joined():
-            return ["warning: the script made no fthsdp.Trainer, so replicas shared nothing (docs/train.md)"]
+            page = "docs/train.md in fthsdp's sources"
+            return [f"warning: the script made no fthsdp.Trainer, so replicas shared nothing ({page})"]
         away: dict[str, list[str]] = {}
         for replica in self._given_up():
             away.setdefault(self._launcher.reason(replica), []).append(str(replica))

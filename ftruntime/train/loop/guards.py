@@ -53,7 +53,8 @@ def refuse_steps_before_loop(trainee: TorchTrainee) -> ExitStack:
         if not trainee.updating:
             raise ConfigError(
                 "the script calls optimizer.step() without having joined the job, so each replica would "
-                "train its own copy: loop over job.steps(), which steps the optimizer (docs/train.md)"
+                "train its own copy: loop over job.steps(), which steps the optimizer "
+                "(docs/train.md in fthsdp's sources)"
             )
 
     return _before_steps(trainee, refuse)
