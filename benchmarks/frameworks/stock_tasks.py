@@ -167,7 +167,8 @@ def llama_factory() -> None:
     (data / "help.json").write_text(json.dumps(rows))
     (data / "dataset_info.json").write_text(json.dumps({"help": {"file_name": "help.json"}}))
     own = {"model_name_or_path": GPT, "dataset": "help", "dataset_dir": str(data), "template": "default"}
-    run_exp(ARGUMENTS | own | {"stage": "sft", "do_train": True, "finetuning_type": "lora"}, [Witness()])
+    lora = {"stage": "sft", "do_train": True, "finetuning_type": "lora", "lora_target": "c_attn"}
+    run_exp(ARGUMENTS | own | lora, [Witness()])
 
 
 TASKS: dict[str, Callable[[], None]] = {
