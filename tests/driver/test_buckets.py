@@ -8,6 +8,7 @@ import pytest
 
 from ftruntime.driver import Driver, Settings
 from ftruntime.protocol.events import BucketReady
+from ftruntime.protocol.task import Part, Task
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint
 from tests.stores.served import TOKEN
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.real_time
 
 
 def launch(driver, round, reuse):
-    task = SimpleNamespace(ranges=(), members=2, index=0)
+    task = Task(Part.CONTRIBUTE, members=2, index=0)
     plan = SimpleNamespace(round=round, base=SimpleNamespace(step=0))
     driver.rounds.launch(SimpleNamespace(plan=plan, task=task, reuse=reuse, kept=0))
 
