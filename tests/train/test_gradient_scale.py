@@ -11,6 +11,7 @@ from fthsdp import ConfigError, Trainer
 
 from .early_stopping import Attach
 from .scripts import loader, loss_of, network
+from .test_guards import mesh  # noqa: F401
 
 
 def nonlinear_loss(model, x, y):
@@ -40,7 +41,7 @@ def updated_with(model, body, accumulation):
 
 @pytest.mark.parametrize("kind", ["plain", "fsdp", "fsdp without sync"])
 @pytest.mark.parametrize("weights", [(1024,), (7, 7, 7), (5, 0, 300)])
-def test_attached_losses_and_clamping_hooks_act_as_in_a_plain_loop(mesh, kind, weights):
+def test_attached_losses_and_clamping_hooks_act_as_in_a_plain_loop(mesh, kind, weights):  # noqa: F811
     model = network() if kind == "plain" else fully_shard(network(), mesh=mesh)
 
     def body(step, index, x, y):
@@ -99,7 +100,7 @@ def test_clipping_through_data_is_that_of_a_plain_loop_in_a_job_of_one_rank():
     assert_close(updated_with(model, clipping(model), 1), [g.clamp(-0.05, 0.05) for g in gradients_of(plain)])
 
 
-def test_clipping_through_data_is_refused_where_it_would_not_reach_the_update(mesh):
+def test_clipping_through_data_is_refused_where_it_would_not_reach_the_update(mesh):  # noqa: F811
     model = fully_shard(network(), mesh=mesh)
     with pytest.raises(ConfigError, match="replace clipping by max_norm="):
         updated_with(model, clipping(model), 1)

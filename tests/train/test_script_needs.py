@@ -19,6 +19,7 @@ from ftruntime.train.feeds.ramp import Ramp
 
 from .scripts import loader, loss_of, network, train, two_optimizers
 from .test_gradient_scale import whole
+from .test_guards import mesh  # noqa: F401
 from .test_trainee import ENVIRONMENT, state_of
 
 
@@ -38,7 +39,7 @@ def with_pause(model, inside):
 
 
 @pytest.mark.parametrize("sharded", [False, True])
-def test_weights_that_are_swapped_in_a_pause_reach_no_reader_and_no_step(mesh, sharded):
+def test_weights_that_are_swapped_in_a_pause_reach_no_reader_and_no_step(mesh, sharded):  # noqa: F811
     def made():
         model = network(nn.BatchNorm1d(8))
         return fully_shard(model, mesh=mesh) if sharded else model
@@ -140,7 +141,7 @@ def test_a_break_is_noticed_although_a_progress_bar_holds_the_steps():
         lambda param: param.grad.data.mul_(0.1),
     ],
 )
-def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, name, change):
+def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, name, change):  # noqa: F811
     model = network() if name else fully_shard(network(), mesh=mesh)
     job = Trainer(model, two_optimizers(model), loader(), losses=name and {name: model})
     with pytest.raises(ConfigError, match=r"gradient of 2\.weight was changed"):
@@ -175,7 +176,7 @@ class Branches(nn.Module):
 
 
 @pytest.mark.parametrize("how", ["plain", "sharded", "named"])
-def test_the_optimizer_leaves_a_parameter_alone_in_steps_that_do_not_use_it(mesh, how):
+def test_the_optimizer_leaves_a_parameter_alone_in_steps_that_do_not_use_it(mesh, how):  # noqa: F811
     plain = Branches()
     optimizer = torch.optim.AdamW(plain.parameters(), 0.1, weight_decay=0.1)
     for number, (x, _) in zip(range(5), loader(batch=8), strict=False):
@@ -209,7 +210,7 @@ def gan_loss(model, name, x):
 
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize("schedule", [[("critic", "generator")] * 3, [("critic",), ("generator",)] * 2])
-def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule):
+def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule):  # noqa: F811
     model = gan()
     for part in model.values() if sharded else ():
         fully_shard(part, mesh=mesh)
