@@ -20,7 +20,7 @@ from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.batch import passes
-from ftruntime.protocol.config import Timeouts
+from ftruntime.protocol.config import JobConfig, Timeouts
 from ftruntime.protocol.ids import Address, Position, Replica
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import beginning
@@ -84,8 +84,7 @@ class Emulation:
         self.settings, self.config, self.shape = settings, settings.job_config(), settings.shape()
         schedule = faults if isinstance(faults, Schedule) else Schedule()
         check(schedule, self.shape)
-        if self.config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults):
-            self.config = msgspec.structs.replace(self.config, prove=True)
+        self.config = _proving(self.config, schedule)
         replicas, ranks = self.config.replicas, self.config.ranks_per_replica
         self.log = log
         network, store = NetworkConfig(buildings=self.shape.buildings_used), StoreConfig()
@@ -490,6 +489,12 @@ def _shared(settings: RunSettings, compute: ComputeConfig) -> Shared:
         compute=ComputeModel(compute, len(config.ftar.buckets), settings.seed),
         samples_per_step=config.samples_per_step,
     )
+
+
+def _proving(config: JobConfig, schedule: Schedule) -> JobConfig:
+    """Turn the proof on for a schedule with another program, unless the settings decide about it."""
+    is_needed = config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults)
+    return msgspec.structs.replace(config, prove=True) if is_needed else config
 
 
 def _corpus(settings: RunSettings, streams: int) -> FakerCorpus | TextFileCorpus:

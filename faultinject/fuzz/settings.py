@@ -14,7 +14,7 @@ from ..vocabulary import AnyFault, kind_of
 
 Job = dict[str, Any]
 SETTING_ON: Final = 0.2  # the chance of each setting, in a case that has random ones
-OF_A_TRAINER: Final = {"stragglers": "ease", "compare_every": 100, "served_rounds": 4, "prove": True}
+OF_A_TRAINER: Final = {"stragglers": "ease", "compare_every": 100, "served_rounds": 4}
 
 # The values of each setting, by its path in ``JobConfig``. Any choice of timeouts keeps their order.
 VALUES: Final[dict[str, Sequence[Any]]] = {
@@ -84,6 +84,8 @@ def draw_settings(r: Random, job: Job, faults: Sequence[AnyFault]) -> Job:
     """Return ``job`` with further settings, under which it must survive ``faults``."""
     kind = r.choice(("plain", "trainer", "random"))
     drawn: Job = dict(OF_A_TRAINER) if kind == "trainer" or (kind == "random" and r.random() < 0.5) else {}
+    if drawn:
+        drawn["prove"] = True  # a Trainer has it too, but a bare trainee reports no results
     if kind == "random":
         drawn |= {path: r.choice(values) for path, values in VALUES.items() if r.random() < SETTING_ON}
         for draw in DEPENDENT:

@@ -28,10 +28,13 @@ class FedJob:
 
     def restart(self, replica):
         ranks = self.given.ranks_per_replica
+        before = self.feeds.get(replica)
         self.feeds[replica] = [feed_of(self.make(), **self.options) for _ in range(ranks)]
         for index, feed in enumerate(self.feeds[replica]):
             if self.state:
                 feed.state.load_state_dict(self.state)
+            if before and feed.state is not None:  # as the run's description tells a later life
+                feed.state.earlier = dict(before[index].state.values)
             self.config = check(feed.configure(self.given, ranks))
             feed.open(self.config, Share(replica, index, ranks), self.folder)
 
