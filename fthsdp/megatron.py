@@ -19,7 +19,7 @@ from torch import nn
 
 from ftruntime.train import Job, Step, Update, job_size
 
-from .adapters.megatron_checks import check_setup
+from .adapters.megatron_checks import check_names, check_setup
 from .adapters.options import with_options
 from .adapters.versions import needs
 
@@ -55,6 +55,7 @@ class MegatronJob(Job):
     ) -> None:
         self._chunks: list[Any] = [model] if isinstance(model, nn.Module) else list(model)
         check_setup(self._chunks, optimizer)
+        check_names(self._chunks, optimizer)
         self._optimizer = optimizer
         self._parts = [one for one in optimizer.chained_optimizers if not one.is_stub_optimizer]
         self._shards = {

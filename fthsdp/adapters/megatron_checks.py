@@ -56,10 +56,9 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
                 f"moe_router_load_balancing_type {kind} would see one replica's tokens: use aux_loss, "
                 "seq_aux_loss or moe_router_enable_expert_bias"
             )
-    _check_names(chunks, optimizer)
 
 
-def _check_names(chunks: list[Any], optimizer: Any) -> None:
+def check_names(chunks: list[Any], optimizer: Any) -> None:
     """Refuse a release without the names that only an update or a recovery uses, or that are only set."""
     needed = [(optimizer, "step_with_ready_grads")]
     for chunk in chunks:
