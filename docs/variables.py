@@ -128,7 +128,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_FAILURE_FILE": ("", "The file in which a rank tells its launcher why it failed."),
         "FTHSDP_LAYOUTS": ("", "The folder that describes the whole layout, if replicas may shrink."),
-        "FTHSDP_MIN_REPLICAS": ("", "The MIN of `fthsdp launch --replicas MIN:MAX`."),
+        "FTHSDP_MIN_REPLICAS": ("", "The MIN of the launcher's `--replicas MIN:MAX`."),
         "FTHSDP_MISSING": ("", "The positions for which a shrunk replica has no GPU, as in `2,3`."),
         "FTHSDP_REAL_RANKS": ("", "The ranks that have a process in a folded rehearsal, as in `0,8`."),
     },

@@ -310,17 +310,23 @@ def test_sources_contain_no_machine_specific_path(file):
     assert not found, f"{file} has a path of one machine at character {found.start() if found else 0}"
 
 
-def _commands(page: str, word: str) -> list[str]:
-    lines = (ROOT / page).read_text(encoding="utf-8").splitlines()
-    return [line.removeprefix("tests ") for line in lines if word in line]
+def _text_of(file: str) -> str:
+    return (ROOT / file).read_text(encoding="utf-8")
 
 
-def test_ci_runs_what_the_readme_and_the_contributing_page_say():
-    (quick,) = _commands("README.md", "-m pytest -q")
-    (slow,) = _commands("CONTRIBUTING.md", "-m pytest -q")
-    script = _commands(".ci/run", "")
-    places = [script.index(part) for part in [*quick.split(" && "), slow]]
-    assert len(places) == 4 and places == sorted(places)
+def test_ci_runs_the_test_command_of_the_readme():
+    (command,) = [line for line in _text_of("README.md").splitlines() if "-m pytest -q" in line]
+    make, install, test = command.split(" && ")
+    assert make in _text_of(".ci/install") and install in _text_of(".ci/install")
+    assert test in _text_of(".ci/tests")
+
+
+def test_ci_the_workflow_and_the_contributing_page_have_every_environment_of_tox():
+    environments = re.findall(r"^\[testenv:(\w+)\]", _text_of("tox.ini"), re.M)
+    in_ci = ",".join(re.findall(r"tox run -e (\S+)", _text_of(".ci/run"))).split(",")
+    assert sorted(in_ci) == sorted(environments)
+    assert f"[{', '.join(environments)}]" in _text_of(".github/workflows/ci.yml")
+    assert all(f"`{name}`" in _text_of("CONTRIBUTING.md") for name in environments)
 
 
 def test_every_dependency_is_pinned_and_every_install_keeps_to_the_pins():
@@ -332,6 +338,6 @@ def test_every_dependency_is_pinned_and_every_install_keeps_to_the_pins():
     pins = (ROOT / "constraints.txt").read_text(encoding="utf-8").lower()
     pinned = {line.partition("==")[0] for line in pins.splitlines() if "==" in line}
     assert {re.split("[><=;]", name)[0].lower() for name in asked} <= pinned
-    for file in ("README.md", ".ci/run", "tox.ini"):
+    for file in ("README.md", ".ci/install"):
         installs = re.findall(r"pip install.*", (ROOT / file).read_text(encoding="utf-8"))
         assert installs and all("constraints.txt" in line for line in installs), file

@@ -61,6 +61,7 @@ class Costs(msgspec.Struct, frozen=True):
         return (self.collective_s if work.group else self.launch_s) * self.factors.get(HOST, 1)
 
     def seconds(self, work: Work) -> float:
+        """Return how long the device takes for ``work``. No work beats the GPU's peak."""
         family = FAMILY_OF[work.kind]
         rate = self.rates[work.kind]
         if family == "collectives":

@@ -38,6 +38,8 @@ SHRUNK: Final = 4  # different failures that are worth it
 
 
 class CaseOutcome(NamedTuple):
+    """A case, the run that it gave, and the judge's verdict on that."""
+
     case: Case
     run: Run
     verdict: Verdict

@@ -23,11 +23,11 @@ def has_run(folder):
 
 def test_a_job_that_continued_from_its_checkpoints_alone_can_be_moved(tmp_path):
     first, moved = tmp_path / "first", tmp_path / "moved"
-    durable(first / "checkpoints/root/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
-    assert first_checkpoint(first, first / "checkpoints", None) == f"{first}/checkpoints/root/step-4-a"
+    durable(first / "checkpoints/lineage/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    assert first_checkpoint(first, first / "checkpoints", None) == f"{first}/checkpoints/lineage/step-4-a"
     has_run(first)
     first.rename(moved)
-    assert first_checkpoint(moved, moved / "checkpoints", None) == f"{moved}/checkpoints/root/step-4-a"
+    assert first_checkpoint(moved, moved / "checkpoints", None) == f"{moved}/checkpoints/lineage/step-4-a"
 
 
 def saved_in(place, folder, step):
@@ -71,11 +71,11 @@ def test_the_only_job_of_a_place_continues_in_any_folder_once_its_own_is_lost(tm
 
 def test_a_job_takes_no_checkpoint_from_the_folder_of_another(tmp_path):
     place = choose_checkpoints(tmp_path / "first", "")
-    write_run(place / "root", JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(tmp_path / "first")))
-    durable(place / "root/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    write_run(place / "lineage", JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(tmp_path / "first")))
+    durable(place / "lineage/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
     assert begins_with(place, tmp_path / "second") == ""
     saved_in(place, tmp_path / "second", 9)
-    assert first_checkpoint(tmp_path / "first", place, None) == f"{place}/root/step-4-a"
+    assert first_checkpoint(tmp_path / "first", place, None) == f"{place}/lineage/step-4-a"
 
 
 def test_a_copy_of_the_place_continues_its_job_on_any_host(tmp_path, monkeypatch):

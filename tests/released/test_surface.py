@@ -24,6 +24,8 @@ SURFACES = {
     )
 }
 RELEASED = SURFACES["033fc3d"]
+# It lifted the adapters' refusal of other version numbers. They refuse none now, whether it is set or not.
+NEEDLESS_VARIABLES = ("FTHSDP_UNTESTED",)
 
 
 @pytest.fixture(params=SURFACES)
@@ -173,7 +175,7 @@ def test_a_removed_or_narrowed_key_is_detected():
     [
         ("fault points", lambda: surface.find("faultinject.POINTS")),
         ("pytest options", surface.options_of_pytest),
-        ("variables", lambda: surface.variables(ROOT)),
+        ("variables", lambda: [*surface.variables(ROOT), *NEEDLESS_VARIABLES]),
         ("metrics", surface.metrics),
     ],
 )
