@@ -106,6 +106,7 @@ class ScriptProgram:
         if news := own.edits(of_job) + own.upgrades(of_job):
             unused = "; the weights that it makes are not used" if own.weights != of_job.weights else ""
             tell(f"{who} differs from the job's last start: {'; '.join(news)}{unused}")
+        own = replace(own, data=of_job.data | own.data)  # this start may have had time for fewer samples
         if not joins:
             return own
         if constants := differing(own.constants, of_job.constants):

@@ -59,7 +59,8 @@ class _Seen:
         return self.tensor() is tensor
 
     def has_other_values(self, tensor: Tensor) -> bool:
-        return not _equal(self.elements, sampled_elements(tensor))
+        elements = sampled_elements(tensor)
+        return not _equal(self.elements.to(elements.dtype), elements)  # a cast is no change
 
     def differs(self, tensor: Tensor) -> bool:
         return not self.is_of(tensor) or self._version != tensor._version or self.has_other_values(tensor)
