@@ -45,6 +45,15 @@ class SecondSubmission(Fault, frozen=True, kw_only=True, tag="second_submission"
     """The job is submitted a second time while it runs. The second submission must not train."""
 
 
+class SecondJob(Fault, frozen=True, kw_only=True, tag="second_job"):
+    """The same script runs as another job, with this job's folder of checkpoints. Neither may take or delete
+    a checkpoint of the other."""
+
+
+class ForeignFiles(Fault, frozen=True, kw_only=True, tag="foreign_files"):
+    """An operator puts an export and a backup beside the checkpoints. The job must leave them alone."""
+
+
 class CheckpointUnreadable(Fault, frozen=True, kw_only=True, tag="checkpoint_unreadable"):
     """Reads of checkpoints fail with an I/O error, at one replica or by default at all."""
 

@@ -83,6 +83,8 @@ JobFault: TypeAlias = (
     | j.JobKilled
     | j.Notice
     | j.SecondSubmission
+    | j.SecondJob
+    | j.ForeignFiles
     | j.CheckpointUnreadable
     | j.DiskSlow
     | j.Evaluation

@@ -43,6 +43,7 @@ FOR_TRAINER: Final = (
     *"all_replicas_crash order evaluation store_restart pause drain live_page second_submission".split(),
     *"nan_gradient loader_stuck store_away store_empty store_lost_answer gpu_lost inf_gradient".split(),
     *"slow loader_slow loader_killed store_leader_change store_restored_old launcher_down".split(),
+    *"second_job foreign_files".split(),
 )
 FOR_REPLICAS: Final = (
     *"zombie donor_lost bad_node message_delay partition link_flap corrupt_range launcher_early".split(),
@@ -63,6 +64,7 @@ ONLY_FIRST: Final = (
     "gpu_broken",
     "gpu_repaired",
     "order",
+    "second_job",
 )  # they need a job that is whole
 FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
 ORDERS: Final = get_args(get_type_hints(v.Order)["order"])

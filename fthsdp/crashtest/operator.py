@@ -11,6 +11,7 @@ import itertools
 import json
 import re
 import shlex
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -18,9 +19,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from faultinject import vocabulary as v
+from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.inventory import JOB_ID
+from ftruntime.checkpoints.notes import read_note
+from ftruntime.checkpoints.runs import job_of
+from ftruntime.launch.first_checkpoint import CHOSEN
 
 from . import services
-from .checkpoints import step_of
+from .checkpoints import recorded_checkpoints, step_of
 from .job import with_launch_options
 from .log import TestFault, read_records
 from .records import HOLD, REPAIRED, Configured, Struck
@@ -49,21 +55,24 @@ class Operator:
         self._numbers = itertools.count()
         self._present = Submission()
         self._job = folder
+        self._command: list[str] = []
+        self._foreign: list[Path] = []  # files among the checkpoints that are not the job's
         self._tasks: list[threading.Thread] = []
         self._busy = threading.Lock()
         self._ended = threading.Event()  # the present submission has
         self._page: Started | None = None
         self._page_port = 0
 
-    def attend(self, present: Submission, job_folder: Path) -> None:
+    def attend(self, present: Submission, job_folder: Path, command: list[str]) -> None:
         """Turn to a new submission."""
+        self._command = command
         self._present = present
         self._job = job_folder
         self._ended.clear()
 
     def react(self, fault: TestFault) -> None:
         """Begin the operator's part of a fault that has struck, if it has one."""
-        if isinstance(fault, v.Order | v.LivePage | v.ScaleUp | OF_NODES):
+        if isinstance(fault, v.Order | v.LivePage | v.ScaleUp | v.SecondJob | v.ForeignFiles | OF_NODES):
             (self._folder / HOLD).touch()
             self._tasks.append(threading.Thread(target=self._work_on, args=(fault,)))
             self._tasks[-1].start()
@@ -72,6 +81,7 @@ class Operator:
         """Check what the status and the page say about a submission that has ended, and give the orders
         that were to wait for that."""
         self._finish_tasks()
+        self._look_at_foreign_files()
         present = self._present
         if self._page_port:
             self._check(self._page_comes_to(lambda state: state != "running"), "the page stays green")
@@ -86,10 +96,10 @@ class Operator:
         if present.stopped and any(getattr(fault, "order", "") == "skip" for fault in present.struck):
             self._skip(status)
 
-    def give_url_as_folder(self, command: list[str]) -> None:
+    def give_url_as_folder(self) -> None:
         """Launch the job with a URL as its folder. It must be refused before anything is written."""
         before = set(self._work.iterdir())
-        status, _ = self._run(with_launch_options(command, [], ["--folder", URL]), while_ended=True)
+        status, _ = self._run(with_launch_options(self._command, [], ["--folder", URL]), while_ended=True)
         written = ", ".join(path.name for path in set(self._work.iterdir()) - before) or "nothing"
         problem = f"with --folder {URL} the launcher exits with status {status} and creates {written}"
         self._check((status, written) == (BAD_INPUT, "nothing"), problem)
@@ -114,6 +124,10 @@ class Operator:
                     self._see_to_node(fault.target().replica or 0)
                 elif isinstance(fault, v.ScaleUp):
                     self._tell("revive", "--replica", fault.replica)
+                elif isinstance(fault, v.SecondJob):
+                    self._run_second_job()
+                elif isinstance(fault, v.ForeignFiles):
+                    self._add_foreign_files()
                 elif self._page is None:
                     self._open_page()
             finally:
@@ -181,6 +195,41 @@ class Operator:
         if last and self._tell("skip", last, while_ended=True):
             self._present.skipped = last - 1
             self._go_back(status, before=last)
+
+    # -- what else lies among the checkpoints --------------------------------------------------
+
+    def _add_foreign_files(self) -> None:
+        for checkpoint in recorded_checkpoints(self._job):
+            for name in (f"step-{step_of(checkpoint)}-hf", f"{checkpoint.name}.backup"):
+                self._foreign.append(checkpoint.with_name(name) / "model.safetensors")
+                durable(self._foreign[-1])
+
+    def _run_second_job(self) -> None:
+        """Run it without probes, until it or this job ends."""
+        place = self._job / "checkpoints"
+        second = self._folder / "second-job"
+        self._run(
+            with_launch_options(self._command, [], ["--folder", str(second), "--checkpoints", str(place)])
+        )
+        taken = read_note(second / CHOSEN, str) or ""
+        self._check(
+            not (place / taken).is_relative_to(place) or not taken, f"a second job begins with {taken}"
+        )
+        job_id = read_note(second / JOB_ID, str)
+        self._foreign += [
+            path / RECORDED for path in recorded_checkpoints(self._job) if job_of(path) == job_id
+        ]
+
+    def _look_at_foreign_files(self) -> None:
+        """Check that they are still there, and take the second job away, whose steps are not to be judged."""
+        for file in self._foreign:
+            self._check(file.exists(), f"the job has deleted {file}, which it did not write")
+        self._foreign = []
+        if job_id := read_note(self._folder / "second-job" / JOB_ID, str):
+            for path in recorded_checkpoints(self._job):
+                if path.exists() and job_of(path) == job_id:
+                    shutil.rmtree(path.parent)
+            shutil.rmtree(self._folder / "second-job")
 
     # -- nodes ---------------------------------------------------------------------------------
 

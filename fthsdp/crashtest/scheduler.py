@@ -133,7 +133,7 @@ class Scheduler:
     def _submit(self, present: Submission) -> None:
         services.forget_all(self._run.folder)
         present.new_store = not (self._job_folder / "store").exists()
-        self._operator.attend(present, self._job_folder)
+        self._operator.attend(present, self._job_folder, self._command())
         with contextlib.ExitStack() as stack:
             started = self._start_job(stack)
             began_s = time.monotonic()
@@ -275,7 +275,7 @@ class Scheduler:
         for fault in last.struck:
             change = getattr(fault, "folder", "same")
             if change == "url" and self._launched:
-                self._operator.give_url_as_folder(self._command())
+                self._operator.give_url_as_folder()
             elif change == "unmounted" and recorded:
                 self._damage = Unmounted(self._job_folder / "checkpoints")
                 following.damaged = True

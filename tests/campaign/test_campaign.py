@@ -67,3 +67,14 @@ def test_operator_watches_steers_and_submits_a_url(trial_of):
     trial.run_trial(read_case(faults), 0)
     assert not (trial.report.failures or trial.report.unstruck_cases), str(trial.report)
     assert trial.report.exercised[Aspect.OPERATOR] >= 10
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_a_job_shares_its_checkpoints_with_foreign_files_and_a_second_job(trial_of):
+    at = {"point": "compute.launch"}
+    faults = [{"kind": "foreign_files", "step": 7, **at}, {"kind": "second_job", "step": 8, **at}]
+    trial = trial_of(Recipe(replicas=1))
+    trial.run_trial(read_case(faults), 0)
+    assert not (trial.report.failures or trial.report.unstruck_cases), str(trial.report)
+    assert trial.report.exercised[Aspect.OPERATOR] >= 4

@@ -38,14 +38,15 @@ HARMLESS: Final = ("evaluation", "store_lost_answer", "message_delay", "disk_slo
 READ_AHEAD: Final = ("source", "workers")  # these feeds must read past the samples that an operator skips
 LOSING_DATA: Final = ("store_empty", "store_restored_old")
 OF_THE_LAUNCHER: Final = ("bad_node", "gpu_broken", "zombie", "launcher_early", "launcher_down")
+SECOND: Final = ("second_submission", "second_job")
 # The kinds that each cluster cannot have, and those that only it can show.
 IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
-    "tcp": (*LOSING_DATA, "second_submission"),
-    "etcd": (*LOSING_DATA, "second_submission"),
-    "nodes": ("second_submission",),
-    "spare": ("second_submission",),
-    "torchrun": (*ENDING[1:], *LOSING_DATA, *OF_THE_LAUNCHER, "second_submission", "drain"),
-    "warm": (*ENDING, *OF_THE_LAUNCHER, "second_submission"),  # each launcher imports torch anew
+    "tcp": (*LOSING_DATA, *SECOND),
+    "etcd": (*LOSING_DATA, *SECOND),
+    "nodes": SECOND,
+    "spare": SECOND,
+    "torchrun": (*ENDING[1:], *LOSING_DATA, *OF_THE_LAUNCHER, *SECOND, "drain", "foreign_files"),
+    "warm": (*ENDING, *OF_THE_LAUNCHER, *SECOND),  # each launcher imports torch anew
     "none": tuple(SUPPORTED),
 }
 TELLING: Final[dict[str, tuple[str, ...]]] = {
@@ -116,6 +117,7 @@ class Trial(CrashTest):
             "bad_node",
             "gpu_broken",
             "live_page",
+            "second_job",
         ) * recipe.hasty  # nobody waits for the operator
         return self.menu(SUPPORTED, without)
 

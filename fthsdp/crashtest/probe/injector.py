@@ -168,7 +168,8 @@ EFFECTS: Final[Effects] = {
     # The scheduler, the operator or the probe of files carries these out.
     **dict.fromkeys(("job_killed", "all_replicas_crash"), lambda i, fault: i.freeze(FREEZE_S)),
     **dict.fromkeys(
-        ("notice", "second_submission", "order", "live_page", "scale_up"), lambda i, f: time.sleep(SIGNAL_S)
+        ("notice", "second_submission", "order", "live_page", "scale_up", "second_job", "foreign_files"),
+        lambda i, f: time.sleep(SIGNAL_S),
     ),
     **dict.fromkeys(
         ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable", "evaluation"), nothing_yet
