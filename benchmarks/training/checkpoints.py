@@ -87,6 +87,10 @@ def one_round(trainee: TorchTrainee, state: Any, place: Path, torch_first: bool)
     names = Names(trainee)
     theirs = str(place / "torch")
 
+    def snapshot() -> Any:
+        """Copy the state into memory that is already mapped, which the driver reserves in the warm-up."""
+        return np.concatenate([trainee.place.fetch(view) for view in trainee.state()], out=state)
+
     def save_with_torch() -> None:
         future: Any = dcp.async_save(nested(names.parts(state), 0), checkpoint_id=theirs, no_dist=True)
         future.result()
@@ -95,7 +99,7 @@ def one_round(trainee: TorchTrainee, state: Any, place: Path, torch_first: bool)
         dcp.load(nested(names.parts(into), 0), checkpoint_id=theirs, no_dist=True)
 
     works: dict[str, list[Callable[[], object]]] = {
-        "save": [lambda: shelf.write("step-1-a", copy_of(trainee)), save_with_torch],
+        "save": [lambda: shelf.write("step-1-a", snapshot()), save_with_torch],
         "restore": [
             lambda: shelf.read("step-1-a", len(state)),
             lambda: restore_with_torch(np.zeros(len(state), np.uint8)),
