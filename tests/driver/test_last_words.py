@@ -29,7 +29,7 @@ def test_a_clean_exit_records_the_last_checkpoint_and_releases_the_lease(tmp_pat
     config, toy = msgspec.structs.replace(CONFIG, **alone), Toy(0)
     driver = Driver(Settings(config, 0, 0, 0, where, TOKEN, checkpoints=tmp_path), toy)
     train(driver, toy, STEPS)
-    driver.checkpoint_writer._disk.shutdown(wait=True)  # as the end of a process does
+    driver.checkpoint_writer._disk.join()  # as the end of a process does
     view, _ = TcpBackend(where.endpoints[0], TOKEN.encode(), config.job).look()
     (saved,) = view.head.checkpoints
     assert saved.step == STEPS and not view.leased

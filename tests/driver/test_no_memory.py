@@ -49,7 +49,7 @@ def test_a_checkpoint_is_skipped_and_reported_when_its_copy_finds_no_memory(stor
     driver = Driver(Settings(config, 0, 0, 0, store.where, TOKEN, checkpoints=tmp_path / "kept"), toy)
     driver.device.state.memory.pool = Short(2)
     train(driver, toy, STEPS)
-    driver.checkpoint_writer._disk.shutdown(wait=True)
+    driver.checkpoint_writer._disk.join()
     assert toy.updates[0] == STEPS
     kept = {path.parent.name.split("-")[1] for path in (tmp_path / "kept").glob("*/step-*/*.shard")}
     assert kept and kept <= {"4", "6"}  # the last one may be under way when the rank ends

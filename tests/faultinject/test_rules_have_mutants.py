@@ -81,7 +81,7 @@ WITHOUT = {
     "Rules marked": "says what the mark is",
     "behind the rules marked": "says it again",
     "so no round fails": "an operator's leave: without the rule a round fails and is tried again",
-    "rolled back after it": "campaigns do not end jobs so; tests/protocol/test_ending_random.py does",
+    "ended well with that state": "campaigns do not end jobs so; test_explore.py breaks it both ways",
 }
 
 
