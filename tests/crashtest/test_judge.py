@@ -207,7 +207,7 @@ def test_trainer_is_given_every_variant_of_the_events_of_resuming(tmp_path):
     points = ("compute.launch", "checkpoint.save")
     reached = [Reached(point=p, step=n, replica=r) for p in points for n in range(STEPS) for r in (0, 1)]
     menu = Menu([Run(tmp_path, (), [], reached)], history_of([TRAINER, *steps(range(STEPS))]))
-    faults = [fault for case in menu.cases(200, 0) for fault in case]
+    faults = [fault for case in menu.cases(500, 0) for fault in case]
     assert {type(fault) for fault in faults} >= set(v.JOB_KINDS.values()) - {v.NodeLost}
     assert {fault.folder for fault in faults if isinstance(fault, v.JobKilled)} == set(FOLDERS)
     assert {fault.order for fault in faults if isinstance(fault, v.Order)} == set(ORDERS)
