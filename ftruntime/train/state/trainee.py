@@ -180,7 +180,7 @@ class TorchTrainee:
     def square_norm(self, sums: Sequence[Any]) -> float:
         """Return this rank's share of the squared norm of the gradient in ``sums``."""
         if self.params and self.losses is None and not as_tensor(sums[0]).is_cpu:
-            self._begin_to_read(sums)
+            self._begin_to_read(list(map(self.place.tensor, sums)))  # which selects this thread's device
         return self.norm_of_buckets(self._combined(sums))
 
     def _begin_to_read(self, sums: Sequence[Tensor]) -> None:
