@@ -82,7 +82,10 @@ def test_a_stored_job_continues_to_the_result_of_an_uninterrupted_run(stored, tm
 def test_the_emulation_that_a_stored_rehearsal_proposes_gives_the_same_trace(stored, monkeypatch):
     monkeypatch.chdir(stored)
     trace = REPORTED["rehearsal"]["emulated"]["trace_hash"]
-    again = said("emulate", "--config", "rehearsal/emulate.json", "-q", "--json", "--run-dir", "again")
+    # The proposal is an ordinary file of settings, which names no revision and so gets today's protocol.
+    proposed = read_json(stored / "rehearsal/emulate.json")
+    (stored / "then.json").write_text(json.dumps({**proposed, "revision": 1}))
+    again = said("emulate", "--config", "then.json", "-q", "--json", "--run-dir", "again")
     assert json.loads(again)["trace_hash"] == trace
     assert said("replay", "emulated", "-q") == f"same trace: {trace}\n"
 

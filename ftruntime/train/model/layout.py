@@ -14,8 +14,8 @@ replica's mesh (docs/layouts.md).
 from __future__ import annotations
 
 import math
+import weakref
 from typing import NamedTuple
-from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -37,7 +37,7 @@ class Dim(NamedTuple):
     ranks: tuple[int, ...]
 
 
-_DIMS = WeakKeyDictionary[DeviceMesh, list[Dim]]()  # each start asks for those of every tensor
+_DIMS: dict[int, list[Dim]] = {}  # of each live mesh, since each start asks for those of every tensor
 
 
 class ReplicaLayout:
@@ -121,15 +121,16 @@ class ReplicaLayout:
 
 def dims_of(mesh: DeviceMesh) -> list[Dim]:
     """Return all dimensions of ``mesh`` as seen from this rank."""
-    own = list(mesh.get_coordinate() or ())
-    known = _DIMS.get(mesh)
-    if known is None or [dim.coordinate for dim in known] != own:
+    key = id(mesh)  # meshes that are seen from different ranks may be equal
+    if key not in _DIMS:
+        own = list(mesh.get_coordinate() or ())
         ranks = mesh.mesh
-        known = _DIMS[mesh] = [
+        _DIMS[key] = [
             Dim(name, own[i], tuple(ranks.movedim(i, -1)[tuple(own[:i] + own[i + 1 :])].tolist()))
             for i, name in enumerate(mesh.mesh_dim_names or [""] * mesh.ndim)
         ]
-    return list(known)
+        weakref.finalize(mesh, _DIMS.pop, key)
+    return list(_DIMS[key])
 
 
 def _flatten(dims: list[Dim]) -> tuple[int, int]:
