@@ -97,7 +97,7 @@ def _delete_if_own(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         is_draft = NAME.fullmatch(path.name) is None
         has_our_files = any(
-            name in (POINTER, sums_of(0)) or name.endswith(".shard") for name in sizes_in(path)
+            name in (POINTER, RECORDED, sums_of(0)) or name.endswith(".shard") for name in sizes_in(path)
         )
         if is_draft or (has_our_files and is_original(path)):
             delete(path)
