@@ -70,5 +70,7 @@ def test_a_healthy_emulated_job_hears_all_that_a_trainer_hears(tmp_path, monkeyp
         return step(rank, event, now)
 
     monkeypatch.setattr(Rank, "step", step)
-    run(replicas=2, ranks_per_replica=1, steps=4, checkpoint_every=2, overrides=OF_A_TRAINER)
+    run(
+        replicas=2, ranks_per_replica=1, steps=4, checkpoint_every=2, overrides=OF_A_TRAINER | {"prove": True}
+    )
     assert "UpdateSettings" in real and real - emulated == set()
