@@ -94,6 +94,8 @@ def test_a_stored_validation_keeps_its_keys_and_replays_to_the_same_trace(stored
     answer = read_json(stored / "validation/summary.json")
     assert answer.keys() <= set(Answer.__struct_fields__)
     job = msgspec.to_builtins(read_job(stored / "job.yaml"))
+    # The one default that was corrected: jobs on GPUs catch up with zeros.
+    assert (answer["job"]["runtime"].pop("catch_up"), job["runtime"]["catch_up"]) == ("tap", "zeros")
     for section, values in answer["job"].items():
         if isinstance(values, dict):
             assert values.items() <= job[section].items(), section
