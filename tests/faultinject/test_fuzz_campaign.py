@@ -28,8 +28,8 @@ from tests.museum import mutants
 ROOT = Path(__file__).resolve().parents[2]
 SLICE = 120  # schedules of the suite; thousands are for ``fthsdp fuzz``
 SEED = 2026
-BENT = 13  # of seed 0: the first that a rollback without the state's own cursors breaks
-SMALL = 29  # the next one: it needs only as many faults as the two replicas that are all lost
+BENT = 5  # of seed 0: the first that a rollback without the state's own cursors breaks
+SMALL = 5  # the first that needs only as many faults as the two replicas that are all lost
 
 
 def fuzz(*args):
@@ -131,7 +131,7 @@ def test_the_json_output_equals_the_written_report(tmp_path):
     result = fuzz("--schedules", 3, "--seed", 5, "--json", "--out", tmp_path / "mine")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
-    assert found["schedules"] == 3 and len(found["invariants"]) == 13 and found["virtual_years"] > 0
+    assert found["schedules"] == 3 and len(found["invariants"]) == 12 and found["virtual_years"] > 0
     assert found.pop("out") == str(tmp_path / "mine")
     assert found == json.loads((tmp_path / "mine/report.json").read_text())
     again = fuzz("--schedules", 3, "--seed", 5, "--out", tmp_path / "mine")

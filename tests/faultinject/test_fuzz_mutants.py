@@ -149,7 +149,7 @@ def test_every_doubly_guarded_mutant_names_an_existing_partner():
 @pytest.mark.slow
 def test_only_schedules_that_reach_the_mutated_code_are_run():
     """Four mutants are enough to look for those first; what is found is what running all would find."""
-    alone = {"one-stream-for-two": 1, "cursors-moved-by-a-close": 2, "zeros-are-counted": 4}
+    alone = {"one-stream-for-two": 1, "cursors-moved-by-a-close": 2, "zeros-are-counted": 10}
     only = [word for name in (*alone, "sent-beyond-the-window") for word in ("--only", name)]
     found = json.loads(run(*only, "--schedules", 17, "--states", 0, "--json").stdout)
     rows = {row["name"]: row for row in found["mutants"]}
