@@ -225,7 +225,8 @@ def test_wrong_conversion_is_named_by_step_and_parameter(tested):
 
 @pytest.mark.real_time
 def test_counter_outside_the_trainers_state_is_found(tested):
-    assert Aspect.GRADIENTS in findings(tested(f"{LAUNCH} counter", faults=KILL))
+    # Clipping would undo the counter's scale, so that the job really trains the same.
+    assert Aspect.GRADIENTS in findings(tested(f"{LAUNCH} counter no-clipping", faults=KILL))
 
 
 @pytest.mark.real_time
