@@ -42,6 +42,7 @@ DOMAIN_GPUS = (8, 64, 72)
 MEASURED_FAILURES = 1000  # for each rate
 MOST_WARM_UP_FAILURES = 4000  # drawn before those, until repairs are in their steady state
 JOIN_STEPS = 1.0  # half of the step that fails, and half a step until the next plan
+ZEROS_STEPS = 1.0  # in which a returning replica sends zeros, and does not train yet
 
 
 class Policy(msgspec.Struct, frozen=True):
@@ -128,7 +129,8 @@ class Model:
 
     def __init__(self, job: PlannedJob, settings: RunSettings) -> None:
         self._shape, self._config, self._pool = job.shape, settings.job_config(), GpuPool(settings)
-        join_s = JOIN_STEPS * job.model.step_seconds
+        join_steps = JOIN_STEPS + (ZEROS_STEPS if job.runtime.catch_up == "zeros" else 0.0)
+        join_s = join_steps * job.model.step_seconds
         self._restart_s = away_seconds(job) + join_s
         self._reshard_s = (settings.reshard_seconds or away_seconds(job)) + join_s
         self._layouts = [WHOLE] * settings.replicas
