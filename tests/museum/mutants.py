@@ -69,9 +69,9 @@ def records_of_any_age():
     """2: a rollback is planned from the records that are there, whatever head they were written under."""
     recover = recovery.recover
 
-    def recovers(config, head, round, by, members, grace_over):
+    def recovers(config, head, round, by, members, *more):
         fresh = tuple(msgspec.structs.replace(r, as_of=head.round) for r in members.records)
-        return recover(config, head, round, by, planner.Members(fresh, members.leased), grace_over)
+        return recover(config, head, round, by, planner.Members(fresh, members.leased), *more)
 
     return _patched((intent, "recover", recovers))
 
