@@ -273,7 +273,7 @@ def test_a_dataset_is_known_by_its_samples_unless_they_are_drawn_anew():
         return feed_of(DataLoader(Items(make), **loader)).sample(0)
 
     augmented = sample(lambda index: index + torch.rand(1))
-    in_a_worker = sample(lambda index: index + torch.rand(1), num_workers=1)
+    in_a_worker = sample(lambda index: index + torch.rand(1), num_workers=1, multiprocessing_context="fork")
     assert len(augmented.items() & in_a_worker.items()) == min(len(augmented), len(in_a_worker)) > 2
     assert sample(lambda index: index) != sample(lambda index: min(index, 998))
     own = np.random.default_rng()
