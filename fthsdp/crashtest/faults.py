@@ -299,7 +299,8 @@ class Menu:
                 v.Evaluation(replica=(rank[0] + 1) % self.shape.replicas, duration=1.5, **self._at(step + 1))
             ]
             again = [v.Crash(rank=rank, point=point) for point in RETURN_POINTS]
-            return fault, draw.choice([*others, *again])
+            second: list[v.Evaluation | v.Crash] = [*others, *again]
+            return fault, draw.choice(second)
         return (fault,)
 
     def _at(self, step: int) -> dict[str, Any]:

@@ -170,7 +170,8 @@ class Script:
                 break
             if recipe.habit == "swap" and step.number:
                 due = step.due(every=recipe.save_every)
-                if due or self._one_is_away:
+                # A pause gives the round up, so one in every attempt could keep a step from ever ending.
+                if due or (self._one_is_away and step.first_attempt):
                     self._evaluate_with_average(LONG_EVALUATION_S if self._one_is_away else EVALUATION_S)
             if recipe.habit == "metrics" and step.due(every=5):
                 self._job.share(validation=float(step.number))
