@@ -29,6 +29,7 @@ def test_lent_payloads_of_two_connections_arrive_whole_and_in_order_through_full
     draw = np.random.default_rng(0)
     for pair, frames in zip(pairs, expected, strict=True):
         pair.near.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)
+        pair.far.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # or it may grow to take all
         pair.far.landing = lambda message, size: memoryview(bytearray(size))
         for seq, size in enumerate([(3 << 20) + 5, 1, 1 << 20]):
             block = pool.take(4 << 20)[7 : 7 + size]
