@@ -37,14 +37,18 @@ def at(step, kind, **fields):
 @pytest.mark.parametrize(
     ("faults", "pattern"),
     [
-        ([at(2, "zombie", replica=1, delay=1.5)], r"rank 1/0 of \S+ ends: .*a later life"),
+        (
+            # The pause keeps a fast machine from ending the job before the zombie wakes.
+            [at(2, "zombie", replica=1, delay=1.5), at(14, "pause", rank=[0, 0], duration=3.0)],
+            r"rank 1/0 of \S+ ends: .*a later life",
+        ),
         (
             [at(6, "donor_lost", rank=[1, 0]), at(7, "crash", rank=[1, 0])],
             r"replica 0, life 1: resting.*SIGKILL",
         ),
         ([at(3, "nan_gradient", rank=[1, 0])], "not finite"),
         ([at(2, "other_program", replica=1, duration=600.0)], r"is not admitted: .* are 200% apart"),
-        ([at(2, "gpu_broken", rank=[1, 0], duration=1.5)], r"replica 1, life 2: resting.*launch failure"),
+        ([at(2, "gpu_broken", rank=[1, 0], duration=3.0)], r"replica 1, life 2: resting.*launch failure"),
     ],
     ids=lambda value: value[0]["kind"] if isinstance(value, list) else "",
 )
