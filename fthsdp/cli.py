@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, NoReturn
 import click
 
 from ftruntime.compiled import ROOT, NoCore
-from ftruntime.core_cache import cached_core
+from ftruntime.compiled.cache import cached_core
 
 OK, WRONG, BAD_INPUT, INTERRUPTED = 0, 1, 2, 130
 SHADOWED = ("faultinject", "conformance", "emulator")  # packages of ours whose names a user's may have
@@ -44,12 +44,12 @@ GROUPS: dict[str, dict[str, Command]] = {
             "fthsdp.commands.hosts:node", "Offer this host to a launcher, for ranks or as a spare."
         ),
         "doctor": Command(
-            "fthsdp.doctor.command:doctor", "Check the GPUs and the network of one or two hosts."
+            "fthsdp.commands.doctor:doctor", "Check the GPUs and the network of one or two hosts."
         ),
     },
     "Operate": {
         "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
-        "tell": Command("ftruntime.launch.orders.tell:tell", "Send an operator's command to a training job."),
+        "tell": Command("fthsdp.commands.tell:tell", "Send an operator's command to a training job."),
         "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
         "check": Command(
             "fthsdp.commands.check:check_run", "Check the event logs of a finished training job."
@@ -61,12 +61,12 @@ GROUPS: dict[str, dict[str, Command]] = {
             "Rehearse a CUDA program on mock GPUs: does it fit?",
         ),
         "crashtest": Command(
-            "fthsdp.crashtest.command:crashtest", "Break a training job: does it still train the same?"
+            "fthsdp.commands.crashtest:crashtest", "Break a training job: does it still train the same?"
         ),
         "validate": Command(
-            "fthsdp.validate.command:validate", "Judge a job before it runs: go or no-go, and its goodput."
+            "fthsdp.commands.validate:validate", "Judge a job before it runs: go or no-go, and its goodput."
         ),
-        "sweep": Command("fthsdp.validate.sweep_command:sweep", "Vary settings of a job, and find the best."),
+        "sweep": Command("fthsdp.commands.sweep:sweep", "Vary settings of a job, and find the best."),
         "emulate": Command("fthsdp.commands.emulate:emulate", "Run an emulated job, check it, and report."),
         "replay": Command(
             "fthsdp.commands.replay:replay", "Run an earlier emulation again and compare the trace."

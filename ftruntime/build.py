@@ -1,4 +1,4 @@
-"""Compile the core: ``python -m ftruntime.build FOLDER`` (see ``compiled.py`` for its use).
+"""Compile the core: ``python -m ftruntime.build FOLDER`` (see ``compiled/finder.py`` for its use).
 
 Needs the extra ``compiled``, a C compiler and the headers of this Python.
 """
@@ -12,8 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from .binding import bound
-from .compiled import CORE, LIBRARY, ROOT, STAMP, VARIABLE, CompiledCore, fingerprint
+from .compiled.binding import bound
+from .compiled.finder import CORE, LIBRARY, ROOT, STAMP, VARIABLE, CompiledCore, fingerprint
 
 # Skip libraries whose types the core does not need: torch alone would take a minute.
 MYPY = """\

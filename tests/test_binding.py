@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from ftruntime.binding import bound
 from ftruntime.compiled import CORE, ROOT
+from ftruntime.compiled.binding import bound
 
 SOURCE = '''\
 """Umlauts before a name move its bytes."""

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from ftruntime import core_cache
 from ftruntime.compiled import CORE, STAMP, VARIABLE
+from ftruntime.compiled import cache as core_cache
 
 ROOT = Path(__file__).resolve().parent.parent
 FAULTY = ("--faults", "table", "--mtbf-minutes", "2", "--steps", "25")
@@ -95,7 +95,7 @@ def test_a_command_reports_an_unusable_compiled_core_in_one_line(tmp_path):
 def test_only_a_long_command_starts_a_build(tmp_path, monkeypatch, variable, worth_s, builds):
     monkeypatch.setenv("FTHSDP_CACHE", str(tmp_path))
     program = (
-        f"from ftruntime import core_cache as c; c.WORTH_A_BUILD_S = {worth_s}; c.start_build = bool; "
+        f"from ftruntime.compiled import cache as c; c.WORTH_A_BUILD_S = {worth_s}; c.start_build = bool; "
         "from fthsdp.cli import main; main()"
     )
     job = ("--replicas", "2", "--ranks-per-replica", "1", "--steps", "1", "--run-dir", str(tmp_path / "run"))

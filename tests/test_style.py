@@ -196,7 +196,7 @@ FLOORS = {
         "launch",
         "train",
     ),
-    "ftruntime/train": ("model", "membership", "state", "checkpoints", "feeds", "loop", "shrink"),
+    "ftruntime/train": ("model", "membership", "state", "checkpoints", "runs", "feeds", "loop", "shrink"),
     "ftruntime/launch": ("rules", "ranks", "nodes", "orders"),
     "ftruntime/driver": ("peers", "device", "handlers"),
     "ftruntime/ftar": ("transport", "device", "library native"),

@@ -41,7 +41,7 @@ PRELOADED: Final = (
     "torch.utils.serialization",
     "ftruntime.train.trainer",
     "ftruntime.launch.command",
-    "ftruntime.launch.orders.tell",
+    "fthsdp.commands.tell",
     "fthsdp.commands.status",
 )
 

@@ -32,7 +32,6 @@ from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
 from .audit import audit_facts, describe_data
-from .checkpoints.phases import Phase
 from .execution import Execution
 from .feeds import feed_of
 from .feeds.ramp import Ramp
@@ -51,6 +50,7 @@ from .model.layout import ReplicaLayout
 from .model.replica_collectives import of_first_rank
 from .model.shards import ShardLayout, Shards
 from .process import RankProcess, Script
+from .runs.phases import Phase
 from .state.buffers import Buffers
 from .state.objects import Stateful
 from .state.optimizers import Optimizers

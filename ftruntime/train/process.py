@@ -36,10 +36,6 @@ from ftruntime.seams import Ranges
 from .arguments import check_agrees
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
-from .checkpoints.phases import Phase
-from .checkpoints.resumption import Resumption
-from .checkpoints.script_program import ScriptProgram, layout_of
-from .checkpoints.script_settings import ScriptSettings, update_settings
 from .configure import job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
@@ -51,6 +47,10 @@ from .membership.environment import Environment
 from .membership.main_rank import is_last_to_leave, trained_last
 from .model.accelerator import room_for_sums
 from .model.layout import ReplicaLayout
+from .runs.phases import Phase
+from .runs.resumption import Resumption
+from .runs.script_program import ScriptProgram, layout_of
+from .runs.script_settings import ScriptSettings, update_settings
 from .state.buffers import Buffers
 from .state.norms import SquareNorm
 from .state.optimizers import Optimizers

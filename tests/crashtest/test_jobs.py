@@ -169,7 +169,7 @@ def test_file_outside_the_scratch_folder_is_not_overwritten(crashtest, tmp_path,
 
 def test_command_tells_a_ci_what_failed_and_when_nothing_was_tested(crashtest, tmp_path, monkeypatch):
     monkeypatch.chdir(SCRIPTS)
-    monkeypatch.setattr("fthsdp.crashtest.command.Servers", lambda: crashtest.servers)
+    monkeypatch.setattr("fthsdp.commands.crashtest.Servers", lambda: crashtest.servers)
     monkeypatch.setattr(crashtest.servers, "close", lambda: None)
     files = ["--json", tmp_path / "report.json", "--junit", tmp_path / "report.xml"]
 

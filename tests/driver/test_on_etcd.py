@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.commands.status import status
-from ftruntime.launch.orders.tell import tell
+from fthsdp.commands.tell import tell
 from ftruntime.observe import Observe
 from tests.stores.etcd import needs_etcd
 from tests.stores.served import TOKEN

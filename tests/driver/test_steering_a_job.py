@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from emulator.workers.ports import free_port
 from fthsdp.commands.check import check_run
+from fthsdp.commands.tell import tell
 from ftruntime.checkpoints.catalogue import WITHDRAWN, folder_of, write_shard
-from ftruntime.launch.orders.tell import tell
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.stores.durable import register_in
 from ftruntime.stores.query import Connect

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from ftruntime.launch.orders.tell import tell
+from fthsdp.commands.tell import tell
 from tests.stores.served import TOKEN
 
 from .cluster import CONFIG

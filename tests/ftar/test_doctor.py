@@ -12,7 +12,8 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
-from fthsdp.doctor import command, ring, trial
+from fthsdp.commands import doctor as command
+from fthsdp.doctor import ring, trial
 from fthsdp.doctor.findings import KILL, Begun, Request
 from ftruntime.ftar import backends
 

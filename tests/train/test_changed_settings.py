@@ -12,9 +12,9 @@ from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable
 from ftruntime.checkpoints.runs import Run, era, last_saved, origin_of, read_run, write_run
 from ftruntime.protocol.config import JobConfig, Origin, Timeouts
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.checkpoints.changes import Kind, config_changes, listed, script_changes
 from ftruntime.train.checkpoints.restore import copy_of
-from ftruntime.train.checkpoints.script_settings import ScriptSettings
+from ftruntime.train.runs.changes import Kind, config_changes, listed, script_changes
+from ftruntime.train.runs.script_settings import ScriptSettings
 from ftruntime.train.state.trainee import TorchTrainee
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")

@@ -12,8 +12,8 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Steering
 from ftruntime.protocol.registry import identity, take_over
-from ftruntime.train.checkpoints.phases import Phase
 from ftruntime.train.membership.environment import environment
+from ftruntime.train.runs.phases import Phase
 from tests.protocol.builders import head_at, job, stored
 
 from . import two_phases

@@ -20,13 +20,13 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
-from ftruntime.train.checkpoints.script_program import ScriptProgram
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess, Script
+from ftruntime.train.runs.script_program import ScriptProgram
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import ShrunkBody

@@ -13,11 +13,10 @@ from typing import Final, NamedTuple
 import click
 
 from ftruntime.launch.nodes.host_records import HostRecords
+from ftruntime.launch.orders.leader_requests import Teller
+from ftruntime.launch.orders.operator_orders import Operator, OrderFailed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Connect, Unreachable, connect
-
-from .leader_requests import Teller
-from .operator_orders import Operator, OrderFailed
 
 HEARD_S: Final = 5.0  # time for every live replica to report what it knows after the store was lost
 EXAMPLES = """\b

@@ -8,15 +8,15 @@ from pathlib import Path
 import click
 
 from ..cli import OK, WRONG, UserError
-from .emulated import steps_of
-from .job_file import read_job
-from .options import command_line, folder, run_options, tell, with_runs, write_answer
-from .report import check_libraries
-from .runs import ResultCache, carry_out
-from .sweep import Plan, axis
-from .sweep_report import page, show
-from .terminal import ProgressBar
-from .validate import SEEDS
+from ..validate.emulated import steps_of
+from ..validate.job_file import read_job
+from ..validate.options import command_line, folder, run_options, tell, with_runs, write_answer
+from ..validate.report import check_libraries
+from ..validate.runs import ResultCache, carry_out
+from ..validate.sweep import Plan, axis
+from ..validate.sweep_report import page, show
+from ..validate.terminal import ProgressBar
+from ..validate.validate import SEEDS
 
 SUMMARY, REPORT = "sweep.json", "sweep.html"
 VARY_HELP = "A setting and its values, as replicas=4,8,12. May be given again: all combinations are run."

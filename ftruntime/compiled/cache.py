@@ -19,8 +19,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from . import compiled
-from .native import BuildError, cache_folder, require_private
+from ..native import BuildError, cache_folder, require_private
+from . import finder
 
 WORTH_A_BUILD_S = 30.0  # shorter commands start no build, which takes minutes of one processor
 RETRY_AFTER_S = 24 * 3600  # of a build that failed or was killed
@@ -31,7 +31,7 @@ LOG = "build.log"
 @contextlib.contextmanager
 def cached_core() -> Iterator[None]:
     """Use the cached core in the body and in its child processes; without one, build it after a long body."""
-    if compiled.VARIABLE in os.environ or any(name in sys.modules for name in compiled.CORE):
+    if finder.VARIABLE in os.environ or any(name in sys.modules for name in finder.CORE):
         yield
         return
     folder = core_folder()
@@ -42,13 +42,13 @@ def cached_core() -> Iterator[None]:
     if missing := missing_tool():
         print(f"a compiled core would make such a run faster, but {missing}", file=sys.stderr)
     elif start_build(folder):
-        where = f"({folder / LOG}; {compiled.VARIABLE}={compiled.OFF} prevents this)"
+        where = f"({folder / LOG}; {finder.VARIABLE}={finder.OFF} prevents this)"
         print(f"compiling the emulator's core in the background for later runs {where}", file=sys.stderr)
 
 
 def core_folder() -> Path:
     """Where the core of these sources and this Python belongs."""
-    return cache_folder() / f"core-{sysconfig.get_config_var('SOABI')}-{compiled.fingerprint()[:20]}"
+    return cache_folder() / f"core-{sysconfig.get_config_var('SOABI')}-{finder.fingerprint()[:20]}"
 
 
 def missing_tool() -> str:
@@ -77,7 +77,7 @@ def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] |
             folder.mkdir()
             with (folder / LOG).open("w") as log:
                 return subprocess.Popen(
-                    command, cwd=compiled.ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                    command, cwd=finder.ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                     pass_fds=[lock.fileno()], start_new_session=True,
                 )  # fmt: skip
     except (OSError, BuildError):
@@ -87,19 +87,19 @@ def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] |
 def _activate(folder: Path) -> bool:
     try:
         require_private(folder.parent)
-        if (folder / compiled.STAMP).read_text(encoding="ascii") != compiled.fingerprint():
+        if (folder / finder.STAMP).read_text(encoding="ascii") != finder.fingerprint():
             return False
     except (OSError, BuildError):
         return False
     with contextlib.suppress(OSError):  # the cache of a container image may be read-only
         os.utime(folder)
-    os.environ[compiled.VARIABLE] = str(folder)
-    sys.meta_path.insert(0, compiled.CompiledCore(folder))
+    os.environ[finder.VARIABLE] = str(folder)
+    sys.meta_path.insert(0, finder.CompiledCore(folder))
     return True
 
 
 def _delete_old(cache: Path) -> None:
     for folder in cache.glob("core-*"):
-        kept_s = UNUSED_FOR_S if (folder / compiled.STAMP).exists() else RETRY_AFTER_S
+        kept_s = UNUSED_FOR_S if (folder / finder.STAMP).exists() else RETRY_AFTER_S
         if time.time() - folder.stat().st_mtime > kept_s:
             shutil.rmtree(folder, ignore_errors=True)

@@ -55,6 +55,7 @@ from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
+from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
@@ -65,7 +66,6 @@ from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
 from .phases import Phase
-from .restore import load_state, refuse_other_model
 from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram
 from .script_settings import ScriptSettings
 

@@ -2,7 +2,7 @@
 
 ``FTHSDP_COMPILED=FOLDER`` in the environment takes the modules of ``CORE`` from FOLDER, where
 ``python -m ftruntime.build FOLDER`` has put them; ``off`` or an empty value means plain Python.
-A folder that was built from other sources is refused. Without the variable, ``core_cache.py`` decides.
+A folder that was built from other sources is refused. Without the variable, ``cache.py`` decides.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Any
 
 VARIABLE = "FTHSDP_COMPILED"
 OFF = "off"
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("ftruntime/protocol", "ftruntime/log", "emulator", "faultinject")
-BUILDERS = ("ftruntime/binding.py", "ftruntime/build.py")
+BUILDERS = ("ftruntime/compiled/binding.py", "ftruntime/build.py")
 STAMP = "sources.sha256"
 LIBRARY = "fthsdp_core"  # one library holds the code of all modules
 

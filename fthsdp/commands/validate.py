@@ -8,20 +8,20 @@ import click
 import msgspec
 
 from ..cli import OK, WRONG
-from .answer import Answer, refused
-from .capacity import capacity
-from .emulated import steps_of
-from .gpu_loss import estimate
-from .job import PlannedJob
-from .job_file import read_job
-from .lanes import Lanes
-from .options import command_line, folder, run_options, say, tell, with_runs, write_answer
-from .record import reading
-from .report import check_libraries, page
-from .runs import LOCAL
-from .seed import SeedResult, stalled_share
-from .terminal import ProgressBar, show
-from .validate import emulated, tasks_of
+from ..validate.answer import Answer, refused
+from ..validate.capacity import capacity
+from ..validate.emulated import steps_of
+from ..validate.gpu_loss import estimate
+from ..validate.job import PlannedJob
+from ..validate.job_file import read_job
+from ..validate.lanes import Lanes
+from ..validate.options import command_line, folder, run_options, say, tell, with_runs, write_answer
+from ..validate.record import reading
+from ..validate.report import check_libraries, page
+from ..validate.runs import LOCAL
+from ..validate.seed import SeedResult, stalled_share
+from ..validate.terminal import ProgressBar, show
+from ..validate.validate import emulated, tasks_of
 
 SUMMARY, REPORT = "summary.json", "report.html"
 

@@ -14,12 +14,12 @@ from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError
-from .faults import check_kinds, read_case
-from .job import PATIENCE_S, STEPS, CrashTestJob, words
-from .report import Report
-from .report_files import as_json, as_junit
-from .servers import Servers
-from .session import CASES, CrashTest
+from ..crashtest.faults import check_kinds, read_case
+from ..crashtest.job import PATIENCE_S, STEPS, CrashTestJob, words
+from ..crashtest.report import Report
+from ..crashtest.report_files import as_json, as_junit
+from ..crashtest.servers import Servers
+from ..crashtest.session import CASES, CrashTest
 
 NOTHING_TESTED: Final = 3
 REPORT_FILES: Final = {"json": as_json, "junit": as_junit}

@@ -29,11 +29,10 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
+from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee
-
-from .restore import load_state, refuse_other_model
 
 POLL_S: Final = 0.5
 STOPPED: Final = "stopped-by-script.json"  # the step after which the script has stopped the run

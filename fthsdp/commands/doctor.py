@@ -26,8 +26,8 @@ from ftruntime.wire import Endpoint, checked_token, local_address
 from ftruntime.wire.ends import family
 from ftruntime.wire.interface import resolve
 
-from .findings import KILL, MEETING, STOPPED, Begun, Finding, Report, Request
-from .trial import trial
+from ..doctor.findings import KILL, MEETING, STOPPED, Begun, Finding, Report, Request
+from ..doctor.trial import trial
 
 START_S: Final = 300.0  # for importing torch from a shared file system
 EXAMPLES: Final = """\b
