@@ -1,4 +1,4 @@
-"""Reads ``table.toml``, which lists the source edits of each mutant."""
+"""Reads the source edits of each mutant: ``table.toml`` for the protocol, and ``runtime.toml``."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class _Table(msgspec.Struct, frozen=True):
     mutant: tuple[Mutant, ...]
 
 
-def mutants() -> tuple[Mutant, ...]:
-    """All of them, in the order of the table."""
-    text = resources.files(__package__).joinpath("table.toml").read_bytes()
+def mutants(table: str = "table.toml") -> tuple[Mutant, ...]:
+    """All of them, in the order of ``table``."""
+    text = resources.files(__package__).joinpath(table).read_bytes()
     return msgspec.toml.decode(text, type=_Table).mutant
 
 
