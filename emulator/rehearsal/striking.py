@@ -11,7 +11,7 @@ import msgspec
 from conformance.journals.run_log import FAULTS
 from faultinject.live.driver import StrikingDriver
 from faultinject.live.effects import EFFECTS, nothing_yet
-from faultinject.live.injector import Injector
+from faultinject.live.injector import Injector, Written
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Address
 
@@ -52,8 +52,8 @@ class RehearsalInjector(Injector):
             append_line(self.folder / FAULTS, ["heal", time.monotonic() + lasts_s, noted])
         return True
 
-    def doom_device(self, kind: str) -> None:
-        super().doom_device(kind)
+    def doom_device(self, kind: str, fault: Written | None = None) -> None:
+        super().doom_device(kind, fault)
         self.on_doom()
 
     def launcher(self) -> int:

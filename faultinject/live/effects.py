@@ -45,16 +45,20 @@ def restart_store(i: Injector, fault: Written) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def zombie(i: Injector, fault: Written) -> None:
-    """Without a delay, the life runs on beside its successor."""
-    stand_in.disown(i, fault.delay or 0.0)
-
-
 def spoil_gradient(i: Injector, fault: Written) -> None:
     """Scale the next backward pass of the script, or with a ``probability`` any later one."""
     factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
-    chances = iter(random.Random(0).random, None) if fault.probability else iter([0.0])
-    _scale_backward(factor if chance < (fault.probability or 1.0) else None for chance in chances)
+    draw = random.Random(0)
+
+    def factors() -> Iterator[float | None]:
+        while fault.probability and draw.random() >= fault.probability:
+            yield None
+        i.acted(fault)
+        yield factor
+        while fault.probability:
+            yield factor if draw.random() < fault.probability else None
+
+    _scale_backward(factors())
 
 
 def _scale_backward(factors: Iterator[float | None]) -> None:
@@ -74,14 +78,14 @@ def _scale_backward(factors: Iterator[float | None]) -> None:
 
 EFFECTS: Final[Effects] = {
     **dict.fromkeys((*NETWORK_KINDS, *STORE_KINDS, *LATER_KINDS), nothing_yet),
-    **dict.fromkeys(("hang", *DEVICE_ERRORS), lambda i, fault: i.doom_device(fault.kind)),
+    **dict.fromkeys(("hang", *DEVICE_ERRORS), lambda i, fault: i.doom_device(fault.kind, fault)),
     **dict.fromkeys(("nan_gradient", "inf_gradient", "corrupt_gradient"), spoil_gradient),
     "crash": lambda i, fault: i.crash(),
     "hang_at_start": lambda i, fault: i.crash(),
     "other_program": lambda i, fault: i.crash(),
     "pause": lambda i, fault: i.freeze(fault.duration),
-    "zombie": zombie,
-    "launcher_early": zombie,
+    "zombie": stand_in.disown,
+    "launcher_early": stand_in.disown,
     "store_restart": restart_store,
 }
 
@@ -93,8 +97,8 @@ def at_start(i: Injector) -> None:
         stand_in.split(i)
     if delay := i.take("launcher_delay"):
         time.sleep(delay.seconds)
-    if twice := i.take("launcher_twice"):
-        second_start = threading.Timer(twice.seconds, stand_in.disown, (i, 0.0))
+    if twice := i.take("launcher_twice", acts=False):
+        second_start = threading.Timer(twice.seconds, stand_in.disown, (i, twice))
         second_start.daemon = True
         second_start.start()
     if i.take("hang_at_start"):
@@ -109,8 +113,9 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
         works = _of_other_program(works)
     for work in works:
         for _, fault, age_s in i.struck("loader_stuck"):
-            if fault.hits(i.address()):
-                time.sleep(max(0.0, fault.duration - age_s))
+            if fault.hits(i.address()) and age_s < fault.duration:
+                i.acted(fault)
+                time.sleep(fault.duration - age_s)
         time.sleep(sum(fault.seconds for fault in i.active("loader_slow")))
         if killed := i.take("loader_killed"):
             for worker in multiprocessing.active_children():
@@ -140,4 +145,5 @@ def slowdown(i: Injector, part: str) -> float:
         is_on = age_s < fault.duration and not (fault.period and age_s % fault.period > fault.period / 2)
         if is_on and fault.hits(i.address()) and (fault.part or "compute") == part:
             factor *= max(1.0, fault.factor)
+            i.acted(fault)
     return factor

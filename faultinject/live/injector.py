@@ -1,7 +1,8 @@
 """Decides which faults are due in one real process, and strikes each once in a run.
 
 All processes of a run get the same faults. The one that begins a fault creates its marker file, from which
-the others, and later lives, learn that it has struck and when.
+the others, and later lives, learn that it has struck and when. Many faults then wait for an occasion, such as
+a message to delay, and the job may end first. A second marker says that one has acted.
 """
 
 from __future__ import annotations
@@ -59,6 +60,11 @@ def struck_file(folder: Path, index: int, part: object = None) -> Path:
     return folder / "lives" / f"fault-{index}-{'all' if part is None else part}"
 
 
+def acted_file(folder: Path, index: int) -> Path:
+    """Return the file that marks a fault as having had its effect, if that comes after its onset."""
+    return struck_file(folder, index, "acted")
+
+
 class Injector:
     """Strikes one process of the run in ``folder`` with ``effects``. ``address`` returns its rank.
 
@@ -82,6 +88,7 @@ class Injector:
         self.started_s = started_s
         self._effects = effects
         self._device_fault = ""
+        self._doomed_by: Written | None = None
 
     # -- onset ---------------------------------------------------------------------------------
 
@@ -131,18 +138,34 @@ class Injector:
                     yield index, fault, time.time() - struck_file(self.folder, index).stat().st_mtime
 
     def active(self, kind: str) -> list[Written]:
-        """Return the faults of a kind that hit this process and whose duration is not over."""
+        """Return the faults of a kind that hit this process and whose duration is not over. They count as
+        having acted, so ask only where they do."""
         lasting = (fault for _, fault, age_s in self.struck(kind) if age_s < fault.duration)
-        return [fault for fault in lasting if fault.hits(self.address())]
+        found = [fault for fault in lasting if fault.hits(self.address())]
+        for fault in found:
+            self.acted(fault)
+        return found
 
-    def take(self, kind: str, address: tuple[int, int] | None = None) -> Written | None:
-        """Use up one ``count`` of a fault that waits for its occasion at this rank, or at ``address``."""
+    def take(self, kind: str, address: tuple[int, int] | None = None, acts: bool = True) -> Written | None:
+        """Use up one ``count`` of a fault that waits for its occasion at this rank, or at ``address``.
+
+        acts: the caller carries the fault out at once
+        """
         for index, fault, _ in self.struck(kind):
             for number in range(fault.count or 1) if fault.hits(address or self.address()) else ():
                 with contextlib.suppress(FileExistsError):
                     struck_file(self.folder, index, f"taken-{number}").touch(exist_ok=False)
+                    if acts:
+                        self.acted(fault)
                     return fault
         return None
+
+    def acted(self, fault: Written) -> None:
+        """Mark one of ``faults`` as having had its effect."""
+        acted_file(self.folder, self.index_of(fault)).touch()
+
+    def index_of(self, fault: Written) -> int:
+        return next(index for index, each in self.faults.items() if each is fault)
 
     # -- this process --------------------------------------------------------------------------
 
@@ -155,12 +178,16 @@ class Injector:
         while (left := end - time.monotonic()) > 0:  # a signal ends the call early
             ctypes.PyDLL(None).poll(None, 0, 1 + int(1000 * left))
 
-    def doom_device(self, kind: str) -> None:
-        """Let the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used."""
+    def doom_device(self, kind: str, fault: Written | None = None) -> None:
+        """Let the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. That is then the
+        effect of ``fault``."""
         self._device_fault = kind
+        self._doomed_by = fault or self._doomed_by
 
     def fail_device(self) -> None:
         """Called when the device is used: raise the error of one that is doomed, or hang."""
+        if self._device_fault and self._doomed_by:
+            self.acted(self._doomed_by)
         if self._device_fault == "hang":
             threading.Event().wait()
         if kind := self._device_fault:

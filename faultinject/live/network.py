@@ -20,7 +20,7 @@ from .. import vocabulary as v
 from ..shape import JobShape
 from ..vocabulary import KINDS, AnyFault
 from .effects import NETWORK_KINDS
-from .injector import Injector
+from .injector import Injector, Written
 
 STORE: Final = "store"
 STORE_LATENCY_S: Final = 0.005  # what ``store_slow`` multiplies
@@ -50,18 +50,23 @@ class Network:
             if fault.kind in LASTING_KINDS
         }
 
-    def _hitting(self, source: Party, target: Party) -> Iterator[tuple[Any, float]]:
-        """Yield each active fault that hits these messages, with the seconds that it has left."""
+    def _hitting(self, source: Party, target: Party) -> Iterator[tuple[Any, float, Written]]:
+        """Yield each active fault that hits these messages, the seconds that it has left, and the same fault
+        as the injector has it."""
         for kind in LASTING_KINDS if self._faults else ():
             for index, written, age_s in self._injector.struck(kind):
                 if age_s < written.duration and affects(self._faults[index], self._shape, source, target):
-                    yield self._faults[index], written.duration - age_s
+                    yield self._faults[index], written.duration - age_s, written
 
     def delay_s(self, source: Party, target: Party, size_bytes: int = 0) -> float:
         """Return the longest delay, in seconds, that an active fault adds to a message from ``source`` to
         ``target``."""
-        hits = self._hitting(source, target)
-        return max((self._delay_s(fault, left_s, size_bytes) for fault, left_s in hits), default=0.0)
+        longest_s = 0.0
+        for fault, left_s, written in self._hitting(source, target):
+            if delay_s := self._delay_s(fault, left_s, size_bytes):
+                self._injector.acted(written)
+                longest_s = max(longest_s, delay_s)
+        return longest_s
 
     def _delay_s(self, fault: AnyFault, left_s: float, size_bytes: int) -> float:
         match fault:
@@ -84,12 +89,21 @@ class Network:
 
     def duplicates(self, source: Address, target: Address) -> bool:
         """Return whether a message arrives twice. Only those between replicas do."""
-        faults = (fault for fault, _ in self._hitting(source, target) if source[0] != target[0])
-        return any(isinstance(f, v.MessageDuplicate) and self._random.random() < f.share for f in faults)
+        if source[0] == target[0]:
+            return False
+        for fault, _, written in self._hitting(source, target):
+            if isinstance(fault, v.MessageDuplicate) and self._random.random() < fault.share:
+                self._injector.acted(written)
+                return True
+        return False
 
     def cut(self, source: Party, target: Party) -> bool:
         """Return whether an active fault drops a request to the store, or an answer from it."""
-        return any(not isinstance(fault, v.StoreSlow) for fault, _ in self._hitting(source, target))
+        for fault, _, written in self._hitting(source, target):
+            if not isinstance(fault, v.StoreSlow):
+                self._injector.acted(written)
+                return True
+        return False
 
 
 def affects(fault: AnyFault, shape: JobShape, source: Party, target: Party) -> bool:

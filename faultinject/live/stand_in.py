@@ -13,11 +13,10 @@ import threading
 from pathlib import Path
 from typing import Final, NoReturn
 
-from .injector import Injector
+from .injector import Injector, Written
 
-RLIMIT_LOCKS: Final = (
-    10  # by which the launcher finds what a life leaves (``ftruntime.launch.ranks.descendants``)
-)
+# By this limit the launcher finds what a life leaves (``ftruntime.launch.ranks.descendants``).
+RLIMIT_LOCKS: Final = 10
 PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -33,10 +32,11 @@ def split(injector: Injector) -> None:
     threading.Thread(target=_follow, args=(injector, reading), name="stand-in", daemon=True).start()
 
 
-def disown(injector: Injector, frozen_s: float) -> None:
-    """Show the launcher the death of this life. Its ranks stand still for ``frozen_s``, and then go on."""
+def disown(injector: Injector, fault: Written) -> None:
+    """Show the launcher the death of this life. Its ranks stand still for the ``delay`` of ``fault``, if it
+    has one, and then go on beside their successors."""
     if os.getppid() == injector.stand_in:  # otherwise it has been disowned before
-        _notice(injector).write_text(str(frozen_s))
+        _notice(injector).write_text(str(injector.index_of(fault)))
         os.kill(injector.stand_in, signal.SIGKILL)
 
 
@@ -60,8 +60,9 @@ def _stand_in_for(rank: int) -> NoReturn:
 def _follow(injector: Injector, pipe: int) -> None:
     os.read(pipe, 1)  # it returns when the stand-in is gone
     try:
-        frozen_s = float(_notice(injector).read_text())
+        fault = injector.faults[int(_notice(injector).read_text())]
     except (FileNotFoundError, ValueError):
         injector.crash()
     else:
-        injector.freeze(frozen_s)
+        injector.freeze(fault.delay or 0.0)
+        injector.acted(fault)  # only now: a zombie that never wakes is just a crash

@@ -97,7 +97,28 @@ class Comparison:
             outcomes[Aspect.SAMPLES] = self._samples_differ(expected, step, steps)
         if expected.view.rates and step.view.rates:
             outcomes[Aspect.RATES] = self._rates_differ(expected.view, step.view)
+        # Any other difference would explain another loss, and so would a GradScaler that --allow covers.
+        if Aspect.GRADIENTS in outcomes and not (self._differed or any(outcomes.values())):
+            outcomes[Aspect.GRADIENTS] += self._loss_scale_differs(expected, step)
         return outcomes
+
+    def _loss_scale_differs(self, expected: Step, step: Step) -> list[Difference]:
+        """Compare the gradients at the model's output, since clipping can make unequal ones equal."""
+        if (
+            self._other_script
+            or not self._has_same_shares
+            or sorted(step.batches) != sorted(expected.batches)
+        ):
+            return []  # the loss may rightly be scaled at another place
+        mine = math.hypot(*(batch.gradient for batch in step.trained))
+        theirs = math.hypot(*(batch.gradient for batch in expected.trained))
+        tolerance = max(OTHER_ORDER, self._tolerance_of("gradients", ""))
+        if not (mine and theirs) or math.isclose(mine, theirs, rel_tol=tolerance):
+            return []
+        text = (
+            f"the gradient of the loss is {mine / theirs:.3g} times that of {self._name} before it is clipped"
+        )
+        return [Difference("the gradient of the loss", text, is_value=True)]
 
     def _tolerance_of(self, part: str, name: str) -> float:
         noise = self._leeway.noise

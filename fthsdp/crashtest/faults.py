@@ -57,18 +57,14 @@ ON_REQUEST: Final = (
 AT_A_RETURN: Final = ("donor_lost", "launcher_delay", "launcher_twice")  # of the replica that they name
 AT_A_DONOR: Final = ("donor_slow", "corrupt_range")
 MORE_TURNS: Final = ("job_killed", "order") * 3  # with a Trainer, these kinds have many variants
-ONLY_FIRST: Final = (
-    "store_empty",
-    "store_restored_old",
-    "bad_node",
-    "gpu_broken",
-    "gpu_repaired",
-    "order",
-    "second_job",
-)  # they need a job that is whole
+# These need a job that is whole.
+ONLY_FIRST: Final = tuple(
+    "store_empty store_restored_old bad_node gpu_broken gpu_repaired order second_job".split()
+)
 FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
 ORDERS: Final = get_args(get_type_hints(v.Order)["order"])
-AFTERMATH: Final = 4  # steps in which an operator's action takes effect
+ANY_TIME: Final = (*FOR_ANY_JOB, "all_replicas_crash", "pause")  # the others strike where a step begins
+AFTERMATH: Final = 4  # steps in which a fault or an operator's action takes effect
 NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
 RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
 FIRST_POINT: Final = "compute.launch"
@@ -260,12 +256,14 @@ class Menu:
             onsets = [onset for onset in saving if onset[1] == SAVING]
         elif kind in NEED_CHECKPOINTS:
             onsets = [o for o in onsets if o[1] == FIRST_POINT and o[0] > self._saves[0] + 2] or onsets
-        elif kind not in (*FOR_ANY_JOB, "all_replicas_crash", "pause") or kind == "out_of_memory":
+        elif kind not in ANY_TIME or kind == "out_of_memory":
             onsets = [onset for onset in onsets if onset[1] == FIRST_POINT] or onsets
         elif saving and draw.randrange(4) == 0:
             onsets = saving
-        if kind in (*ONLY_FIRST, "live_page"):
+        if kind not in ANY_TIME:  # it needs some more steps to act
             onsets = [onset for onset in onsets if onset[0] + AFTERMATH < self._steps] or onsets
+        if kind in ("foreign_files", "second_job") and self._saves:  # they need a checkpoint to lie beside
+            onsets = [onset for onset in onsets if onset[0] > self._saves[0] + 1] or onsets
         step, point, rank = draw.choice(onsets)
         if kind == "bad_node" and draw.randrange(2):
             return (v.BadNode(rank=rank, point=START),)

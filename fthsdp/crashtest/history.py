@@ -13,7 +13,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from .records import SKETCH, Attempt, Batch, Computed, Configured, Range, Record, Summary, Update, Wrote
@@ -123,8 +122,8 @@ class Step:
 
     place:    the index of its first record in the log
     views:    by ``Record.start``
-    batches:  the microbatches that it trained, of all ranks; empty if they were not observed
-    shares:   the same, by the ranges of the ledger that a replica was given
+    trained:  its microbatches, of all ranks; empty if they were not observed
+    shares:   their samples, by the ranges of the ledger that a replica was given
     rows_by_start: without a ledger, the samples that each start of a replica has contributed
     addends:  the attempts whose gradients it has summed
     """
@@ -133,7 +132,7 @@ class Step:
     place: int
     parent: Step | None = None
     views: dict[str, View] = field(default_factory=lambda: defaultdict(View))
-    batches: list[Rows] = field(default_factory=list)
+    trained: list[Batch] = field(default_factory=list)
     shares: dict[tuple[Range, ...], list[Rows]] = field(default_factory=dict)
     rows_by_start: dict[str, Rows] = field(default_factory=lambda: defaultdict(list))
     addends: list[Tried] = field(default_factory=list)
@@ -147,6 +146,10 @@ class Step:
         """Return the view of ``replica``, or an empty one unless all its ranks have applied this step."""
         own = (view for view in self.views.values() if view.is_complete and view.first.replica == replica)
         return next(own, View())
+
+    @property
+    def batches(self) -> list[Rows]:
+        return [batch.rows for batch in self.trained]
 
     @property
     def samples(self) -> Counter[int]:
@@ -246,8 +249,8 @@ def _collect(records: Sequence[Record]) -> list[Step]:
             steps[key].views[record.start].add(record)
             if not record.shares:
                 batches = _microbatches(pending.pop(record.pid, []))
-                steps[key].batches += batches
-                steps[key].rows_by_start[record.start] += chain.from_iterable(batches)
+                steps[key].trained += batches
+                steps[key].rows_by_start[record.start] += [row for batch in batches for row in batch.rows]
     return [step for step in steps.values() if step.view.is_complete or step.number >= 0]
 
 
@@ -264,13 +267,15 @@ def _add_shares(step: Step, attempts: dict[int, list[Tried]], update: Update) ->
             attempt = tried.attempt
             if places(attempt.ranges) <= missing[attempt.pid]:
                 missing[attempt.pid] -= places(attempt.ranges)
-                step.shares[ranges] += _microbatches(tried.batches)
+                batches = _microbatches(tried.batches)
+                step.trained += batches
+                step.shares[ranges] += [batch.rows for batch in batches]
                 step.addends.append(tried)
         if ranges and (not own or any(missing.values())):
             step.shares.clear()
+            step.trained.clear()
             step.addends.clear()
             return
-    step.batches = [rows for share in step.shares.values() for rows in share]
 
 
 def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
@@ -278,11 +283,11 @@ def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
     return {(stream, index) for stream, start, count in ranges for index in range(start, start + count)}
 
 
-def _microbatches(batches: list[Batch]) -> list[Rows]:
+def _microbatches(batches: list[Batch]) -> list[Batch]:
     """Keep, of each backward pass, the calls of the module that ran first. Later ones get no samples."""
     ordered = sorted(batches, key=lambda batch: batch.call)
     first = {batch.backward: batch.module for batch in reversed(ordered)}
-    return [batch.rows for batch in ordered if batch.module == first[batch.backward]]
+    return [batch for batch in ordered if batch.module == first[batch.backward]]
 
 
 def _closest(step: Step, candidates: Sequence[Step]) -> int:

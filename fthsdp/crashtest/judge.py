@@ -8,7 +8,7 @@ import math
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -149,7 +149,7 @@ class Judge:
             (verdict.allowed if self.leeway.is_allowed(finding) else verdict.findings).append(finding)
         verdict.exercised.update({aspect: len(steps & set(recovered)) for aspect, steps in held.items()})
         verdict.exercised[Aspect.OPERATOR] += checks.count("")
-        verdict.exercised[Aspect.END] += any(each.struck for each in run.submissions)
+        verdict.exercised[Aspect.END] += run.was_disturbed and any(each.struck for each in run.submissions)
         return verdict
 
     def _differences(self, run: Run, history: History, held: dict[Aspect, set[Step]]) -> Iterator[Finding]:
@@ -210,8 +210,7 @@ class Judge:
     def _recovered_steps(self, run: Run, history: History) -> list[Step]:
         """Return the steps that show a recovery: after a fault, or without a Trainer after a real restart."""
         if history.trainer is not None or history.is_elastic:
-            places = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
-            first = next(places, len(run.records))
+            first = _first_onset(run, set(range(len(run.faults))) - run.idle)
             later = [step for step in history.steps if step.place > first]
             earlier = {record.start for record in run.records[:first]}
             return [step for step in later if history.trainer or step.views.keys() - earlier]
@@ -371,9 +370,15 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
 def _first_spoiling(run: Run) -> int:
     """Return the place among the records from which a fault has spoilt a gradient, or their end."""
     spoiling = {index for index, fault in enumerate(run.faults) if isinstance(fault, SPOILS_A_STEP)}
-    struck = ((place, each) for place, each in enumerate(run.records) if isinstance(each, Struck))
-    places = (place for place, each in struck if each.fault in spoiling)
-    return next(places, len(run.records))
+    return _first_onset(run, spoiling)
+
+
+def _first_onset(run: Run, faults: Collection[int]) -> int:
+    """Return the place among the records at which the first of these faults has struck, or their end."""
+    for place, record in enumerate(run.records):
+        if isinstance(record, Struck) and record.fault in faults:
+            return place
+    return len(run.records)
 
 
 def _not_finite(run: Run, history: History) -> Iterator[Finding]:

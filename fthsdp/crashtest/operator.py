@@ -46,9 +46,17 @@ class Operator:
     """Works on the run in ``folder``, whose job runs in ``work``. ``start(command, output)`` starts commands.
 
     It does one thing at a time, in the background, and the job's steps wait for it (``HOLD``).
+    ``acted`` is told of each fault that it could carry out.
     """
 
-    def __init__(self, folder: Path, work: Path, start: Callable[[list[str], Path], Started]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        work: Path,
+        start: Callable[[list[str], Path], Started],
+        acted: Callable[[TestFault], object],
+    ) -> None:
+        self._acted = acted
         self._folder = folder
         self._work = work
         self._start = start
@@ -118,20 +126,26 @@ class Operator:
         with self._busy:
             (self._folder / HOLD).touch()
             try:
-                if isinstance(fault, v.Order):
-                    self._order(fault)
-                elif isinstance(fault, OF_NODES):
+                if isinstance(fault, OF_NODES):
                     self._see_to_node(fault.target().replica or 0)
-                elif isinstance(fault, v.ScaleUp):
-                    self._tell("revive", "--replica", fault.replica)
-                elif isinstance(fault, v.SecondJob):
-                    self._run_second_job()
-                elif isinstance(fault, v.ForeignFiles):
-                    self._add_foreign_files()
-                elif self._page is None:
-                    self._open_page()
+                elif self._carry_out(fault):
+                    self._acted(fault)
             finally:
                 (self._folder / HOLD).unlink()
+
+    def _carry_out(self, fault: TestFault) -> bool:
+        """Return whether it has acted. It cannot if the job ends first, for example."""
+        if isinstance(fault, v.Order):
+            return self._order(fault)
+        if isinstance(fault, v.ScaleUp):
+            return self._tell("revive", "--replica", fault.replica)
+        if isinstance(fault, v.SecondJob):
+            return self._run_second_job()
+        if isinstance(fault, v.ForeignFiles):
+            return self._add_foreign_files()
+        if self._page is None:
+            self._open_page()
+        return bool(self._page_port)
 
     def _check(self, holds: bool, problem: str) -> None:
         self._present.checks.append("" if holds else problem)
@@ -171,23 +185,22 @@ class Operator:
 
     # -- orders --------------------------------------------------------------------------------
 
-    def _order(self, fault: v.Order) -> None:
+    def _order(self, fault: v.Order) -> bool:
         if fault.order == "save":
-            self._tell("save", "--keep")
-        elif fault.order == "leave":
-            self._tell("leave", "--replica", fault.replica)
-        elif fault.order == "go_back":
-            self._go_back(self._status(), before=None)
-        else:
-            self._present.stopped = True  # also if the answer is lost: the order may have arrived
-            self._tell("stop")
+            return self._tell("save", "--keep")
+        if fault.order == "leave":
+            return self._tell("leave", "--replica", fault.replica)
+        if fault.order == "go_back":
+            return self._go_back(self._status(), before=None)
+        self._present.stopped = True  # also if the answer is lost: the order may have arrived
+        return self._tell("stop")  # a skip follows in ``look_after_end``
 
-    def _go_back(self, status: dict[str, Any], before: int | None) -> None:
+    def _go_back(self, status: dict[str, Any], before: int | None) -> bool:
         """Send the job to its newest checkpoint, or to the newest before a step."""
         steps = [step_of(Path(name)) for name in status.get("checkpoints", ())]
         step = max((step for step in steps if step < (before or status.get("step", 0))), default=0)
         self._present.sent_back = step
-        self._tell("go-back", step, while_ended=before is not None)
+        return self._tell("go-back", step, while_ended=before is not None)
 
     def _skip(self, status: dict[str, Any]) -> None:
         """Recover from a loss spike in the last step, as the manual says. Its steps count from 1."""
@@ -198,14 +211,15 @@ class Operator:
 
     # -- what else lies among the checkpoints --------------------------------------------------
 
-    def _add_foreign_files(self) -> None:
+    def _add_foreign_files(self) -> bool:
         for checkpoint in recorded_checkpoints(self._job):
             for name in (f"step-{step_of(checkpoint)}-hf", f"{checkpoint.name}.backup"):
                 self._foreign.append(checkpoint.with_name(name) / "model.safetensors")
                 durable(self._foreign[-1])
+        return bool(self._foreign)
 
-    def _run_second_job(self) -> None:
-        """Run it without probes, until it or this job ends."""
+    def _run_second_job(self) -> bool:
+        """Run it without probes, until it or this job ends. Returns whether it has saved a checkpoint."""
         place = self._job / "checkpoints"
         second = self._folder / "second-job"
         self._run(
@@ -216,9 +230,9 @@ class Operator:
             not (place / taken).is_relative_to(place) or not taken, f"a second job begins with {taken}"
         )
         job_id = read_note(second / JOB_ID, str)
-        self._foreign += [
-            path / RECORDED for path in recorded_checkpoints(self._job) if job_of(path) == job_id
-        ]
+        saved = [path / RECORDED for path in recorded_checkpoints(self._job) if job_of(path) == job_id]
+        self._foreign += saved
+        return bool(saved)
 
     def _look_at_foreign_files(self) -> None:
         """Check that they are still there, and take the second job away, whose steps are not to be judged."""

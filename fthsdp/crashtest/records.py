@@ -142,13 +142,15 @@ class Computed(Record):
 class Batch(Record):
     """Backward pass number ``backward`` has reached forward call number ``call``, made on ``module``.
 
-    ``rows`` has a digest of the content of each sample.
+    rows:      a digest of the content of each sample
+    gradient:  the norm of the gradient that has reached the call's output. It has the loss's scale
     """
 
     backward: int
     call: int
     module: int
     rows: list[int]
+    gradient: float = 0.0
 
 
 @dataclass(kw_only=True)

@@ -38,7 +38,7 @@ class FailedCase:
 
 
 class Result(NamedTuple):
-    """How one case ended. ``struck``: whether all its faults began."""
+    """How one case ended. ``struck``: whether all its faults have acted."""
 
     case: str
     findings: list[Finding]
@@ -51,6 +51,7 @@ class Result(NamedTuple):
 class Report:
     """What a crash test found. ``str`` gives the text that the command prints at the end.
 
+    unstruck_cases: those that did not fail, but in which a fault never acted. They do not count as passed
     exercised:  for each aspect, the checks that were made after a fault and passed
     recovered:  the steps of all cases that followed a fault
     unjudged:   the names of the state that was seen and could not be compared
@@ -129,7 +130,7 @@ class Report:
 
     def summary(self) -> str:
         """Return the last line of the report."""
-        unstruck = f"; in {self.unstruck_cases} a fault never struck" if self.unstruck_cases else ""
+        unstruck = f"; in {self.unstruck_cases} a fault never acted" if self.unstruck_cases else ""
         if self.failed_cases:
             return f"{self.failed_cases} of {self.cases} cases failed{unstruck}"
         if self.failures:
@@ -139,6 +140,6 @@ class Report:
                 f"nothing was tested: in none of {self.cases} cases did the job train on from a checkpoint"
                 f"{unstruck}. Let it save well before the end of its {self.steps} steps"
             )
-        return (
-            f"{self.cases} of {self.cases} cases passed{unstruck}" if self.cases else "no fault was injected"
-        )
+        if not self.cases:
+            return "no fault was injected"
+        return f"{self.cases - self.unstruck_cases} of {self.cases} cases passed{unstruck}"

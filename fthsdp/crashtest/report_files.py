@@ -77,7 +77,7 @@ def as_junit(report: Report, error: str = "") -> str:
             failure = ElementTree.SubElement(case, "failure", message=str(result.findings[0]))
             failure.text = "\n".join([*map(str, result.findings), f"replay: {result.replay}"])
         elif not result.struck:
-            ElementTree.SubElement(case, "skipped", message="a fault never struck")
+            ElementTree.SubElement(case, "skipped", message="a fault never acted")
     whole = ElementTree.SubElement(suite, "testcase", classname="crashtest", name="the job was tested")
     if verdict_of(report, error) in ("error", "nothing tested"):
         ElementTree.SubElement(whole, "error", message=error or report.summary())

@@ -54,10 +54,17 @@ class Run:
     submissions: list[Submission] = field(default_factory=list)
     records: list[Record] = field(default_factory=list)
     last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
+    idle: frozenset[int] = (
+        frozenset()
+    )  # the indices of the faults that never struck, or struck and never acted
 
     @property
     def output(self) -> Path:
         return self.folder / OUTPUT
+
+    @property
+    def was_disturbed(self) -> bool:
+        return len(self.idle) < len(self.faults)
 
     def discard(self) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)

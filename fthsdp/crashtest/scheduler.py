@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -22,8 +23,9 @@ from typing import Any, Final
 import msgspec
 
 from conformance.fork_server import Fork
+from faultinject import kind_of
 from faultinject import vocabulary as v
-from faultinject.live.injector import struck_file
+from faultinject.live.injector import acted_file, struck_file
 from ftruntime.launch.hook import hook_variables
 
 from . import services, submission
@@ -50,6 +52,13 @@ REPAIR_S: Final = 1.5  # from a Trainer's first failed read of a damaged checkpo
 UNNOTICED_S: Final = 15.0  # from the start of a job that does not try to read it
 KEPT_VARIABLES: Final = ("FTHSDP_SUMS", "FTHSDP_HANG_SECONDS", "FTHSDP_NOTICE_SECONDS", "FTHSDP_PRELOAD")
 DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "GLOO_SOCKET_IFNAME": "lo"}
+# The onset of these kinds is their effect. Any other fault counts only if it has left its ``acted_file``.
+ACT_AT_ONSET: Final = (
+    *"crash pause job_killed all_replicas_crash launcher_killed launcher_down notice evaluation".split(),
+    *"drain scale_down replica_lost_for_ever node_lost store_restart store_empty store_restored_old".split(),
+)
+# A job that only draws batches, begins attempts or restarts its processes is not getting on.
+PROGRESS: Final = re.compile(rb"\n(Update|Reached|Struck|Operation|Wrote|Saved|Ended) ")
 
 
 class Stopped(Exception):
@@ -100,7 +109,8 @@ class Scheduler:
         self._waiting = dict(enumerate(self._run.faults))
         self._damage: Damage | Unmounted | None = None
         self._parent_job: Path | None = None
-        self._operator = Operator(folder, self._work, partial(self._start, variables={}))
+        self._operator = Operator(folder, self._work, partial(self._start, variables={}), self._acted)
+        self._second: tuple[TestFault, Started] | None = None  # a submission beside the present one
 
     def run(self) -> Run:
         """Submit the job until it ends well, stalls, or fails twice in a row without a fault."""
@@ -113,7 +123,16 @@ class Scheduler:
         with contextlib.closing(self._operator):
             self._submit_until_done()
         run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
+        run.idle = frozenset(index for index in range(len(run.faults)) if not self._has_acted(index))
         return run
+
+    def _acted(self, fault: TestFault) -> None:
+        index = next(index for index, each in enumerate(self._run.faults) if each is fault)
+        acted_file(self._run.folder, index).touch()
+
+    def _has_acted(self, index: int) -> bool:
+        marker = struck_file if kind_of(self._run.faults[index]) in ACT_AT_ONSET else acted_file
+        return marker(self._run.folder, index).exists()
 
     def _submit_until_done(self) -> None:
         run = self._run
@@ -145,6 +164,9 @@ class Scheduler:
                     present.struck.append(fault)
                     self._delete_parent_job()
                     kill_at = min(kill_at, time.monotonic() + self._carry_out(fault, started, stack))
+                if self._second is not None and self._second[1].wait(0):
+                    self._acted(self._second[0])  # it has had the time to meet the first
+                    self._second = None
                 if ended:
                     break
                 self._repair_if_noticed(time.monotonic() - began_s)
@@ -154,6 +176,7 @@ class Scheduler:
                     raise Stopped
                 if present.cut or present.stalled or time.monotonic() >= kill_at:
                     break
+        self._second = None
         present.status = started.status
         if self._launched and self._run.faults:
             self._operator.look_after_end()
@@ -174,7 +197,7 @@ class Scheduler:
         elif isinstance(fault, v.AllReplicasCrash):
             started.kill_only({record.pid for record in read_records(self._run.folder)})
         elif isinstance(fault, v.SecondSubmission):
-            self._start_job(stack)
+            self._second = fault, self._start_job(stack)
         elif self._launched:
             self._operator.react(fault)
         return float("inf")
@@ -287,6 +310,7 @@ class Scheduler:
                 following.doubtful = step_of(recorded[-1]) + 1  # a newer one may still lack its marker
             elif isinstance(fault, v.CheckpointDamaged) and (file := self._newest_file(fault.position)):
                 self._damage = Damage(file, fault)
+                self._acted(fault)
                 following.damaged = True
                 following.doubtful = step_of(file.parent) if self._launched else 0
         return following
@@ -321,16 +345,19 @@ class Scheduler:
 
 
 class _Deadline:
-    """Passes when a file has not grown for ``seconds``."""
+    """Passes when the log in ``file`` has shown no ``PROGRESS`` for ``seconds``."""
 
     def __init__(self, file: Path, seconds: float) -> None:
         self._file = file
         self._seconds = seconds
-        self._size = -1
-        self._since = 0.0
+        self._size = file.stat().st_size
+        self._since = time.monotonic()
 
     def has_passed(self) -> bool:
-        if (size := self._file.stat().st_size) != self._size:
-            self._size = size
+        with self._file.open("rb") as log:
+            log.seek(self._size)
+            added = log.read()
+        self._size += len(added)
+        if PROGRESS.search(added):
             self._since = time.monotonic()
         return time.monotonic() - self._since > self._seconds

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from faultinject import kind_of
 from faultinject.check import check_fault
 from ftruntime.protocol.errors import ConfigError
 
@@ -299,21 +300,20 @@ class CrashTest:
         report.failed_cases += bool(outcome.aspects)
         report.failed |= outcome.aspects
         report.exercised += outcome.verdict.exercised
-        struck = sum(len(each.struck) for each in outcome.run.submissions)
-        report.unstruck_cases += struck < len(outcome.case)
+        idle = [kind_of(outcome.case[index]) for index in sorted(outcome.run.idle)]
+        report.unstruck_cases += bool(idle and not outcome.aspects)
         verdict = outcome.verdict
         report.recovered += verdict.steps_recovered
         report.allow(verdict.allowed)
         replay = self.replay_command(outcome.case)
-        all_struck = struck >= len(outcome.case)
-        report.results.append(
-            Result(outcome.describe(), verdict.findings, verdict.allowed, all_struck, replay)
-        )
+        report.results.append(Result(outcome.describe(), verdict.findings, verdict.allowed, not idle, replay))
         if outcome.aspects:
             return f"FAILED ({', '.join(sorted(outcome.aspects))})"
+        if idle:
+            return f"not tested: {' and '.join(idle)} never acted"
         steps = {"redone": verdict.steps_redone, "caught up": verdict.steps_caught_up}
         counts = "".join(f", steps {what}: {count}" for what, count in steps.items() if count)
-        return f"passed{counts}" if struck else "never struck"
+        return f"passed{counts}"
 
     def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
         self._say(f"shrinking {describe(outcome.case)}")

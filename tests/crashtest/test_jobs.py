@@ -1,5 +1,7 @@
 """The crash test on real jobs: correct ones pass, and each planted bug is named."""
 
+import contextlib
+import dataclasses
 import json
 import shutil
 import sysconfig
@@ -11,7 +13,10 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
+from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.findings import Aspect
+from fthsdp.crashtest.job import CrashTestJob
+from fthsdp.crashtest.session import CrashTest
 from ftruntime.protocol.errors import ConfigError
 
 pytestmark = pytest.mark.slow
@@ -66,6 +71,27 @@ def test_state_that_is_not_restored_is_named_at_its_first_step(tested, bug, aspe
     found = findings(tested(f"plain.py {bug}", faults=KILL))
     assert next(iter(found)) == aspect
     assert found[aspect].step == step and text in found[aspect].text
+
+
+def test_clipping_does_not_hide_a_loss_scale_that_was_not_saved(tested):
+    (finding,) = findings(tested("plain.py counter clipping", faults=KILL)).values()
+    assert finding.step == 6 and "the gradient of the loss is 0.143 times" in finding.text
+
+
+def test_job_that_draws_batches_and_ends_no_step_has_stalled(crashtest):
+    job = CrashTestJob(("plain.py", "spins"), folder=SCRIPTS)
+    with contextlib.closing(CrashTest(job, crashtest.servers)) as test:
+        assert test.prepare(runs=1)
+        run = test.execute(dataclasses.replace(job, patience_s=2), faults=read_case(KILL))
+        assert "the job stands still" in test.judge_run(run).findings[0].text
+
+
+def test_fault_that_finds_no_occasion_is_not_counted_as_tested(tested):
+    late = {"kind": "disk_full", "rank": [0, 0], "duration": 1e-9, "step": 7, "point": "apply.begin"}
+    report = tested("plain.py", faults=[late])
+    assert report.is_vacuous and report.status(Aspect.END) == "not exercised"
+    report = tested("plain.py", faults=[late, {**KILL[0], "step": 10}])
+    assert report.summary() == "0 of 1 cases passed; in 1 a fault never acted"
 
 
 def test_wrong_rate_is_not_hidden_by_an_earlier_difference(tested):
@@ -225,8 +251,8 @@ def test_wrong_conversion_is_named_by_step_and_parameter(tested):
 
 @pytest.mark.real_time
 def test_counter_outside_the_trainers_state_is_found(tested):
-    # Clipping would undo the counter's scale, so that the job really trains the same.
-    assert Aspect.GRADIENTS in findings(tested(f"{LAUNCH} counter no-clipping", faults=KILL))
+    # The script's clipping can undo the counter's scale, so that the applied gradients are the same.
+    assert findings(tested(f"{LAUNCH} counter", faults=KILL))[Aspect.GRADIENTS].step == 4
 
 
 @pytest.mark.real_time

@@ -190,7 +190,7 @@ def torchft_job(restarted_at, first_sample):
 @pytest.mark.parametrize(("first_sample", "texts"), [(5, []), (0, [REPEATS])])
 def test_torchft_job_must_not_read_its_data_again_after_a_restart(tmp_path, first_sample, texts):
     judge = Judge(Run(tmp_path, (), [Submission()], torchft_job(STEPS, 0)))
-    verdict = judge.judge(Run(tmp_path, (), [Submission()], torchft_job(5, first_sample)))
+    verdict = judge.judge(Run(tmp_path, (KILLED,), [Submission()], torchft_job(5, first_sample)))
     assert list(map(str, verdict.findings)) == texts and verdict.exercised[Aspect.REPLICAS] == 3
 
 

@@ -38,7 +38,7 @@ def at(step, kind, **fields):
     ("faults", "pattern"),
     [
         (
-            # The pause keeps a fast machine from ending the job before the zombie wakes.
+            # The pause leaves the zombie the time to say why it ends, however fast the others are.
             [at(2, "zombie", replica=1, delay=1.5), at(14, "pause", rank=[0, 0], duration=3.0)],
             r"rank 1/0 of \S+ ends: .*a later life",
         ),
@@ -57,7 +57,7 @@ def test_the_fault_shows_in_the_jobs_output_and_does_no_harm(test, faults, patte
     errors = [file.read_text() for file in run.folder.glob("job/errors/*.txt")]
     output = "".join([run.output.read_text(), *errors])
     assert re.search(pattern, output), output
-    assert not test.judge_run(run).findings
+    assert not (test.judge_run(run).findings or run.idle)
 
 
 def test_the_command_runs_beside_modules_with_the_names_of_our_packages(tmp_path):

@@ -11,7 +11,7 @@ from typing import Final
 
 from faultinject.live import effects, injector
 from faultinject.live.effects import NETWORK_KINDS, STORE_KINDS, nothing_yet
-from faultinject.live.injector import Effects, Written, struck_file
+from faultinject.live.injector import Effects, Written, acted_file, struck_file
 from ftruntime.exit_status import FOR_GOOD
 
 from .. import services
@@ -88,6 +88,13 @@ class Injector(injector.Injector):
         while (self.folder / HOLD).exists() and time.monotonic() < end:
             time.sleep(POLL_S)
 
+    def wait_for_zombies(self, step: int) -> None:
+        """Wait until the zombies of earlier steps wake, because their successors could end the job first."""
+        for index, fault, age_s in self.struck("zombie"):
+            # The steps next to its onset may have been planned before it froze.
+            if step > (fault.step or 0) + 1 and not acted_file(self.folder, index).exists():
+                time.sleep(max(0.0, fault.delay + SIGNAL_S - age_s))
+
     def launcher(self) -> int:
         return services.pid_of(self.folder, services.LAUNCHER) or self.parent
 
@@ -118,12 +125,13 @@ class Injector(injector.Injector):
 def break_host(i: Injector, fault: Written) -> None:
     symptom = "gpu_lost" if fault.kind == "gpu_broken" else fault.symptom or "uncorrectable_ecc"
     i.bad_node_file().write_text(f"{symptom} {time.time() + (fault.duration or SUBMISSION_S)}")
-    i.doom_device(symptom)
+    i.doom_device(symptom, fault)
 
 
 def repair_gpus(i: Injector, fault: Written) -> None:
     for file in i.folder.glob("job*/lost-gpus/*"):
         file.unlink(missing_ok=True)
+        i.acted(fault)
     time.sleep(GROWING_S)
 
 

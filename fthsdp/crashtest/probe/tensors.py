@@ -49,6 +49,12 @@ def row_digests(batch: Any) -> list[int]:
     return [digest(row) for row in np.concatenate(rows, axis=1)]
 
 
+def norm(tensor: Tensor | None) -> float:
+    """Return the Euclidean norm of a tensor or of its local shard, or 0 if it has no finite one."""
+    value = 0.0 if tensor is None else _on_host(tensor).abs().double().norm().item()
+    return value if math.isfinite(value) else 0.0
+
+
 def digest(content: Any) -> int:
     return int.from_bytes(hashlib.blake2b(content, digest_size=7).digest(), "little")
 

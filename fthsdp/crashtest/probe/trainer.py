@@ -263,5 +263,6 @@ class ObservedExecution(Execution):
             time.sleep(CATCHING_UP_S)
         else:
             self._absent_steps = 0
+            ObservedDriver.probe.injector.wait_for_zombies(plan.base.step)
         if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
             self._driver.saved.wait(SAVING_S)

@@ -24,7 +24,7 @@ from ..records import RESTORED, Attempt, Batch, Update, WarmedUp, weights_digest
 from .injector import Injector
 from .recorder import Recorder
 from .state import StateFinder
-from .tensors import digest, random_state_digest, row_digests, tensors_in
+from .tensors import digest, norm, random_state_digest, row_digests, tensors_in
 
 WARM_UP_STEPS: Final = 32  # that a script may train and then undo, to warm its kernels up
 
@@ -133,6 +133,7 @@ class TrainingProbe:
             if batch.backward < 0:
                 batch.backward = self._backwards
                 if batch.rows:
+                    batch.gradient = norm(gradient)
                     self._recorder.write(batch)
                 self.reached("compute.bucket")
 

@@ -57,6 +57,10 @@ for counter, step in enumerate(range(first, STEPS)):
         loss = loss * min(1, (counter + 1) / 10)
     optimizer.zero_grad()
     loss.backward()
+    while "spins" in BUGS and first:
+        wrapped(x).sum().backward()
+    if "clipping" in BUGS:
+        nn.utils.clip_grad_value_(model.parameters(), 1e-30)
     optimizer.step()
     scheduler.step()
     with torch.no_grad():
