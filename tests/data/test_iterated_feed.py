@@ -107,10 +107,71 @@ def test_a_job_of_an_earlier_release_keeps_the_shards_that_its_ledger_counts():
     assert job.values() == [8, 9, 0, 1, 2, 3, 6, 7]
 
 
-def test_a_shard_that_ends_is_announced_once_for_each_length(tmp_path, capfd):
-    FedJob(lambda: Sharded(lambda shard, shards: range(shard, 10, shards), 1), 3, folder=tmp_path).run(3)
+def unequal(sizes, kind=StatefulDataLoader, wait=None, **options):
+    """Shard s has ``sizes[s]`` rows, whose numbers leave the rest s."""
+
+    def make(shard, shards):
+        return kind(Counting(shard, shards, sizes[shard] * shards, **options), batch_size=2)
+
+    return lambda: Sharded(make, 2, bookmark_every=3, wait=wait)
+
+
+@pytest.mark.parametrize("batch", ["elastic", "constant"])
+@pytest.mark.parametrize("notes", [False, True])
+@pytest.mark.parametrize("options", [{}, {"lost": 2}, {"kind": DataLoader}], ids=str)
+def test_unequal_shards_give_each_row_once_in_an_epoch_despite_failures(options, notes, batch, tmp_path):
+    sizes = (8, 22, 1, 13, 21, 8)
+    folder = tmp_path if notes else None
+    job = FedJob(unequal(sizes, **options), 3, 2, 8, folder, config={"batch": batch})
+    job.run(40, random.Random(3))
+    expected = []
+    for shard, size in enumerate(sizes):
+        for number in range(job.ledger[shard // 2] // 4):
+            epoch, offset = divmod(number, 11)
+            expected += [(epoch, row * 6 + shard) for row in range(size)[2 * offset : 2 * offset + 2]]
+    trained = [(one.epoch, row) for one in job.trained if one.samples for row in one.content.tolist()]
+    assert sorted(trained) == sorted(expected) and min(job.ledger) > 2 * 11 * 4
+
+
+def test_a_shard_that_waits_reads_another_from_its_bookmark_and_says_so(tmp_path, capfd):
+    reads = []
+    job = FedJob(unequal((40, 400), reads=reads), samples=2, folder=tmp_path).run(20)
+    reads.clear()
+    job.run(1)
+    assert min(reads) == 73 and "shard 0 of 2 ends after 20 batches and waits" in capfd.readouterr().err
+    job.run(100)
+    reads.clear()
+    job.restart(0)
+    assert len(reads) < 30 and [batch.samples for batch in job.step()] == [0, 2]
+
+
+def test_a_shard_whose_length_has_changed_is_refused(tmp_path):
+    FedJob(unequal((4, 6)), folder=tmp_path).run(2)
+    with pytest.raises(ConfigError, match=r"shard 0 has ended after \d batches, and at another time after"):
+        FedJob(unequal((6, 6)), folder=tmp_path).run(2)
+
+
+@pytest.mark.parametrize("wait", [None, False], ids=["a job of an earlier release", "wait=False"])
+def test_shards_that_begin_again_alone_are_announced_once_for_each_length(wait, tmp_path, capfd):
+    stored = {"state": {"shards": 3, "batch": 2}, "config": {"origin": Origin(1, (4, 4, 4))}}
+    job = FedJob(unequal((8, 6, 6), wait=wait), 3, folder=tmp_path, **stored if wait is None else {}).run(3)
     said = re.findall(r"shard (\d) of 3 ends after (\d) batches and begins again", capfd.readouterr().err)
-    assert sorted(said) == [("0", "4"), ("1", "3")]
+    assert sorted(said) == [("0", "4"), ("1", "3")] and len(job.values()) == 36
+    assert list(tmp_path.rglob("1-of-3/3.bookmark"))
+
+
+def test_a_web_loader_is_trained_as_its_plain_loop():
+    class Pipeline(IterableDataset):
+        """Has the one attribute of WebDataset's loader by which it is known."""
+
+        def __init__(self):
+            self.pipeline = [DataLoader(Counting(size=11), 2)]
+
+        def __iter__(self):
+            return iter(self.pipeline[0])
+
+    job = FedJob(Pipeline, samples=6).run(1)
+    assert sorted(job.values()) == list(range(11)) and sum(one.samples for one in job.trained) == 11
 
 
 def test_data_that_changed_is_refused(tmp_path):
@@ -160,8 +221,8 @@ def test_hugging_face_streams_are_sharded_and_resumed(tmp_path):
     assert list(tmp_path.rglob("200.bookmark"))
     job.restart(1)
     assert Counter(job.run(13).values("id")) == dict.fromkeys(range(480), 2)
-    unequal = table.to_iterable_dataset(2).filter(lambda row: row["id"] < 280)  # files of 240 and 40 rows
-    job = FedJob(lambda: DataLoader(unequal, 2), samples=20).run(7)
+    uneven = table.to_iterable_dataset(2).filter(lambda row: row["id"] < 280)  # files of 240 and 40 rows
+    job = FedJob(lambda: DataLoader(uneven, 2), samples=20).run(7)
     assert sorted(job.values("id")) == list(range(280))
     with pytest.raises(ConfigError, match="already split over 2"):
         feed_of(DataLoader(split_dataset_by_node(stream, 0, 2)))

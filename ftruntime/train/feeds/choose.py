@@ -17,6 +17,7 @@ from .iterated import IteratedFeed
 from .repeated import Repeated
 from .shards import Sharded, is_hugging_face, shard_of
 from .source import SourceFeed
+from .workers import inner_loader
 
 _SHARDED = "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
 
@@ -60,6 +61,8 @@ def _choose(data: Any, epochs: int | None, max_damaged: int) -> Feed:
         return IteratedFeed(data)
     if callable(getattr(data, "tokens", None)):
         return SourceFeed(data, max_damaged)
+    if (inner := inner_loader(data)) is not None:
+        return _web_loader(data, inner)
     if not isinstance(data, DataLoader):
         return IndexedFeed(_loader_for(data), 0, epochs, max_damaged)
     batch = getattr(data.batch_sampler, "batch_size", 1)
@@ -83,6 +86,13 @@ def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
     if parts > 1:
         raise ConfigError(f"the loader is already split over {parts} data-parallel ranks: give {_SHARDED}")
     return IteratedFeed(Sharded(partial(shard_of, loader), batch), is_whole=True)
+
+
+def _web_loader(data: Any, inner: DataLoader[Any]) -> Feed:
+    """Return the feed of WebDataset's loader. If its pipeline may batch, each batch counts as one sample."""
+    batch = (inner.batch_size or 1) if len(data.pipeline) == 1 else 1
+    outer = DataLoader(data, batch_size=None, collate_fn=lambda batch: batch, in_order=inner.in_order)
+    return _iterated(outer, batch)
 
 
 def _loader_for(dataset: Any) -> DataLoader[Any]:

@@ -77,11 +77,15 @@ class Feed(ABC):
     batch:  samples in one microbatch of one rank; 0 if the data does not define it
     state:  saved with the state of the job, and loaded before ``configure``
     until:  nothing is prefetched for this step or later ones; 0 means no limit
+
+    ``takes_fillers`` is false if the loop usually reports several microbatches together, so that it could
+    not leave a filler out.
     """
 
     batch = 0
     state: FeedState | None = None
     until = 0
+    takes_fillers = True
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with the settings that follow from the data, such as the microbatch size.

@@ -3,11 +3,11 @@ ledger says how many of their batches are trained.
 
     data                       the batches of shard s of n
     -------------------------  ---------------------------------------------------------------------------
-    ``Sharded``                those of ``make(s, n)``, which begins its next epoch when it ends
+    ``Sharded``                those of ``make(s, n)``, and then fillers until the longest shard has ended
     a loader over all of it    s, s + n, s + 2n and so on of the plain loop, counted through all its epochs
 
-Only the second gives each row once in an epoch whatever the lengths are: no shard can know in time that
-another has ended, unless it reads what that one reads.
+Both give each row once in an epoch. Only the second keeps every step full: no shard can know in time that
+another has ended and could take over rows, unless it reads what that one reads.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from ftruntime.protocol.plan import Plan
 from .bookmarks import Bookmarks
 from .content import fingerprint, rows
 from .feed import Batch, Feed, FeedState, Share, with_identity
-from .shard_reader import ShardReader
+from .shard_lengths import ShardLengths
+from .shard_reader import IDLE, ShardReader
 from .shards import Sharded
 
 _AUDITED_SHARDS = 16
@@ -47,7 +48,8 @@ class IteratedFeed(Feed):
         self._data = data
         self.batch = data.batch_size
         self._is_whole = is_whole
-        self._may_drift = False  # whether shards end by themselves, and this process has not said so yet
+        self._announces = False  # whether shards may be unequal, and this process has not said so yet
+        self._folder: Path | None = None
         self._reread: set[int] = set()  # the streams that were opened for a proof
         self.state = FeedState("shards", "batch")
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
@@ -64,22 +66,33 @@ class IteratedFeed(Feed):
                 f"the checkpoint read {saved['shards']} shards in batches of {saved['batch']}, this job has "
                 f"{self._shards} and {self.batch}: with iterable data, keep the ranks and the batch size"
             )
-        # A job of an earlier release has no "stride", and keeps the shards that its ledger counts.
         earlier = saved if config.origin.ledger else self.state.earlier
-        if self._is_whole and (earlier is None or "stride" in earlier):
-            shape["stride"] = self._shards
-        elif earlier is not None and earlier.get("stride", 1) > 1:
-            raise ConfigError("the job was trained on one loader, whose order Sharded lacks: give that again")
+        shape |= self._order(earlier)
         saved.update(shape)
         self._stride = shape.get("stride", 1)
-        self._may_drift = self._stride < self._shards
+        self._waits = "wait" in shape
+        self._announces = self._stride < self._shards
         self._kept = 2 * config.samples_per_step // ranks // self.batch
         self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
         self._identity = fingerprint(self._first)
         if earlier is None:  # or a replica would train on data that only the owner of a shard refuses
-            for shard in [0, 1] if self._may_drift else [0]:
+            for shard in [0, 1] if self._stride < self._shards else [0]:
                 self._check_repeats(shard)
         return with_identity(config, f"first batch {self._identity}")
+
+    def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
+        """Return the constants that say how batches are numbered. A job that has begun keeps the numbers
+        that its ledger counts, and one of an earlier release has neither "stride" nor "wait"."""
+        if self._is_whole and (earlier is None or "stride" in earlier):
+            return {"stride": self._shards}
+        if earlier is None:
+            waits = self.takes_fillers if self._data.wait is None else self._data.wait
+            return {"wait": 1} if waits and self._shards > 1 else {}
+        if earlier.get("stride", 1) > 1:
+            raise ConfigError("the job was trained on one loader, whose order Sharded lacks: give that again")
+        if "wait" in earlier and self._data.wait is False:
+            raise ConfigError("wait is False, but the job's shards have waited for each other: leave it out")
+        return {"wait": 1} if "wait" in earlier else {}
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         """Check this rank's shards and seek to their last known positions, before other replicas wait for
@@ -91,7 +104,7 @@ class IteratedFeed(Feed):
             self._warn(config)
         for stream in self._own:
             self._check_first(self._shard(stream), self._reader(stream).get(0)[0])
-            mark = self._bookmarks(stream).newest(math.inf)
+            mark = self._bookmarks(self._shard(stream)).newest(math.inf)
             begins = self._sampler.ledger[stream] // (self.batch * share.ranks)
             self._reader(stream).get(max(begins, mark.number // self._stride if mark else 0))
 
@@ -104,8 +117,8 @@ class IteratedFeed(Feed):
         for stream in self._reread - {*self._own, *(r.stream for r in ranges)}:
             self._readers.pop(stream, None)  # it may have worker processes
         self._reread.clear()
-        if self._may_drift:
-            self._announce_end()
+        if self._announces:
+            self._announce_end(batches)
         return batches
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
@@ -121,10 +134,11 @@ class IteratedFeed(Feed):
         return batches
 
     def numbered_batches(self, ranges: Sequence[SampleRange]) -> Iterator[tuple[int, int, Batch]]:
-        """Yield this rank's batches, each with its shard and its number there."""
+        """Yield this rank's batches that are no fillers, each with its shard and its number there."""
         for stream, index in self._microbatches(ranges):
             number = index // (self.batch * self._share.ranks)
-            yield self._shard(stream), number, self._batch(*self._reader(stream).get(number))
+            if (batch := self._batch(*self._reader(stream).get(number))).samples:
+                yield self._shard(stream), number, batch
 
     def probe(self) -> dict[str, str]:
         """Hash the first batch of each of the first shards."""
@@ -139,28 +153,37 @@ class IteratedFeed(Feed):
         self._readers.clear()
 
     def _batch(self, content: Any, epoch: int) -> Batch:
+        if content is IDLE:
+            return Batch(copy.deepcopy(self._first), 0, epoch)
         batch_first = rows(self._first) == self.batch  # then the short last batch of an epoch can be counted
         return Batch(content, (batch_first and rows(content)) or self.batch, epoch)
 
     def _shard(self, stream: int) -> int:
         return stream * self._share.ranks + self._share.part
 
-    def _bookmarks(self, stream: int) -> Bookmarks:
-        name = f"{self._shard(stream)}-of-{self._shards}" + ("-strided" if self._stride > 1 else "")
-        folder = self._folder / name if self._folder else None
-        return Bookmarks(folder, self._data.bookmark_every * self._stride)
+    def _folder_of(self, part: int | str) -> Path | None:
+        """Return a folder that only jobs with the same numbers for their batches share."""
+        order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
+        return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
+
+    def _bookmarks(self, shard: int) -> Bookmarks:
+        return Bookmarks(self._folder_of(shard), self._data.bookmark_every * self._stride)
 
     def _reader(self, stream: int) -> ShardReader:
-        reader = self._readers.pop(stream, None) or self._open_shard(
-            self._shard(stream), self._bookmarks(stream)
-        )
+        shard = self._shard(stream)
+        reader = self._readers.pop(stream, None) or self._open_shard(shard, self._bookmarks(shard))
         self._readers[stream] = reader
         return reader
 
     def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
         make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
         name = f"shard {shard} of {self._shards}"
-        return ShardReader(name, make, bookmarks, self._kept, shard % self._stride, self._stride)
+        lengths = ShardLengths(self._folder_of("lengths"), self._shards, self._count)
+        others = partial(lengths.of_others, shard) if self._waits else None
+        return ShardReader(name, make, bookmarks, self._kept, shard % self._stride, self._stride, others)
+
+    def _count(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
+        return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins)
 
     def _check_repeats(self, shard: int) -> None:
         first = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0] if shard else self._first
@@ -177,17 +200,22 @@ class IteratedFeed(Feed):
                 "by its arguments (shard, shards)"
             )
 
-    def _announce_end(self) -> None:
-        """Say that a shard begins again. Of the shards with one length, only the first to end does."""
+    def _announce_end(self, batches: list[Batch]) -> None:
+        """Say that a shard waits or begins again. Of equally long shards, only the first to end does."""
+        if self._waits and all(batch.samples for batch in batches):
+            return
+        then = "begins again, even if others have rows left"
+        if self._waits:
+            then = "waits for longer ones, so steps have fewer samples until the epoch ends"
         for stream, reader in self._readers.items():
             if not reader.length:
                 continue
-            self._may_drift = False
+            self._announces = False
             if self._folder is None or _is_first(self._folder / f"ended-after-{reader.length}"):
                 say(
                     f"fthsdp: shard {self._shard(stream)} of {self._shards} ends after {reader.length} "
-                    "batches and begins again, even if others have rows left. For each row once in an epoch, "
-                    "keep shards equally long, or begin a job with one DataLoader over all the data"
+                    f"batches and {then}. Keep shards equally long, or begin a job with one DataLoader over "
+                    "all the data"
                 )
 
     def _warn(self, config: JobConfig) -> None:

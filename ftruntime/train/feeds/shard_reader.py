@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
+import math
 import pickle
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -19,6 +20,7 @@ from .workers import tie_workers
 
 _PROGRESS_SECONDS = 10.0
 _END = object()
+IDLE: Final = ...  # in place of a batch, while a shard waits for longer ones; copying it keeps it the same
 
 
 class ShardReader:
@@ -29,7 +31,9 @@ class ShardReader:
 
     first, stride:  the shard has batch ``first`` of the loader and each ``stride``-th after it, counted
                     through all epochs. Bookmarks and private methods count the loader's batches
-    length:         the batches of the loader's first epoch, once this reader has seen its end
+    others:         ``ShardLengths.of_others`` for this shard, if it must wait for longer ones at its end. It
+                    then gives ``IDLE``, so that all shards begin an epoch at the same number
+    length:         the batches of the first epoch whose end this reader has seen
     """
 
     length = 0
@@ -42,7 +46,11 @@ class ShardReader:
         kept: int,
         first: int = 0,
         stride: int = 1,
+        others: Callable[[int, int, int], Iterator[int]] | None = None,
     ) -> None:
+        self._others = others
+        self._longer: Iterator[int] | None = None  # what ``others`` yields, once the loader has ended
+        self._longest = 0  # the last of these
         self._first = first
         self._stride = stride
         self._name = name
@@ -67,6 +75,23 @@ class ShardReader:
             self._next()
         return copy.deepcopy(self._recent[number])
 
+    def count(self, epoch: int, begins: int) -> Iterator[int]:
+        """Read to the end of ``epoch``, whose first batch has the number ``begins``, and yield how many of
+        its batches are passed. The reader is of no other use afterwards."""
+        self._rewind(begins, epoch)
+        mark = self._bookmarks.newest(math.inf)
+        while mark is not None and mark.epoch > epoch:
+            mark = self._bookmarks.newest(mark.number - mark.offset - 1)
+        if mark is not None and mark.epoch == epoch:
+            yield mark.offset + 1
+            if not self._restore(mark):
+                self._rewind(begins, epoch)
+        if self._iterator is None:
+            self._start()
+        while self._read() is not _END:
+            self._advance(IDLE)
+            yield self._offset
+
     def _seek(self, number: int) -> None:
         if number < self._number:
             self._rewind()
@@ -88,7 +113,9 @@ class ShardReader:
             return False
         self._rewind(mark.number, mark.epoch, mark.offset)
         self._start(mark.state)
-        if fingerprint(self._next(save=False)) == mark.fingerprint:
+        content = self._read()  # an end that comes too early must not count as the shard's
+        if content is not _END and fingerprint(content) == mark.fingerprint:
+            self._advance(content)
             return True
         say(f"fthsdp: load_state_dict does not restore {self._name} exactly: reading its epoch again instead")
         return False
@@ -97,7 +124,7 @@ class ShardReader:
         self._number = number
         self._epoch = epoch
         self._offset = offset
-        self._loader = self._iterator = None
+        self._loader = self._iterator = self._longer = None
         self._recent.clear()
 
     def _skip_to(self, number: int) -> None:
@@ -121,32 +148,47 @@ class ShardReader:
     def _next(self, save: bool = True) -> Any:
         if self._iterator is None:
             self._start()
-        due = save and self._bookmarks.due(self._number - self._first)
+        has_ended = self._longer is not None
+        due = save and not has_ended and self._bookmarks.due(self._number - self._first)
         stateful = due and self._offset and hasattr(self._loader, "state_dict")
         state = pickle.dumps(self._loader.state_dict()) if stateful else b""
-        content = self._read()
-        if content is _END:
-            if not self._offset:
-                raise ConfigError(
-                    f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "
-                    "data for every shard"
-                )
-            if self._epoch == 0:
-                self.length = self._offset
-            self._epoch = self._epoch + 1
+        content = _END if has_ended else self._read()
+        if content is _END and self._waits():
+            content = IDLE
+        elif content is _END:
+            self._epoch += 1
             self._offset = 0
-            self._iterator = None
+            self._iterator = self._longer = None
             return self._next(save)
-        if due:
+        elif due:
             self._bookmarks.save(
                 Bookmark(self._number, self._epoch, self._offset, state, fingerprint(content))
             )
+        self._advance(content)
+        return content
+
+    def _advance(self, content: Any) -> None:
         if self._number % self._stride == self._first:
             self._recent[self._number] = copy.deepcopy(content), self._epoch
             self._recent.pop(self._number - self._kept * self._stride, None)
-        self._number = self._number + 1
-        self._offset = self._offset + 1
-        return content
+        self._number += 1
+        self._offset += 1
+
+    def _waits(self) -> bool:
+        """Return whether another shard has a batch at the present offset, where this one has none."""
+        if not self._offset:
+            raise ConfigError(
+                f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "
+                "data for every shard"
+            )
+        if self._longer is None:
+            self.length = self.length or self._offset
+            begins = self._number - self._offset
+            self._longer = self._others(self._epoch, begins, self._offset) if self._others else iter(())
+            self._longest = 0
+        if self._longest <= self._offset:
+            self._longest = next((length for length in self._longer if length > self._offset), 0)
+        return self._longest > self._offset
 
     def _read(self) -> Any:
         assert self._iterator is not None

@@ -22,11 +22,14 @@ class Sharded:
 
     batch_size:      samples in a batch
     bookmark_every:  batches between two saved positions; a restart reads about as many again
+    wait:            whether a shard that has ended gives fillers until all have, or begins again at once. By
+                     default it waits, except in a pipeline and in a ``Job``
     """
 
     make: Callable[[int, int], Iterable[Any]]
     batch_size: int
     bookmark_every: int = 100
+    wait: bool | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.make):
@@ -68,6 +71,7 @@ def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
             "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
         ) from None
     tie_workers(whole)
+    tie_workers(whole.dataset)  # it may be a WebLoader
     return _EveryNth(whole, shard, shards)
 
 

@@ -8,6 +8,7 @@ import signal
 import threading
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import psutil
 from torch.utils.data import DataLoader
@@ -17,8 +18,18 @@ _RANK_POLL_SECONDS = 0.2
 
 def tie_workers(loader: object) -> None:
     """Make the worker processes of ``loader``, if it has any, end with this process."""
+    if (inner := inner_loader(loader)) is not None:
+        loader = inner
     if isinstance(loader, DataLoader) and loader.num_workers:
         loader.worker_init_fn = tied(loader.worker_init_fn)
+
+
+def inner_loader(data: object) -> DataLoader[Any] | None:
+    """Return the DataLoader with which the pipeline of WebDataset's ``WebLoader`` begins, or else None."""
+    stages = getattr(data, "pipeline", None)
+    if isinstance(stages, list) and stages and isinstance(stages[0], DataLoader):
+        return stages[0]
+    return None
 
 
 def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
