@@ -22,7 +22,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from fthsdp import Trainer, local_device, replica_mesh  # (ft)
+from fthsdp import Trainer, job_size, local_device, replica_mesh  # (ft)
 
 LENGTH = 64  # bytes of a document that are trained
 
@@ -30,7 +30,8 @@ LENGTH = 64  # bytes of a document that are trained
 class Documents:
     """An endless corpus: document ``index`` of ``stream`` is the same in every process."""
 
-    def __init__(self, seed=0):
+    def __init__(self, seed=0, batch_size=8):
+        self.batch_size = batch_size  # documents of a rank in a step
         self.seed = seed
         self.fake = Faker("en_US")
 
@@ -128,6 +129,10 @@ def main():
     parser.add_argument("--save", help="file for the parameters of rank 0 at the end")
     parser.add_argument("--timeouts", help="seconds, as in chunk=1.5,round=6 (docs/timeouts.md)")
     arguments = parser.parse_args()
+    size = job_size()  # (ft)
+    ranks = size.data_ranks // size.replicas
+    if arguments.samples % ranks:
+        parser.error(f"--samples is {arguments.samples}: make it a multiple of a replica's {ranks} ranks")
 
     torch.manual_seed(0)
     torch.set_num_threads(1)
@@ -148,8 +153,7 @@ def main():
     job = Trainer(  # (ft)
         model,
         optimizer,
-        data=Documents(),
-        samples_per_step=arguments.samples,
+        data=Documents(batch_size=arguments.samples // ranks),
         scheduler=scheduler,
         max_norm=1.0,
         after_update=log,
