@@ -304,6 +304,7 @@ class LaunchedJob:
         launcher = self._launcher
         state = self._launcher.state(replica)
         why = f", {launcher.reason(replica)}" if state in (ProcessState.RESTING, ProcessState.AWAY) else ""
+        why = why.partition(": ConfigError: ")[0]  # the rank's own line has just been forwarded
         if state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
             why = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
         if not (launcher.noticed and state is ProcessState.RESTING):

@@ -13,6 +13,7 @@ from ftruntime.protocol.config import CatchUp, Ftar, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 from .membership.environment import fewest_replicas, job_name
+from .membership.failure_report import final_refusals
 from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .update import Schedule, UpdateHook
@@ -96,6 +97,7 @@ class Arguments:
     offload: bool = False
     losses: Mapping[str, TrainedBy] | None = None
 
+    @final_refusals()
     def __post_init__(self) -> None:
         for name in ("lr", "before_update", "after_update"):
             hook = getattr(self, name)

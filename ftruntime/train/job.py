@@ -40,7 +40,7 @@ from .loop.guards import StateGuards, refuse_steps_before_loop
 from .loop.step import Step, check_metrics
 from .loop.steps import Steps
 from .membership.environment import Environment, environment
-from .membership.failure_report import FailureReport
+from .membership.failure_report import FailureReport, final_refusals
 from .membership.life_numbers import counted
 from .membership.process_group import replica_mesh
 from .membership.standalone import TIMEOUTS, Standalone, launched
@@ -130,9 +130,10 @@ class Job:
         metrics: Sequence[str] = (),
     ) -> None:
         common = {name: value for name, value in locals().items() if name in Arguments.__annotations__}
-        if optimizer is None:
-            common["optimizer"] = NoOptimizer(common, apply)
-        common["model"] = Shards(shards, duplicates, model)
+        with final_refusals():
+            if optimizer is None:
+                common["optimizer"] = NoOptimizer(common, apply)
+            common["model"] = Shards(shards, duplicates, model)
         self._data_rank = data_rank
         self._make_trainee = partial(ShardTrainee, apply, refresh)
         self._begin(Arguments(**common))
@@ -153,34 +154,38 @@ class Job:
         return StateGuards(self.trainee)
 
     def _begin(self, given: Arguments) -> None:
-        """Prepare this process to join the job."""
+        """Prepare this process to join the job. A refusal of the arguments is final. One that concerns the
+        host, the store or the storage may not recur, so the launcher tries again."""
         stop_watching()
         Job._before_loop.close()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
         phase = self._phase_after_last_loop()
         self._failures = FailureReport()
-        data = given.source if given.data is None else given.data
-        self._feed = feed_of(data, epochs=given.epochs, max_damaged=given.max_damaged)
+        with final_refusals():
+            data = given.source if given.data is None else given.data
+            self._feed = feed_of(data, epochs=given.epochs, max_damaged=given.max_damaged)
+            self._metrics = given.metric_names
+            settings = given.settings()
         self._ends = given.epochs is not None
         self._started = False
-        self._metrics = given.metric_names
-        settings = given.settings()
         self.me = self._find_job(settings)
         self._follows = Job._next_phase.get(self._membership)
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
-        inspected = self._inspect(given)
-        self._restore_random_state = saved_random_state(device_of(inspected.model))
-        script = self._script(given, inspected, settings)._replace(phase=phase)
+        with final_refusals():
+            inspected = self._inspect(given)
+            self._restore_random_state = saved_random_state(device_of(inspected.model))
+            script = self._script(given, inspected, settings)._replace(phase=phase)
+            self._process = self._process_of(script)
+            self.trainee = self._trainee(given, script, inspected.trainee)
         self.layout = script.layout
         self._buffers = script.buffers
-        self._process = self._process_of(script)
-        self.trainee = self._trainee(given, script, inspected.trainee)
         self._process.prepare(self.trainee, self.execution)
         self._body = self._process.body
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
         self.config = self._process.config
+        self._failures.prepared(self._name)
         if self.me.replicas > 1:
             Job._before_loop.enter_context(refuse_steps_before_loop(self.trainee))
         if not self._process.drivers:
@@ -208,6 +213,7 @@ class Job:
             ramp = Ramp(accumulation)
             accumulation = ramp.most
             self._feed.set_ramp(ramp)
+        self._feed.takes_fillers = form is not SubmittedForm and layout.stages == 1
         return Script(
             model=model,
             optimizers=optimizers,

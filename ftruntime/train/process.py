@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import msgspec
@@ -44,6 +45,7 @@ from .feeds.source import SourceFeed
 from .loop.body import Body
 from .loop.forms import LoopForm
 from .membership.environment import Environment
+from .membership.failure_report import MisfitError, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .model.accelerator import room_for_sums
 from .model.layout import ReplicaLayout
@@ -137,6 +139,7 @@ class RankProcess:
         if me.journals is not None and me.position == 0:
             durable(me.journals / CONFIG, msgspec.json.encode(self.drivers[0].config))
 
+    @final_refusals()
     def _samples(self, samples: int | None, accumulation: int | None) -> int:
         """Return the number of samples that a replica trains in a step."""
         ranks = self._layout.batch_ranks
@@ -144,10 +147,11 @@ class RankProcess:
             raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
         if accumulation is not None and accumulation > 1 and isinstance(self._feed, SourceFeed):
             raise ConfigError("a source gives one batch for a step: use step.batches(of=), not accumulation=")
-        if samples is None and not self._feed.batch:
-            raise ConfigError("the data has no batch size: give a DataLoader, or samples_per_step=")
         if samples is None:
-            samples = self._feed.batch * ranks * (accumulation or 1)
+            batch = self._feed.whole_batch if isinstance(self._feed, SourceFeed) else self._feed.batch
+            if not batch:
+                raise ConfigError("the data has no batch size: give a DataLoader, or a source a batch_size")
+            samples = batch * ranks * (accumulation or 1)
         elif accumulation is not None:
             self._feed.batch = self._feed.batch or max(1, samples // (ranks * accumulation))
             if samples != self._feed.batch * ranks * accumulation:
@@ -167,14 +171,15 @@ class RankProcess:
         trainee = self.trainee
         script = self._script
         if me.checkpoints is None and script.settings.get("save_last"):
-            raise ConfigError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
+            raise MisfitError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
         settings: dict[str, Any] = {
             "samples_per_step": samples,
             "save_last": None if me.checkpoints is None else True,
         }
         # A body that must not run as a warm-up must not run as a proof either, and a mock GPU has no results.
         settings |= {"prove": script.warm_up} | script.settings | ({} if resumes else {"prove": None})
-        config = job_config(me, trainee, trainee.more_bucket_bytes, settings)
+        with final_refusals():
+            config = job_config(me, trainee, trainee.more_bucket_bytes, settings)
         more: dict[str, object] = {
             "max_norm": float(script.max_norm or 0),
             "epochs": script.epochs,
@@ -194,8 +199,10 @@ class RankProcess:
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
             self._feed.state.earlier = self._resumption.earlier_feed
-        config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
-        self._resumption.check_data(config.initial_digest)
+        # Data that a running job accepts elsewhere may only be wrong on this host.
+        with nullcontext() if self._resumption.job_is_running else final_refusals():
+            config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
+            self._resumption.check_data(config.initial_digest)
         trainee.content.commit()
         return config
 

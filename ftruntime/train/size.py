@@ -13,6 +13,7 @@ from ftruntime.protocol.errors import ConfigError
 from .feeds import feed_of
 from .feeds.indexed import IndexedFeed
 from .membership.environment import environment
+from .membership.failure_report import final_refusals
 from .membership.process_group import requested_sizes
 from .membership.standalone import launched
 from .model.layout import SAME_SAMPLES
@@ -33,6 +34,7 @@ class JobSize(NamedTuple):
     steps_per_epoch: int
 
 
+@final_refusals()
 def job_size(data: Any = None, accumulation: int = 1, mesh: DeviceMesh | None = None) -> JobSize:
     """Return the size of the job, for scaling rates and sizing schedules. Raises ConfigError.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -16,6 +18,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from fthsdp import Trainer
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.failure_report import MisfitError
 
 from .scripts import Centred, loader, loss_of, network, train, two_optimizers
 from .test_warm_up import Samples
@@ -125,6 +128,22 @@ def test_a_microbatch_that_would_count_wrongly_is_refused(reason):
                 LOSSES[reason](model, step, partial(loss_of, model, x, y))
 
 
+def test_gradients_that_are_views_of_one_tensor_accumulate_and_are_still_watched():
+    def train_on_vector(line):
+        model = network()
+        began = nn.utils.parameters_to_vector(model.parameters()).detach()
+        job = Trainer(model, torch.optim.SGD(model.parameters(), 0.25), loader(8), accumulation=3)
+        for step in job.steps(until=1):
+            for _ in step:
+                step.backward(nn.utils.parameters_to_vector(model.parameters()).square().sum())
+            line(model)
+        return nn.utils.parameters_to_vector(model.parameters()), began / 2
+
+    torch.testing.assert_close(*train_on_vector(lambda model: None))
+    with pytest.raises(ConfigError, match=r"the gradient of 2\.bias was changed"):
+        train_on_vector(lambda model: model[2].bias.grad.mul_(2))
+
+
 def test_a_source_may_take_a_mean_within_each_sample():
     model = network()
     job = Trainer(model, two_optimizers(model), Samples(), samples_per_step=4)
@@ -176,3 +195,30 @@ def test_bad_arguments_are_named(optimizer, settings, reason):
     model = network()
     with pytest.raises(ConfigError, match=reason):
         train(model, optimizer(model), **settings)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"max_norm": -1},
+        {"epochs": 0},
+        {"accumulation": 0},
+        {"config": {"lease": 1}},
+        {"buffers": {"*": "max"}},
+    ],
+    ids=str,
+)
+def test_a_refused_argument_is_marked_as_one_that_no_restart_would_mend(given):
+    model = network()
+    with pytest.raises(MisfitError):
+        Trainer(model, two_optimizers(model), loader(8), **given)
+
+
+@pytest.mark.slow
+def test_a_refusal_of_the_constructor_costs_no_restart_and_is_not_repeated_for_each_replica(tmp_path):
+    code = "import fthsdp, torch; fthsdp.Trainer(torch.nn.Linear(1, 1), None, [1], max_norm=-1)"
+    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", "2", "--", "-c", code]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    *lines, last = done.stderr.splitlines()
+    assert done.returncode == 1 and "life 1" not in done.stderr and "Traceback" not in done.stderr
+    assert sum("max_norm is -1" in line for line in lines) == 1 and "max_norm is -1" in last

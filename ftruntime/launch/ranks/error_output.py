@@ -31,7 +31,7 @@ ERROR_LINE: Final = re.compile(
     r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+/\d+ of .* ends: .*)$"
 )
 GOOD_NEWS: Final = re.compile(r"replica \d+ was back after ")  # explains no later failure
-REFUSAL: Final = re.compile(r"^(?:Config|Misfit)Error: .*\n", re.MULTILINE)
+REFUSAL: Final = re.compile(r"^ConfigError: .*\n", re.MULTILINE)
 # Colours and progress bars pass; any other control character is shown escaped.
 CONTROL: Final = re.compile(r"(\x1b\[(?:[\d;]*m|A|2?K))|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 

@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.memory import Bytes
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import WRAPPERS
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
 from ftruntime.train.state.objects import same
@@ -69,7 +69,7 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
     for name in sorted(shapes.keys() | stored.keys()):
         if shapes.get(name) != stored.get(name) and (name in shapes or not name.count("._extra_state.")):
             then, now = (found.get(name, "absent") for found in (stored, shapes))
-            raise ConfigError(f"the model cannot change, and {name} was {then} and is {now}: {remedy}")
+            raise MisfitError(f"the model cannot change, and {name} was {then} and is {now}: {remedy}")
 
 
 def stored_shapes(path: Path, position: int, ranks: int) -> dict[str, list[int]]:

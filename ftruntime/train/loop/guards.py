@@ -155,6 +155,8 @@ class Guards(StateGuards):
             self._reached.add(self._optimizer_of.get(param))
             self._norms = None
             self._check_accumulated(param)
+            if param not in self._grads and param not in self._collected and _is_part(param.grad):
+                param.grad = param.grad.data  # the same memory with a version counter of its own
             self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
@@ -290,6 +292,12 @@ class Guards(StateGuards):
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()
+
+
+def _is_part(grad: Tensor) -> bool:
+    """Return whether ``grad`` is a view of a larger tensor, as behind ``torch.cat``. All such views share one
+    version counter, so that accumulating one would look like a change of the others."""
+    return type(grad) is Tensor and not grad.is_sparse and grad.untyped_storage().nbytes() > grad.nbytes
 
 
 def _refuse_step(*unused: object) -> None:

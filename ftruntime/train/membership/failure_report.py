@@ -48,6 +48,10 @@ class FailureReport:
         self._samples: tuple[int, int] | None = None  # a stream, and the first sample of the step in it
         sys.excepthook = self
 
+    def prepared(self, rank: str) -> None:
+        """The Trainer of ``rank`` is made. Whatever is refused from now on is the script's own doing."""
+        self._rank = rank
+
     def working(self, rank: str, work: Work) -> None:
         """``rank`` runs the body for ``work``, or the update that follows."""
         self._rank = rank
@@ -63,7 +67,8 @@ class FailureReport:
         self._samples = None
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        text = f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
+        name = ConfigError.__name__ if kind is MisfitError else kind.__name__  # the manual knows one
+        text = f"{name}: {next(iter(str(error).splitlines()), '')}"
         if isinstance(error, ConfigError) and self.shrink_rules is not None:
             say(f"this replica cannot train shrunk: {error}{_line_of_script(trace)}")
             if isinstance(error, LayoutError):
@@ -98,6 +103,8 @@ def final_refusals() -> Iterator[None]:
         # Only now, because the hook that a process group installs would swallow the line of an earlier one.
         if not isinstance(sys.excepthook, FailureReport):
             FailureReport()
+        if type(error) is not ConfigError:
+            raise
         raise MisfitError(str(error)).with_traceback(error.__traceback__) from None
 
 

@@ -13,6 +13,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.accelerator import backend_of, local_device
 
+from .failure_report import final_refusals
 from .life_numbers import replica_store
 
 # The arguments of each call of ``replica_mesh``, by dimension names. A replica shrinks along the one with -1.
@@ -43,6 +44,7 @@ def init_replica_group(device: torch.device, timeout: timedelta | None = None) -
     dist.init_process_group(backend_of(device), store=own, rank=rank, world_size=ranks, timeout=timeout)
 
 
+@final_refusals()
 def shape_of(dims: dict[str, int], ranks: int) -> tuple[int, ...]:
     """Return the sizes of ``dims``, with -1 replaced by the ranks that are left. Raises ConfigError if they
     do not fit."""

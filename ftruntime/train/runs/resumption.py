@@ -365,7 +365,7 @@ class Resumption:
             and isinstance(self._trainee.model, Shards)
             and recorded_layout not in (None, script.values[LAYOUT])
         ):
-            raise ConfigError(
+            raise MisfitError(
                 f"the layout was {recorded_layout} and is {script.values[LAYOUT]}, and a Job's shards cannot "
                 "be cut anew: go on with the same ranks and layout"
             )
@@ -403,7 +403,7 @@ class Resumption:
         given = self._me.begin_with
         if given is not None and run.script is not None and given.name != run.began_with:
             if not self._is_own(given):
-                raise ConfigError(f"the job has begun already, and not with {given}: {NEW_JOB}")
+                raise MisfitError(f"the job has begun already, and not with {given}: {NEW_JOB}")
 
     def _refuse_other_job(self, run: Run) -> None:
         """Refuse a script that is meant to begin with other weights than the stopped ``run`` did."""
@@ -511,7 +511,7 @@ class Resumption:
             shared = {name: getattr(run.config, name) for name in SHARED_SETTINGS}
             if replace(config, **shared).digest() != run.config.digest():
                 changes = [c for c in config_changes(run.config, config, ()) if c.kind is Kind.STATE]
-                raise ConfigError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
+                raise MisfitError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
         if (
             self._abandoned
             and self._abandoned.config.initial_digest != config.initial_digest
