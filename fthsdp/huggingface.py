@@ -4,6 +4,14 @@
 
 The trainer keeps its model, loader, loss, optimizer and callbacks, and prepares and ends the training itself.
 Only its loop over the steps is replaced: the job runs all of them in the place of the first epoch.
+
+transformers calls the methods of ``_Replica`` in this order:
+
+    train, _inner_training_loop    refuse what cannot work, and lay the samples out (``Epochs``)
+    set_initial_training_values    count the steps of the whole job
+    _prepare_for_training          prepare the model as usual, but leave the optimizer to the job
+    _run_epoch                     join the job, and run all of its steps
+    _finalize_training             evaluate and save the last model
 """
 
 from __future__ import annotations
@@ -66,13 +74,16 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train as a replica. The job continues by itself, so a checkpoint-N of its own is not loaded."""
         self._resumed = checkpoint_to_resume(resume_from_checkpoint, self.args.output_dir)
-        return super().train(*(None, *args) if args else (), **kwargs)
+        if args:
+            return super().train(None, *args, **kwargs)
+        return super().train(**kwargs)  # a subclass's own ``train`` may take no checkpoint
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         check_trainer(self, kwargs["trial"])
         if named := kwargs["resume_from_checkpoint"]:  # by a subclass's own ``train``
             self._resumed = checkpoint_to_resume(named, self.args.output_dir)
         self._ignore_keys = kwargs["ignore_keys_for_eval"]
+        # accelerate would split the loader over this replica's ranks, and the job splits it over all.
         with patch.object(self.accelerator, "prepare", lambda loader: loader):
             loader = self.get_train_dataloader()
         seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
@@ -89,6 +100,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     def set_initial_training_values(self, args: Any, dataloader: Any, *more: Any, **named: Any) -> Any:
         """Count steps, epochs and samples for the whole job."""
+        # transformers asks its loader only for the length, so a range stands in for it.
         with self._losses.as_whole_job(), patch.object(args, "max_steps", self._epochs.steps):
             return super().set_initial_training_values(args, range(self._epochs.rounds), *more, **named)
 
@@ -117,7 +129,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
                 self._losses.train(step, inputs, rounds)
                 if step.first_attempt and count < rounds:
                     self._event("on_substep_end")
-        self.control.should_training_stop = True
+        self.control.should_training_stop = True  # or transformers would begin its second epoch
 
     def _join(self) -> None:
         args = self.args
@@ -131,7 +143,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             "max_norm": args.max_grad_norm or 0.0,
             "before_update": self._before_update,
             "after_update": self._after_update,
-            "save_every": self._save_every(0 if self._epochs.is_stream else self._epochs.per_epoch),
+            "save_every": self._save_every(),
             "state": {"train_loss": self._loss, **self._epochs.state},
         }
         self.job = Trainer(self.model_wrapped, self.optimizer, **with_options(own, self.job_options))
@@ -141,15 +153,18 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         if self.job.me.replica == self.job.me.position == 0:
             print(f"fthsdp: unlike in a stock run, {difference}", file=sys.stderr, flush=True)
 
-    def _save_every(self, epoch_steps: int) -> int:
+    def _save_every(self) -> int:
         """Return the steps between fthsdp's checkpoints, which are as frequent as those of transformers."""
-        args = self.args
-        if args.save_strategy == "no":
+        strategy = self.args.save_strategy
+        if strategy == "no":
             return 0
-        best = args.save_strategy == "best"
-        by_epoch = (args.eval_strategy if best else args.save_strategy) == "epoch"
-        every: int = epoch_steps if by_epoch else self.state.eval_steps if best else 0
-        return every or int(self.state.save_steps)
+        if strategy == "best":  # any evaluation may save
+            strategy = self.args.eval_strategy
+            if strategy != "epoch" and self.state.eval_steps:
+                return int(self.state.eval_steps)
+        if strategy == "epoch" and not self._epochs.is_stream:
+            return self._epochs.per_epoch
+        return int(self.state.save_steps)
 
     def _prepare(self, prepare: Any, *objects: Any) -> Any:
         """Apply mixed precision, FSDP2 and compilation, but no DistributedDataParallel and no wrapper of the
@@ -162,7 +177,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         return self.accelerator.prepare_model(*models, evaluation_mode=True), optimizer
 
     def _begin_step(self, step: Step) -> None:
-        if self._resumed and not step.number:
+        """Do what the stock loop does between two steps: evaluate, save, and stop if a callback asks."""
+        if self._resumed and not step.number:  # the script expects to continue, and the job does not
             if not folder_of(self).exists():
                 raise not_the_jobs(self._resumed)
             self._announce(f"the job has saved no state of its own, and begins before {self._resumed}")
@@ -188,7 +204,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         self._at_step(update.step)
         self._event("on_step_end")
         last = update.step == self.state.max_steps
-        if ends_epoch := last or int(self.state.epoch) > epoch:
+        ends_epoch = last or int(self.state.epoch) > epoch
+        if ends_epoch:
             self._event("on_epoch_end")
         self._log_update(update, ends_epoch)
         if ends_epoch and not last:
@@ -198,14 +215,17 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         """Log the mean loss since the last scheduled entry. The sums are state, for the next main rank."""
         loss = self._loss
         steps = update.step - loss["logged_step"]
-        before = (loss["total"] - loss["logged"]) / max(steps - 1, 1)
-        loss["total"] += update.loss if math.isfinite(update.loss) else before
+        if math.isfinite(update.loss):
+            loss["total"] += update.loss
+        else:  # as with logging_nan_inf_filter, the step counts with the mean of those before it
+            loss["total"] += (loss["total"] - loss["logged"]) / max(steps - 1, 1)
         if self.control.should_log:
             mean = (loss["total"] - loss["logged"]) / steps
             self.log({"loss": mean, "grad_norm": update.grad_norm, "learning_rate": update.lr})
         # Not by should_log, which a callback may set at one replica only.
-        by_steps = self.args.logging_strategy == "steps"
-        due = update.step % self.state.logging_steps == 0 if by_steps else ends_epoch
+        due = ends_epoch
+        if self.args.logging_strategy == "steps":
+            due = update.step % self.state.logging_steps == 0
         if due or (update.step == 1 and self.args.logging_first_step):
             loss.update(logged=loss["total"], logged_step=update.step)
 
@@ -213,7 +233,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         folder_of(self).mkdir(parents=True, exist_ok=True)  # it shows whose the checkpoints beside it are
         earlier = read_evaluations(self)
         evaluates = self.control.should_evaluate
-        self.control.should_log = False
+        self.control.should_log = False  # ``_log_update`` has done that, so no loss or norm is passed
         self._maybe_log_save_evaluate(None, None, self.model, None, 0, self._ignore_keys, self._began_s)
         if evaluates and self.args.should_save:
             write_evaluation(self, earlier)
@@ -232,11 +252,10 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         elif self.args.load_best_model_at_end:  # it cannot wait for the main replica, which may die
             read_evaluations(self)
             if self._determine_best_metric(self._evaluate(None, self._ignore_keys), None):
-                self.state.best_model_checkpoint = None
+                self.state.best_model_checkpoint = None  # the model in memory is the best
         self._tr_loss = torch.tensor(self._loss["total"])
-        with patch.object(
-            self.args, "save_total_limit", self.args.save_total_limit if self._writes else None
-        ):
+        limit = self.args.save_total_limit if self._writes else None  # or every replica would delete
+        with patch.object(self.args, "save_total_limit", limit):
             return super()._finalize_training(*args, **kwargs)
 
     def _train_mode(self) -> None:

@@ -80,6 +80,7 @@ class MegatronJob(Job):
         if len(self._chunks) > 1:  # an interleaved schedule cannot take fewer microbatches than stages
             own["config"] = {"stragglers": "name"}
         if scheduler is not None:
+            # job_size counts each rank as one with samples of its own, but those of a model share them.
             sharing = dist.get_world_size() // parallel_state.get_data_parallel_world_size()
             own["scheduler"] = _BySamples(scheduler, job_size(data, num_microbatches).global_batch // sharing)
         super().__init__(

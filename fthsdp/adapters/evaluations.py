@@ -47,16 +47,17 @@ def read_evaluations(trainer: Any) -> int:
     folder = folder_of(trainer)
     steps = sorted(int(file.stem) for file in folder.glob("*.json") if file.stem.isdigit())
     steps = [step for step in steps if step < trainer.state.global_step]
-    earlier: list[Any] = []
-    for before, step in reversed(list(enumerate(steps))):
-        earlier.insert(0, _read(folder / f"{step}.json"))
-        if earlier[0].get("earlier") == before:
+    files: list[Any] = []  # the oldest first
+    for index in reversed(range(len(steps))):
+        files.insert(0, _read(folder / f"{steps[index]}.json"))
+        if files[0].get("earlier") == index:  # its writer had read all files before it
             break
-    results = [content["best"] for content in earlier if content["best"]["best_metric"] is not None]
+    results = [content["best"] for content in files if content["best"]["best_metric"] is not None]
     choose = max if trainer.args.greater_is_better else min
     vars(trainer.state).update(choose(results, key=itemgetter("best_metric"), default={}))
-    for name, callback in _stateful(trainer).items() if earlier else ():
-        vars(callback).update(earlier[-1]["callbacks"].get(name, {}))
+    if files:
+        for name, callback in _stateful(trainer).items():
+            vars(callback).update(files[-1]["callbacks"].get(name, {}))
     return len(steps)
 
 

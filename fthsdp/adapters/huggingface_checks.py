@@ -84,7 +84,7 @@ def check_class(given: Any, stock: type) -> None:
 def checkpoint_to_resume(given: Any, output_dir: str) -> str:
     """Return the checkpoint that ``resume_from_checkpoint`` names, or "". Raises ConfigError for one outside
     ``output_dir``, which cannot be the job's."""
-    if given is True:
+    if given is True:  # the newest, and a longer name has the higher number
         return str(max(Path(output_dir).glob("checkpoint-*"), key=lambda p: (len(p.name), p), default=""))
     if given and Path(given).resolve().parent != Path(output_dir).resolve():
         raise not_the_jobs(given)
@@ -117,8 +117,8 @@ def check_trainer(trainer: Any, trial: object) -> None:
         raise ConfigError(f"{type(trainer).__name__} {KEEPS_SAMPLES}")
     if trial is not None:
         raise ConfigError("hyperparameter_search runs several jobs: launch one for each trial")
-    for problem in (*_of_arguments(trainer.args), *_of_parallelism(trainer)):
-        raise ConfigError(problem)
+    if problems := [*_of_arguments(trainer.args), *_of_parallelism(trainer)]:
+        raise ConfigError(problems[0])
 
 
 def _of_arguments(args: Any) -> Iterator[str]:
@@ -149,9 +149,6 @@ def _of_parallelism(trainer: Any) -> Iterator[str]:
         yield 'fsdp_config has version 1, which hides the gradient shards: set {"version": 2}'
     if trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size() > 1:
         yield "parallelism_config or tp_plan splits samples over ranks, which is untested: use FSDP2 alone"
-    if accelerator.num_processes != _ranks():
-        yield f"accelerate sees 1 of the replica's {_ranks()} ranks: without GPUs, set use_cpu=True"
-
-
-def _ranks() -> int:
-    return int(os.environ.get("WORLD_SIZE", "1"))
+    ranks = int(os.environ.get("WORLD_SIZE", "1"))
+    if accelerator.num_processes != ranks:
+        yield f"accelerate sees 1 of the replica's {ranks} ranks: without GPUs, set use_cpu=True"

@@ -19,7 +19,7 @@ from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, 
 
 from ftruntime.train import ConfigError, job_size, stored_values
 
-_PHASES: Final = count()
+_PHASES: Final = count()  # numbers the trainers of one script, each of which has a layout of its own
 
 
 class Epochs:
@@ -39,7 +39,8 @@ class Epochs:
         self._batch: int = job_size(loader, args.gradient_accumulation_steps).global_batch
         self._round: int = self._batch // args.gradient_accumulation_steps
         self.differences: list[str] = []
-        # In this order, since a new job may store its first checkpoint between the two.
+        # Every release has stored "train_loss", and only later ones "epochs".
+        # They are read in this order, since a new job may store its first checkpoint in between.
         began = stored_values("train_loss")
         layouts = stored_values("epochs")
         self.is_earlier = bool(began and not layouts)  # a job of a release that had no short steps
@@ -76,18 +77,19 @@ class Epochs:
             if all(layout.get(key) == repr(self._layout[key]) for key in ("phase", "samples")):
                 self._layout.update(round=int(layout["round"]), step=int(layout["step"]))
         if (self._layout["round"], self._layout["step"]) != (self._round, self._batch):
-            self.differences.append(f"epochs are padded as for the job's first batch, {self._layout['step']}")
+            self.differences.append(
+                f"epochs are padded as for the job's first batch, {self._layout['step']}; the steps so far "
+                f"count as ones of {self._batch} samples, so the last step need not end an epoch"
+            )
         if isinstance(sampler, RandomSampler) and args.accelerator_config.use_seedable_sampler:
+            # accelerate makes this swap when it prepares a loader, and the order follows from it.
             sampler = SeedableRandomSampler(
                 sampler.data_source, sampler.replacement, sampler.num_samples, data_seed=args.data_seed
             )
         batches = self.loader.batch_sampler
         of_batches = not (batches is None or type(batches) is BatchSampler)
-        completes = job_size().data_ranks > 1 and args.accelerator_config.even_batches
-        end = "drop" if getattr(batches, "drop_last", False) else "complete" if completes else "keep"
-        padded = _Padded(
-            sampler, self._layout["round"], self._layout["step"], end, [] if of_batches else None
-        )
+        gap: Any = [] if of_batches else None  # what leaves a place empty (docs/data.md)
+        padded = _Padded(sampler, self._layout["round"], self._layout["step"], self._short_round(), gap)
         self._places = len(padded)
         self._filled = padded.filled
         if not self._places:
@@ -99,6 +101,14 @@ class Epochs:
             vars(self.loader).update(sampler=padded)
         else:
             vars(self.loader).update(batch_sampler=BatchSampler(padded, batches.batch_size, False))
+
+    def _short_round(self) -> str:
+        """Return what accelerate does with an epoch's last round, if that is short."""
+        if getattr(self.loader.batch_sampler, "drop_last", False):
+            return "drop"
+        if job_size().data_ranks > 1 and self._args.accelerator_config.even_batches:
+            return "complete"
+        return "keep"
 
     @property
     def whole_epochs(self) -> int | None:

@@ -38,6 +38,13 @@ class Kind(IntEnum):
     MIXED = 3
 
 
+def _kind_of(whole: float, rest: float) -> Kind:
+    """Return the kind of a loss that is ``whole`` if it is told one label, and ``rest`` if countless."""
+    if abs(whole - rest) < abs(whole) * NOISE:
+        return Kind.IGNORES
+    return Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES
+
+
 class Losses:
     """Runs the ``training_step`` of ``trainer``. ``announce`` is told what differs from a stock run."""
 
@@ -67,10 +74,8 @@ class Losses:
                 return
             # Taking the microbatch again seeds it again, so that both passes have the same dropout.
             whole, rest = (self._value(next(islice(step, index, None)), number) for number in (1, COUNTLESS))
-            kind = Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES
-            if abs(whole - rest) < abs(whole) * NOISE:
-                kind = Kind.IGNORES
-            own = torch.tensor([kind if labels else Kind.UNKNOWN], device=self._trainer.args.device)
+            kind = _kind_of(whole, rest) if labels else Kind.UNKNOWN  # without labels, try the next
+            own = torch.tensor([kind], device=self._trainer.args.device)
             self._kind = Kind(int(self._trainer.accelerator.gather(own).max()))
             self._announce_kind()
 
@@ -81,13 +86,20 @@ class Losses:
                 "a part of the loss, such as that of router_aux_loss_coef, is not divided by the number of "
                 "labels; it has its stock weight only where microbatches have equally many labels"
             )
+        if self._kind in (Kind.IGNORES, Kind.MIXED) and job_size().replicas > 1:
+            self._announce(
+                "eval_loss is that of one replica's processes; with average_tokens_across_devices, stock "
+                "multiplies this kind of loss by the number of all"
+            )
         if self._kind >= Kind.DIVIDES and self._processes > 1 and not args.average_tokens_across_devices:
             self._announce("all labels of a step weigh alike, although average_tokens_across_devices is off")
 
     def _value(self, inputs: Any, number: int) -> float:
+        """Return the loss of a microbatch that is told ``number`` labels. No backward pass runs."""
         inputs, labels = self._counted(inputs)
+        told = labels * 0 + number  # of the type and on the device that the trainer counts in
         losses: list[torch.Tensor] = []
-        self._run(copy.copy(inputs), labels * 0 + number, 1, lambda loss: losses.append(loss.detach()))
+        self._run(copy.copy(inputs), told, 1, lambda loss: losses.append(loss.detach()))
         return float(sum(losses))
 
     def train(self, step: Step, inputs: Any, rounds: int) -> None:
@@ -96,6 +108,7 @@ class Losses:
         weight = 1 if labels is None or self._kind == Kind.IGNORES else labels
         if labels is not None:
             processes = self._processes if self._trainer.args.average_tokens_across_devices else 1
+            # At least 1, without reading a GPU's tensor. A microbatch without labels has the weight 0.
             labels = (labels + (labels == 0)) * rounds * processes
         passes = 0
 

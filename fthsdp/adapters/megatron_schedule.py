@@ -39,6 +39,7 @@ class Schedule:
 
     def run(self, step: Step, options: Mapping[str, Any]) -> list[Any]:
         """Return the result of the schedule, which also gets the arguments in ``options``."""
+        # The job seeds torch as it hands a microbatch out, but a pipeline runs the microbatch much later.
         batches, self._seeds = zip(*((batch, torch.initial_seed()) for batch in step), strict=True)
         for chunk in self._chunks:
             chunk.zero_grad_buffer()
@@ -60,6 +61,7 @@ class Schedule:
     def _group_size(self, microbatches: int) -> int:
         """Return a group size with which an interleaved schedule also takes an absent replica's work."""
         stages = parallel_state.get_pipeline_model_parallel_world_size()
+        # Megatron refuses a last group that has fewer microbatches than there are stages.
         sizes = range(self._config.microbatch_group_size_per_vp_stage, microbatches)
         return next((size for size in sizes if not 0 < microbatches % size < stages), microbatches)
 

@@ -16,8 +16,10 @@ def with_options(own: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
     for name in own.keys() & options.keys():
         if name in ("before_update", "after_update"):
             merged[name] = _in_turn(own[name], options[name])
-        elif name in ("state", "buffers", "config"):  # the first pattern that matches a buffer counts
-            merged[name] = {**options[name], **{k: v for k, v in own[name].items() if k not in options[name]}}
+        elif name in ("state", "buffers", "config"):
+            # The user's entries win, and come first, since the first pattern that matches a buffer counts.
+            rest = {key: value for key, value in own[name].items() if key not in options[name]}
+            merged[name] = {**options[name], **rest}
     return merged
 
 

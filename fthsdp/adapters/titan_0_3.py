@@ -30,8 +30,9 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             common.check_export(self.checkpointer)
         self.output_folder = config.dump_folder
         size = config.training.global_batch_size
-        defaults = {
-            "data": Sharded(self._loader, config.training.local_batch_size),
+        own = {
+            # Each shard begins again by itself, as torchtitan's endless loaders do.
+            "data": Sharded(self._loader, config.training.local_batch_size, wait=False),
             "accumulation": common.accumulation(
                 "--training.global_batch_size", size, self.gradient_accumulation_steps
             ),
@@ -43,7 +44,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             "save_every": config.checkpoint.interval if config.checkpoint.enable else 0,
             "mesh": self.parallel_dims._global_meshes["dataloading"],
         }
-        self.job = Trainer(self.model_parts, self.optimizers, **with_options(defaults, options))
+        self.job = Trainer(self.model_parts, self.optimizers, **with_options(own, options))
         self._steps = self.job.steps(until=config.training.steps)
         # torchtitan's loop would save and validate before the update, and at every replica.
         self._validates = config.validator.enable
@@ -78,13 +79,15 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         return self.attempt is not None
 
     def train_step(self, data_iterator: object) -> None:
-        """Gradients of the summed loss. The update divides by the tokens of all replicas."""
-        step, one = self.attempt, torch.ones((), device=self.device)
+        """Compute the gradients of the summed loss. The update divides by the tokens of all replicas."""
+        step = self.attempt
+        one = torch.ones((), device=self.device)  # as the number of tokens, so that the loss stays a sum
         assert step is not None
         if self._validates and step.number and step.due(self.config.validator.freq):
             with self.job.pause():
                 self.validator.validate(self.model_parts, step.number)
-        batches, pipelined = self.batch_generator(step), self.parallel_dims.pp_enabled
+        batches = self.batch_generator(step)
+        pipelined = self.parallel_dims.pp_enabled
         for _ in range(len(step)):
             inputs, labels = next(batches)
             tokens = (labels != IGNORE_INDEX).sum() / self.parallel_dims.cp  # weights add up along cp

@@ -40,7 +40,8 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         self.output_folder = config.dump_folder
         tokens = config.training.num_tokens_per_train_step
         own = {
-            "data": Sharded(self._loader, batch_size=1),
+            # Each shard begins again by itself, as torchtitan's endless loaders do.
+            "data": Sharded(self._loader, batch_size=1, wait=False),
             "accumulation": common.accumulation(
                 "training.num_tokens_per_train_step", tokens, self.gradient_accumulation_steps
             ),
@@ -73,13 +74,13 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         engine.start_profiler()
         for index, step in enumerate(self.job.steps(until=self.config.training.steps)):
             engine.num_completed_steps = step.number
-            if step.due(every=1) and self._validates(step.number):
+            if step.first_attempt and step.main_replica and self._validates(step.number):
                 with self.job.pause():
                     self.validator.validate(engine.model_parts, step.number)
             self.train_step(step)
             if step.first_attempt:
                 engine.step_profiler()
-            if index == 0:
+            if index == 0:  # the first step may compile, so torchtitan shortens its timeouts only now
                 timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
                 set_pg_timeouts(timeout, engine.parallelism_context)
         engine.close_profiler()

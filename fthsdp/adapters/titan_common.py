@@ -33,13 +33,15 @@ def init_group(comm: Any) -> None:
 @final_refusals()
 def accumulation(setting: str, size: int, passes: int) -> int:
     """Return a replica's share of the ``passes`` that torchtitan derives from the global batch ``size``."""
+    if size <= 0:  # torchtitan's default, which is one microbatch for each rank
+        return 1
     replicas = job_size().replicas
-    if size > 0 and passes % replicas:
+    if passes % replicas:
         raise ConfigError(
             f"{setting} is {size}: make it a multiple of {size // passes * replicas}, which is one "
             f"microbatch for each data-parallel rank of {replicas} replicas"
         )
-    return passes // replicas if size > 0 else 1
+    return passes // replicas
 
 
 def check_common(config: Any, stock: type) -> None:
