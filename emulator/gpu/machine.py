@@ -116,6 +116,7 @@ class Machine:
         self.races: list[Race] = []
         self._race_places: set[frozenset[str]] = set()
         self._freed_early: set[str] = set()
+        self._checks_races = True
         self.ignores: Callable[[str], bool] = lambda line: False
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
@@ -277,11 +278,21 @@ class Machine:
         spread_invented(accesses)
         operation = Operation(name, program_place(), stream, self.streams.tick(stream))
         for tensor, block, writes in accesses:
-            if block is not None:
+            if block is not None and self._checks_races:
                 block.written |= writes
                 region = Region(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.itemsize)
                 for race in block.history.access(operation, region, writes, self.streams):
                     self._report(race)
+
+    def as_hardware(self, damage: Action) -> None:
+        """Run ``damage``, which changes memory as a fault of the GPU does: in no stream's order, so that it
+        is no race of the program."""
+        with self.lock:
+            self._checks_races = False
+            try:
+                damage()
+            finally:
+                self._checks_races = True
 
     def count_flops(self, flops: int) -> None:
         """Count operations of the model, for MFU."""

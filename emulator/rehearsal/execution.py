@@ -176,7 +176,8 @@ class RehearsedExecution(Execution):
             if self._injector.take(kind):
                 shards = (getattr(each, "_local_tensor", each).data for each in tensors)
                 for shard in islice((shard for shard in shards if shard.numel()), 1):
-                    shard.view(-1).view(torch.uint8)[1].bitwise_xor_(FLIPPED_BIT)
+                    byte = shard.view(-1).view(torch.uint8)[1]
+                    self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
 
     def _measure(self, step_s: float) -> None:
         self._measured = True

@@ -120,7 +120,9 @@ class S3Server:
         while True:
             try:
                 store.makedirs(BUCKET, exist_ok=True)
-                return store.pipe_file(f"{BUCKET}/ready", b"yes")
+                # A new server takes one object at once, and holds back the next until it is 15 s old.
+                store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
+                return store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
             except Exception:
                 if self.process.poll() is not None or time.monotonic() > deadline:
                     raise

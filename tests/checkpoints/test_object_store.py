@@ -7,7 +7,7 @@ import os
 import shutil
 import signal
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import numpy as np
@@ -55,9 +55,19 @@ def place(server, tmp_path):
 
 
 @pytest.fixture
-def impatient(monkeypatch):
-    """The client keeps its default retries, which outlast this deadline."""
-    monkeypatch.setattr(deadline, "CALL_S", 2.0)
+def impatient(server, monkeypatch):
+    """In an outage a request soon misses its deadline, which the client's default retries outlast. Otherwise
+    it has the usual time, however busy the machine is."""
+
+    def within(seconds, act):
+        outcome = ThreadPoolExecutor(1).submit(usual, seconds, act)
+        while not wait([outcome], timeout=0.5).done:
+            if server.relay.down:
+                raise TimeoutError("the storage has not answered")
+        return outcome.result()
+
+    usual = deadline.within
+    monkeypatch.setattr(deadline, "within", within)
 
 
 def storage(place, replica=0):
@@ -97,8 +107,9 @@ def test_an_outage_in_mid_save_leaves_no_checkpoint_and_harms_no_other(server, p
     with pytest.raises(BadCheckpoint, match="s3://"):
         store.read("step-1-a", len(state))
     server.relay.restore()
-    with pytest.raises(BadCheckpoint):
-        store.read("step-2-a", len(state))
+    if cut_at != POINTER:  # the client goes on trying, and that one request publishes a whole checkpoint
+        with pytest.raises(BadCheckpoint):
+            store.read("step-2-a", len(state))
     store.write("step-2-a", state)
     assert not damage(place / "job" / "step-1-a") and not damage(place / "job" / "step-2-a")
 
