@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -14,7 +15,18 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import NUMBER, RECORDED, UPLOAD, WITHDRAWN, BadCheckpoint, below, files_of, holds, sizes_in
+from .catalogue import (
+    NUMBER,
+    RECORDED,
+    UPLOAD,
+    WITHDRAWN,
+    BadCheckpoint,
+    below,
+    checksum_of,
+    files_of,
+    holds,
+    sizes_in,
+)
 from .notes import read_note, write_note
 from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
@@ -27,11 +39,12 @@ JOB_ID: Final = "job-id"  # in a run's folder
 
 class JobHome(msgspec.Struct, frozen=True):
     """Where a job was last launched, and with which checkpoints. It is noted as ``job-ID.json`` in a
-    place that jobs may share."""
+    place that jobs may share. ``command`` is a checksum of the script's words, which may hold secrets."""
 
     host: str
     folder: str
     place: str = ""
+    command: str = ""
 
 
 class Entry(NamedTuple):
@@ -55,22 +68,23 @@ def checkpoints_of(folder: Path) -> Path:
     return location(elsewhere) if elsewhere else folder / "checkpoints"
 
 
-def choose_checkpoints(folder: Path, given: str) -> Path:
+def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
     """Return where the run in ``folder`` is to keep its checkpoints: at ``given``, or else as before.
 
     It saves a tiny checkpoint there first, so that wrong credentials stop the launch and not the first save.
     Raises ConfigError and OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
+    here = _home(folder, place, command)
     if not given and not (folder / ELSEWHERE).exists():
         place.mkdir(parents=True, exist_ok=True)
-        _note_home(folder, place, _inherited(folder, place))
+        _note_home(here, place, _inherited(folder, place, here))
         return place.absolute()
     _claim_place(folder, place)
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
-            _note_home(folder, place, _inherited(folder, place) | {job_id_of(folder)})
+            _note_home(here, place, _inherited(folder, place, here) | {job_id_of(folder)})
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
     write_note(folder / ELSEWHERE, str(place))
@@ -85,44 +99,59 @@ def job_id_of(folder: Path) -> str:
     return job_id
 
 
-def _home(folder: Path, place: Path) -> JobHome:
-    return JobHome(socket.gethostname(), str(folder.resolve()), str(place.resolve()))
+def _home(folder: Path, place: Path, command: Sequence[str] = ()) -> JobHome:
+    words = checksum_of(msgspec.json.encode(command))
+    return JobHome(socket.gethostname(), str(folder.resolve()), str(place.resolve()), words)
 
 
-def _note_home(folder: Path, place: Path, jobs: set[str]) -> None:
+def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
     for job in jobs:
-        write_note(place / f"job-{job}.json", _home(folder, place))
+        write_note(place / f"job-{job}.json", home)
 
 
 def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
     """Return by id the jobs whose checkpoints in ``place`` are not those of the job in ``folder``. A job
-    whose folder is lost is continued in a folder of the same path. Raises OSError and ConfigError."""
+    whose folder is lost is continued in a folder of the same path on its host. Raises OSError and
+    ConfigError."""
     here = _home(folder, place)
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
     if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):
         homes[owner] = _home(place.parent, place)  # a job writes no note into its own folder
-    others = {job: home for job, home in homes.items() if home is not None and home.folder != here.folder}
+    is_inside = place.resolve().parent == folder.resolve()  # then every host that sees it sees this folder
+
+    def is_here(home: JobHome) -> bool:
+        return home.folder == here.folder and (is_inside or home.host == here.host)
+
+    others = {job: home for job, home in homes.items() if home is not None and not is_here(home)}
     # Releases without ids allowed one job in a place, so their checkpoints belong to the first one there.
     return others | {"": next(iter(others.values()))} if others else {}
 
 
-def _inherited(folder: Path, place: Path) -> set[str]:
-    """Return the ids of a job that continues in ``folder``, although it had another.
-
-    That is so if its folder was moved. It is also so for a new folder if only one job has used ``place``, and
-    if the checkpoints were copied there or this host sees that the job's folder is gone.
-    """
-    here = _home(folder, place)
-    is_new = not (folder / JOB_ID).exists()
+def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
+    """Return the ids of the job that continues in ``folder``, although it last ran elsewhere."""
     others = other_jobs(folder, place)
-    former = None if is_new else others.get(job_id_of(folder))
-    homes = set(others.values())
-    if is_new and len(homes) == 1 and _jobs_in(place) <= others.keys():
-        (only,) = homes
-        with contextlib.suppress(PermissionError):  # another user's folder
-            if only.place != here.place or (only.host == here.host and not _uses(Path(only.folder), place)):
-                former = only
+    has_id = (folder / JOB_ID).exists()  # then it was moved, or the launcher runs on another host
+    former = others.get(job_id_of(folder)) if has_id else _lost_home(here, place, others)
     return {job for job, home in others.items() if job and home == former}
+
+
+def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHome | None:
+    """Return the home of that one of the ``others`` which a new folder continues, or None."""
+    homes = set(others.values())
+    # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
+    # command tells apart.
+    alike = [home for home in homes if (home.folder, home.command) == (here.folder, here.command)]
+    if len(alike) == 1:
+        return alike[0]
+    if len(homes) != 1 or not _jobs_in(place) <= others.keys():
+        return None
+    (only,) = homes
+    if only.place != here.place:  # the checkpoints were copied here
+        return only
+    with contextlib.suppress(PermissionError):  # another user's folder
+        if only.host == here.host and not _uses(Path(only.folder), place):  # its folder is gone
+            return only
+    return None
 
 
 def _jobs_in(place: Path) -> set[str]:

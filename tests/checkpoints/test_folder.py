@@ -30,17 +30,36 @@ def test_a_job_that_continued_from_its_checkpoints_alone_can_be_moved(tmp_path):
     assert first_checkpoint(moved, moved / "checkpoints", None) == f"{moved}/checkpoints/lineage/step-4-a"
 
 
-def saved_in(place, folder, step):
+def saved_in(place, folder, step, *command):
     """Launch a job in ``folder``, and give it a checkpoint in ``place``."""
-    choose_checkpoints(folder, str(place))
-    write_run(place / folder.name, JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(folder)))
-    path = place / folder.name / f"step-{step}-a"
+    choose_checkpoints(folder, str(place), command)
+    path = place / job_id_of(folder) / f"step-{step}-a"
+    write_run(path.parent, JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(folder)))
     durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
     return str(path)
 
 
-def begins_with(place, folder):
-    return first_checkpoint(folder, choose_checkpoints(folder, str(place)), None)
+def begins_with(place, folder, *command):
+    return first_checkpoint(folder, choose_checkpoints(folder, str(place), command), None)
+
+
+def test_jobs_with_the_same_paths_on_different_hosts_take_only_their_own_checkpoints(tmp_path, monkeypatch):
+    place, folder = tmp_path / "shared", tmp_path / "run"
+
+    def go_to(host):
+        monkeypatch.setattr("socket.gethostname", lambda: host)
+        shutil.rmtree(folder, ignore_errors=True)
+
+    go_to("a")
+    slow = saved_in(place, folder, 9, "--lr=0.1")
+    go_to("b")
+    assert begins_with(place, folder, "--lr=0.2") == ""
+    fast = saved_in(place, folder, 4, "--lr=0.2")
+    assert begins_with(place, folder, "--lr=0.2", "--steps=20") == fast
+    monkeypatch.setattr("socket.gethostname", lambda: "c")  # which sees the same folder
+    assert begins_with(place, folder, "--lr=0.2", "--steps=30") == fast
+    go_to("d")
+    assert begins_with(place, folder, "--lr=0.1") == slow
 
 
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
