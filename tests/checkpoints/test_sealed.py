@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -89,6 +90,26 @@ def test_a_loaders_position_with_a_flipped_bit_is_not_used(tmp_path):
         (tmp_path / "4.bookmark").write_bytes(content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :])
         with contextlib.suppress(ConfigError):
             assert marks.newest(4) is None
+
+
+def test_a_loader_goes_on_without_its_positions_while_their_storage_stalls(tmp_path, monkeypatch, capsys):
+    marks = Bookmarks(tmp_path, 4)
+    marks.save(Bookmark(4, 0, 4, b"", "hash"))
+    answers, glob, calls = threading.Event(), Path.glob, []
+
+    def stalling(*arguments):
+        calls.append(arguments)
+        answers.wait()
+        return glob(*arguments)
+
+    monkeypatch.setattr(Path, "glob", stalling)
+    for name in ("_WRITE_S", "JOIN_S"):
+        monkeypatch.setattr(f"ftruntime.train.feeds.bookmarks.{name}", 0.05)
+    for number in (8, 12, 16):
+        marks.save(Bookmark(number, 0, number, b"", "hash"))
+    assert marks.newest(16) is None and len(calls) <= 2, "no thread is left behind for each bookmark"
+    answers.set()
+    assert "".join(capsys.readouterr()).count("has not answered") == 2
 
 
 def test_a_checkpoint_alone_has_its_settings_and_skips(job, tmp_path):

@@ -6,6 +6,7 @@ Bookmarks only make seeking faster. The ledger alone decides which batches are t
 
 from __future__ import annotations
 
+import threading
 import uuid
 from contextlib import suppress
 from pathlib import Path
@@ -15,12 +16,14 @@ import msgspec
 import xxhash
 
 from ftruntime import formats
+from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 
 FORMAT = 2  # 1 has no checksum at its end
 _SUM_BYTES = 8
 _KEPT_PER_LEVEL = 2
+_WRITE_S = 2.0  # the loader waits no longer for a write, which then goes on in the background
 
 
 class Bookmark(NamedTuple):
@@ -48,12 +51,24 @@ class Bookmarks:
         self.folder = folder
         self.every = every
         self._warned = False
+        self._writing = threading.Lock()
 
     def due(self, number: int) -> bool:
         return self.folder is not None and number > 0 and number % self.every == 0
 
     def save(self, mark: Bookmark) -> None:
-        """Write a bookmark and thin out older ones. A write error is printed once, and training goes on."""
+        """Write a bookmark and thin out older ones. If the storage fails or stalls, that is printed once, and
+        training goes on."""
+        if not self._writing.acquire(blocking=False):
+            return  # the storage has not answered the last write yet
+        try:
+            within(_WRITE_S, lambda: self._write(mark))
+        except OSError as error:
+            if not self._warned:
+                say(f"fthsdp: cannot save the loader's position ({error}): a restart will read more again")
+            self._warned = True
+
+    def _write(self, mark: Bookmark) -> None:
         assert self.folder is not None
         partial = self.folder / f"{uuid.uuid4().hex}.part"
         try:
@@ -65,16 +80,25 @@ class Bookmarks:
                 count = number // self.every
                 if mark.number // self.every - count >= 2 * _KEPT_PER_LEVEL * (count & -count):
                     path.unlink(missing_ok=True)
-        except OSError as error:
+        except OSError:
             with suppress(OSError):
                 partial.unlink()
-            if not self._warned:
-                say(f"fthsdp: cannot save the loader's position ({error}): a restart will read more again")
-            self._warned = True
+            raise
+        finally:
+            self._writing.release()
 
     def newest(self, at_most: float) -> Bookmark | None:
-        """Return the latest intact bookmark at or before batch ``at_most``, or None. Raises ConfigError if
-        its format is too new."""
+        """Return the latest intact bookmark at or before batch ``at_most``, or None, also if the storage
+        fails or stalls. Raises ConfigError if its format is too new."""
+        if self.folder is None:
+            return None
+        try:
+            return within(JOIN_S, lambda: self._read_newest(at_most))
+        except OSError as error:
+            say(f"fthsdp: cannot read the loader's position ({error}): its data is read from the start")
+            return None
+
+    def _read_newest(self, at_most: float) -> Bookmark | None:
         for number, path in self._files():
             if number <= at_most:
                 with suppress(OSError, msgspec.DecodeError):
