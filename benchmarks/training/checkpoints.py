@@ -1,6 +1,6 @@
 """Measures a rank's save and restore beside torch's ``dcp.async_save`` and ``dcp.load``.
 
-    python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 4] [--disk-only] [--write]
+    python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 2] [--disk-only] [--write]
 
 It needs s3fs, SeaweedFS (tests/checkpoints/s3.py), memory of four times the largest size, and disk space of
 twice that. ``--write`` puts the table into checkpoints.md.
@@ -30,7 +30,7 @@ from xxhash import xxh3_64_digest
 from benchmarks.pages import write_measured
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
-from ftruntime.train.checkpoints.restore import copy_of, read_state
+from ftruntime.train.checkpoints.restore import copy_of
 from ftruntime.train.checkpoints.state_dicts import Names, nested
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.checkpoints.s3 import BUCKET, S3Server
@@ -48,8 +48,11 @@ class Cost(NamedTuple):
     read_bytes: float
 
 
-def cost_of(work: Callable[[], object]) -> Cost:
+def cost_of(work: Callable[[], object], state_bytes: int) -> Cost:
     """Run ``work``. Its reads are those from files, and the bodies of S3's answers to GetObject."""
+    # A virtual machine gives idle pages back to its host, and whoever uses one next pays several times the
+    # usual price. So each side finds as many pages that have just been used.
+    np.ones(state_bytes, np.uint8)
     downloaded = [0]
     call = s3fs.S3FileSystem._call_s3
 
@@ -95,25 +98,28 @@ def one_round(trainee: TorchTrainee, state: Any, place: Path, torch_first: bool)
         future: Any = dcp.async_save(nested(names.parts(state), 0), checkpoint_id=theirs, no_dist=True)
         future.result()
 
-    def restore_with_torch(into: Any) -> None:
-        dcp.load(nested(names.parts(into), 0), checkpoint_id=theirs, no_dist=True)
+    def restore() -> None:
+        restored.append(shelf.read("step-1-a", len(state)))
 
+    def restore_with_torch() -> None:
+        restored.append(np.zeros(len(state), np.uint8))
+        dcp.load(nested(names.parts(restored[0]), 0), checkpoint_id=theirs, no_dist=True)
+
+    restored: list[Any] = []
     works: dict[str, list[Callable[[], object]]] = {
         "save": [lambda: shelf.write("step-1-a", snapshot()), save_with_torch],
-        "restore": [
-            lambda: shelf.read("step-1-a", len(state)),
-            lambda: restore_with_torch(np.zeros(len(state), np.uint8)),
-        ],
-        "restore in place": [
-            lambda: read_state(names, place / "ours" / "step-1-a", state, 0, 1),
-            lambda: restore_with_torch(state),
-        ],
+        "restore": [restore, restore_with_torch],
     }
-    # The second side gets the pages that the first has just freed, which can be cheaper.
-    order = -1 if torch_first else 1
-    digest = xxh3_64_digest(state)
-    costs = {work: [cost_of(side) for side in sides[::order]][::order] for work, sides in works.items()}
-    assert xxh3_64_digest(state) == digest, "the restored state differs"
+    costs = {}
+    for work, sides in works.items():
+        measured = {}
+        for side in reversed(sides) if torch_first else sides:
+            measured[side] = cost_of(side, len(state))
+            if restored:  # the plain values at the end are not among torch's tensors
+                tensors = slice(-names.values_bytes)
+                is_equal = xxh3_64_digest(restored.pop()[tensors]) == xxh3_64_digest(state[tensors])
+                assert is_equal, "the restored state differs"
+        costs[work] = [measured[side] for side in sides]
     if is_url(place):
         s3fs.S3FileSystem().rm(str(place), recursive=True)
     else:
@@ -149,7 +155,7 @@ def bucket() -> Iterator[Path]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gbytes", type=float, nargs="+", default=[0.5, 5.0])
-    parser.add_argument("--repeats", type=int, default=4)
+    parser.add_argument("--repeats", type=int, default=2)
     parser.add_argument("--disk-only", action="store_true")
     parser.add_argument("--write", action="store_true")
     options = parser.parse_args()
