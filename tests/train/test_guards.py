@@ -18,7 +18,6 @@ from torch.optim.swa_utils import AveragedModel
 
 from fthsdp import Trainer
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.failure_report import MisfitError
 
 from .scripts import Centred, loader, loss_of, network, train, two_optimizers
 from .test_warm_up import Samples
@@ -210,8 +209,9 @@ def test_bad_arguments_are_named(optimizer, settings, reason):
 )
 def test_a_refused_argument_is_marked_as_one_that_no_restart_would_mend(given):
     model = network()
-    with pytest.raises(MisfitError):
+    with pytest.raises(ConfigError) as refused:
         Trainer(model, two_optimizers(model), loader(8), **given)
+    assert refused.value.is_final
 
 
 @pytest.mark.slow

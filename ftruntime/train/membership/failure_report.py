@@ -31,6 +31,8 @@ class LayoutError(ConfigError):
 class MisfitError(ConfigError):
     """The script does not fit its job or its adapter, so it would be refused on any host."""
 
+    is_final = True
+
 
 class FailureReport:
     """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback.
@@ -79,7 +81,7 @@ class FailureReport:
         if isinstance(error, ConfigError):
             say(text + _line_of_script(trace))
             if not sys.flags.inspect:  # what the loop refuses, it would refuse in every later life
-                is_final = bool(self._rank) or isinstance(error, MisfitError)
+                is_final = bool(self._rank) or getattr(error, "is_final", False)
                 raise SystemExit(FOR_GOOD if is_final and launched() else BAD_INPUT)
             return
         self._next(kind, error, trace)
@@ -103,9 +105,8 @@ def final_refusals() -> Iterator[None]:
         # Only now, because the hook that a process group installs would swallow the line of an earlier one.
         if not isinstance(sys.excepthook, FailureReport):
             FailureReport()
-        if type(error) is not ConfigError:
-            raise
-        raise MisfitError(str(error)).with_traceback(error.__traceback__) from None
+        vars(error)["is_final"] = True  # it keeps its class, whose name reports show
+        raise
 
 
 def _line_of_script(trace: TracebackType | None) -> str:
