@@ -46,7 +46,7 @@ def cut(value: object, width: int = WIDTH) -> str:
 
 
 def difference(one: Any, other: Any, at: str = "") -> str:
-    """The first place in which two values differ, as in ``head.round: 3, not 4``; "" if they are equal."""
+    """Describe where two values first differ, as in ``head.round: 3, not 4``. Return "" if they are equal."""
     if one == other:
         return ""
     if type(one) is type(other):
@@ -57,8 +57,8 @@ def difference(one: Any, other: Any, at: str = "") -> str:
 
 
 def _parts(one: Any, other: Any) -> list[tuple[str, Any, Any]] | None:
-    """The paired, named parts of two values of one type; None if they have none or their structure
-    differs."""
+    """Return (name, part of ``one``, part of ``other``) for each field, item or key of two values of one
+    type. Return None if they have no parts or their structure differs."""
     if isinstance(one, msgspec.Struct):
         names = one.__struct_fields__
         return [(f".{name}", getattr(one, name), getattr(other, name)) for name in names]

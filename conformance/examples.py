@@ -22,7 +22,7 @@ class _StopShrinking(BaseException):
 
 
 class Failures:
-    """The failures of one search. Hypothesis would call one that does not repeat a flaky test."""
+    """Collects the failures of one Hypothesis search, which would call one that does not repeat flaky."""
 
     def __init__(self) -> None:
         self._found: list[Broken] = []
@@ -40,7 +40,7 @@ class Failures:
 
     @contextmanager
     def raise_shortest(self) -> Iterator[None]:
-        """Around the search. Of equally short histories the latest has the simplest values."""
+        """Wrap the search, and raise its shortest failure. In a tie the latest has the simplest values."""
         try:
             yield
         except (Exception, _StopShrinking):

@@ -18,7 +18,7 @@ TIMED_OUT: Final = "Timeout (>"  # how pytest-timeout begins
 
 
 def example(text: str) -> str:
-    """The smallest input that hypothesis found, in one line; "" if there is none in ``text``."""
+    """Extract from Hypothesis's report the smallest failing input, as one line, or "" if there is none."""
     if found := _EXAMPLE.search(text):
         lines = (_REMARK.sub("", line).removeprefix("E").strip() for line in found[1].split("\n"))
         return " ".join(lines).strip(" ,")
@@ -26,7 +26,7 @@ def example(text: str) -> str:
 
 
 def misuse(report: pytest.TestReport, error: BaseException | None, suite: type[Conformance]) -> str:
-    """One line on why the remaining tests of ``suite`` are pointless; "" if they can run."""
+    """Return why the remaining tests of ``suite`` are pointless (a wrong set-up or a hang), or else ""."""
     if isinstance(error, Misuse):
         return f"{suite.__name__}: {error}"
     message = str(error) if error is not None else ""
@@ -41,7 +41,8 @@ def wants_traceback(item: pytest.Item) -> bool:
 
 
 def explained(item: pytest.Item, report: pytest.TestReport, error: BaseException | None) -> str:
-    """A failure as a short text; "" for an error in a fixture, which says nothing about a guarantee."""
+    """Return a short explanation of a failed test, or "" if pytest's own report should stay. That is so for
+    an error in a fixture, which says nothing about a guarantee."""
     judged = isinstance(error, AssertionError | pytest.fail.Exception)
     if error is None or wants_traceback(item) or report.when != "call":
         return ""
@@ -65,7 +66,7 @@ def explained(item: pytest.Item, report: pytest.TestReport, error: BaseException
 
 
 def brief(report: pytest.TestReport, error: BaseException | None) -> str:
-    """A failure as one table cell: the smallest failing input, or the actual result."""
+    """Summarise a failure for one table cell, by the smallest failing input or the actual result."""
     if isinstance(error, Broken):
         return f"promised {error.promised}; came {error.came}"
     return example(report.longreprtext) or cut(str(error))

@@ -28,7 +28,7 @@ START: Final = "import sys; from conformance.fork_server import serve; serve(int
 
 
 class Fork(NamedTuple):
-    """A child that calls ``main`` with a descriptor.
+    """Asks the fork server for a child process that calls ``main`` with a file descriptor.
 
     The server first imports the modules ``preload``, and then calls ``prepare``.
     """
@@ -42,7 +42,7 @@ class Fork(NamedTuple):
 
 
 class ForkServer:
-    """It ends with this process, and kills its children then."""
+    """Starts and talks to one fork server. The server ends with this process, and then kills its children."""
 
     def __init__(self, hash_seed: str, path: list[str]) -> None:
         near, far = socket.socketpair()
@@ -66,7 +66,7 @@ class ForkServer:
         self._process.wait()
 
     def fork(self, request: Fork, descriptor: int, output: int) -> int:
-        """The pid of a new child that prints to ``output``."""
+        """Start a child that gets ``descriptor`` and prints to ``output``, and return its pid."""
         return int(self._ask(request, descriptor, output))
 
     def signal(self, pid: int, number: int) -> int | None:
@@ -102,7 +102,7 @@ def server_for(request: Fork) -> ForkServer:
 
 
 def serve(descriptor: int) -> NoReturn:
-    """The server's main function."""
+    """Run the fork server: answer requests on the socket ``descriptor`` until it is closed."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     connection = Connection(descriptor)
     children: set[int] = set()

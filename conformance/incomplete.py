@@ -12,12 +12,12 @@ _LACKING: Final = pytest.StashKey[dict[type[Conformance], str]]()
 
 
 def known(config: pytest.Config, suite: type[Conformance]) -> str:
-    """The problem that an earlier test found, in one line; "" if there is none."""
+    """Return the line with which an earlier test found ``suite`` to be unusable, or "" if none did."""
     return config.stash.setdefault(_LACKING, {}).get(suite, "")
 
 
 def note(config: pytest.Config, suite: type[Conformance], line: str) -> str:
-    """Remember it for the tests that follow."""
+    """Remember ``line`` as the reason to skip the remaining tests of ``suite``, and return it."""
     config.stash.setdefault(_LACKING, {})[suite] = line
     return line
 

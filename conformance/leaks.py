@@ -1,4 +1,4 @@
-"""Threads that a back end leaves behind (guarantee 12)."""
+"""Detects threads that a back end leaves running after a test (guarantee 12)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def running() -> frozenset[threading.Thread]:
 
 
 def left_behind(before: frozenset[threading.Thread]) -> str:
-    """Names of threads that were not there ``before`` and do not end; "" if there are none."""
+    """Wait for the threads that are not in ``before`` to end. Return the names of any that stay, or ""."""
     until = time.monotonic() + GRACE_S
     while left := running() - before:
         if time.monotonic() > until:

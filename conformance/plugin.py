@@ -83,7 +83,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: object) -> pytest.Class | None:
-    """The class that --backend names need not be called Test..."""
+    """Collect the class that --backend names, even if its name does not begin with "Test"."""
     wanted = (given(collector.config, "--backend") or "").rpartition(":")[2]
     if name != wanted or not (isinstance(obj, type) and issubclass(obj, Conformance)):
         return None
@@ -120,7 +120,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _is_called(item: pytest.Item, name: str) -> bool:
-    """A name without parameters means the test with all of them."""
+    """Whether ``name`` selects the test ``item``. A name without parameters selects all its variants."""
     return any(f"::{full}".endswith(f"::{name}") for full in (item.nodeid, item.nodeid.partition("[")[0]))
 
 

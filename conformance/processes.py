@@ -58,7 +58,7 @@ def packed(function: Callable[..., Any], arguments: Sequence[Any], module: Modul
 
 
 class Process:
-    """An interpreter with ``environment`` added to this process's, in ``folder``.
+    """Runs functions in a child process, which works in ``folder`` and has ``environment`` added.
 
     preload:  modules that are imported once for all processes; never those of a back end under test
     """
@@ -81,14 +81,14 @@ class Process:
         self._connection = Connection(near.detach())
 
     def start(self, work: bytes) -> None:
-        """Begin what ``packed`` made; ``result`` has the outcome."""
+        """Send the child a call that ``packed`` has pickled. Get its outcome with ``result``."""
         try:
             self._connection.send_bytes(work)
         except OSError:
             raise ProcessFailed(self._last_output()) from None
 
     def result(self, seconds: float) -> Any:
-        """What the function returned. Raises Broken, ProcessFailed, and TimeoutError after ``seconds``."""
+        """Wait up to ``seconds`` for the call's result. Raises Broken, ProcessFailed or TimeoutError."""
         if not self._connection.poll(seconds):
             raise TimeoutError(f"a process did not answer within {seconds:g} s")
         try:
@@ -122,7 +122,7 @@ class Process:
         return self._status is None
 
     def kill(self) -> None:
-        """SIGKILL, so the process cannot flush anything."""
+        """Kill the process with SIGKILL, so that it cannot flush anything."""
         self.send_signal(signal.SIGKILL)
 
     def close(self) -> None:
@@ -140,7 +140,7 @@ class Pool:
 
     @contextlib.contextmanager
     def some(self, count: int, preload: Sequence[str] = ()) -> Iterator[list[Process]]:
-        """``count`` processes with different hash seeds. Those that are not idle at the end are ended."""
+        """Lend ``count`` processes with different hash seeds. They are killed if the block raises."""
         taken = [
             self._idle.pop(seed)
             if seed in self._idle
@@ -160,7 +160,7 @@ class Pool:
                 process.close()
 
     def close(self) -> None:
-        """End all that are idle."""
+        """Kill the pool's idle processes."""
         while self._idle:
             self._idle.popitem()[1].close()
 

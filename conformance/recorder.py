@@ -20,7 +20,7 @@ OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped
 
 
 class Recorder:
-    """A plugin object, because pytest passes no configuration to the hook that receives reports."""
+    """Collects the tests' reports. It is an object because pytest passes their hook no configuration."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -70,7 +70,7 @@ class Recorder:
         )
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """One line for each guarantee that a conformance test cited, and where the report is."""
+        """Print the outcomes for each tested guarantee and the verdicts, and write the report if asked to."""
         if not self._checks:
             return
         terminalreporter.section("conformance")
@@ -126,7 +126,7 @@ def _counted(checks: list[Check]) -> str:
 
 
 def unrelated_file(folder: Path) -> str:
-    """A file that ``write`` would replace although it is not of an earlier report, or "". Raises OSError."""
+    """Name a foreign file in ``folder`` that the report would overwrite, or return "". Raises OSError."""
     for name, mark in (("report.json", b'"backends":'), ("index.html", b"docs/guarantees.md")):
         path = folder / name
         if path.exists() and (content := path.read_bytes()) and mark not in content:
@@ -135,7 +135,7 @@ def unrelated_file(folder: Path) -> str:
 
 
 def write(results: Results, folder: Path, verdicts: Sequence[str] = ()) -> Path:
-    """``report.json`` and ``index.html`` in ``folder``; returns the page's path."""
+    """Write ``report.json`` and ``index.html`` into ``folder``, and return the path of the page."""
     import jinja2
 
     folder.mkdir(parents=True, exist_ok=True)

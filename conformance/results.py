@@ -21,8 +21,8 @@ PACKAGES: Final = ("fthsdp", "torch", "pytest", "hypothesis")
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One test of one back end. seconds: of the test itself. example: the smallest input that fails, or what
-    was wrong, or why it was left out."""
+    """Holds the outcome of one test of one back end. ``seconds`` excludes the fixtures. ``example`` is the
+    smallest failing input, or what was wrong, or why the test was skipped."""
 
     test: str
     backend: str
@@ -33,7 +33,7 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class Backend(msgspec.Struct, frozen=True):
-    """name: the class that was run. capabilities: of its suite, and whether each is declared."""
+    """Describes a tested back end: its test class, its suite, and which capabilities it declares."""
 
     name: str
     suite: str
@@ -41,7 +41,7 @@ class Backend(msgspec.Struct, frozen=True):
 
 
 class Results(msgspec.Struct, frozen=True):
-    """The results of one pytest run. certified: it ran with --certified."""
+    """Holds the results of one pytest run, and whether it ran with --certified."""
 
     backends: list[Backend]
     checks: list[Check]
@@ -65,8 +65,8 @@ def versions() -> dict[str, str]:
 
 
 def verdict(checks: Iterable[Check]) -> str:
-    """Of all tests of one guarantee: failed, expected to fail, passed, not declared, does not apply, or not
-    run."""
+    """Combine the outcomes of one guarantee's tests into one. A failure outranks a pass, and a pass outranks
+    a test that was skipped."""
     outcomes = {check.outcome for check in checks}
     for outcome in ("failed", "expected to fail", "passed", "not declared", "does not apply"):
         if outcome in outcomes:
@@ -88,7 +88,7 @@ def load(path: Path) -> Results:
 
 
 def differences(one: Results, other: Results) -> Iterator[tuple[str, str, str]]:
-    """(test, outcome in ``one``, outcome in ``other``) where they differ.
+    """Yield (test, outcome in ``one``, outcome in ``other``) for each test on which two reports differ.
 
     A test goes by its bare name unless a report has it for several back ends.
     """

@@ -69,13 +69,13 @@ class Conformance:
 
     @pytest.fixture
     def other_processes(self, request: pytest.FixtureRequest) -> Pool:
-        """Other processes, which later tests use again."""
+        """Return the pool of child processes that all tests of this pytest run share."""
         return request.config.stash.setdefault(POOL, Pool())
 
     @classmethod
     def lacks(cls) -> str:
-        """A requirement that this machine lacks, such as "a GPU"; "" if the back end can run here. Otherwise
-        its tests are reported as not run, never as passed, also with --certified."""
+        """Return what this machine lacks to run the back end, such as "a GPU", or "" if nothing. If it lacks
+        something, the tests are reported as not run, never as passed, also with --certified."""
         return ""
 
     @classmethod

@@ -15,7 +15,8 @@ _back_ends: list[AllReduce] = []  # the one of this process
 
 
 class RemoteMember:
-    """Passes calls on to ``process``. Gradients that are not ready when a round begins never will be."""
+    """Forwards all-reduce calls to a back end in ``process``. A gradient that is not ready when a round
+    begins never becomes ready there."""
 
     notices = False
 
@@ -28,7 +29,7 @@ class RemoteMember:
         self._cards[peer] = card
 
     def all_reduce(self, wanted: Summing) -> None:
-        """Raises Failure also when the process has ended."""
+        """Run the all-reduce in the other process. Raises Failure if it fails or the process has ended."""
         cards, self._cards = self._cards, {}
         try:
             found = self._process.call(BOUND_S, _sum, cards, wanted._replace(given_up=bool))

@@ -1,4 +1,4 @@
-"""Members of one position in several replicas. As in a job, one thread makes all calls to a member."""
+"""Runs a ring of all-reduce back ends for tests. As in a job, one thread makes all calls to a member."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ class _Caller:
 
 
 class Ring:
-    """``members`` connected back ends, each created by ``join(member, dtype)``. Gradients are on ``device``.
-    ``ids`` has the latest incarnation of each replica."""
+    """Holds ``members`` connected all-reduce back ends, each created by ``join(member, dtype)``, and runs
+    rounds on them. Gradients are on ``device``. ``ids`` has the latest incarnation of each replica."""
 
     def __init__(
         self, join: Join, members: int, dtype: str, device: str = "cpu", timeout_s: float = 0.0
@@ -100,7 +100,7 @@ class Ring:
         self.ids = tuple(new if me == old else me for me in self.ids)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
-        """The next round, for each member that has ``grads``. ``more``: further fields of ``Summing``."""
+        """Build the next round's request for each member in ``grads``. ``more`` sets other fields."""
         self.round += 1
         lengths = [len(grad) for grad in next(iter(grads.values()))]
         self.note(f"round {self.round}: {', '.join(map(str, grads))} sum buckets of {lengths} elements")
@@ -116,7 +116,7 @@ class Ring:
         return {me: self._callers[me].submit(partial(self._sum, me, one)) for me, one in requests.items()}
 
     def finish(self, started: dict[MemberId, Future[Any]]) -> Outcomes:
-        """The sums of each member, or its report of a failure."""
+        """Wait for the started round, and return each member's sums or its report of a failure."""
         try:
             return {me: future.result(BOUND_S) for me, future in started.items()}
         except TimeoutError:
@@ -162,8 +162,8 @@ class Ring:
         return [block[:size].cpu().clone().view(self.dtype) for block, size in buffers]
 
     def whole(self, numbers: Sequence[int], lengths: Sequence[int]) -> dict[MemberId, Sums]:
-        """Gradients of the members ``numbers``. They differ by member, bucket and round, and are small
-        integers, so that every order of summing gives the same bits."""
+        """Return random gradients for the replicas in ``numbers``. They differ by member, bucket and round,
+        and are small integers, so that every order of summing gives the same bits."""
         chance = torch.Generator().manual_seed(self.round)
         return {
             self.ids[number]: [torch.randint(1, 16, (n,), generator=chance).to(self.dtype) for n in lengths]
@@ -204,7 +204,7 @@ class Ring:
 
 
 def padded(grad: torch.Tensor) -> torch.Tensor:
-    """Its bytes, and zeros up to a whole unit."""
+    """Return the bytes of ``grad``, padded with zeros to a multiple of ``UNIT``."""
     block = torch.zeros(-(-grad.nbytes // UNIT) * UNIT, dtype=torch.uint8)
     block[: grad.nbytes] = grad.view(torch.uint8)
     return block

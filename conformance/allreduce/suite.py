@@ -53,7 +53,7 @@ class _DeviceEvent(threading.Event):
 
 
 class AllReduceConformance(Conformance):
-    """Inherit from it, and name the back end in ``sums``.
+    """Tests an all-reduce back end. Inherit from this class, and name the back end in ``sums``.
 
     members:    how many there are
     examples:   how many sequences of rounds are drawn
@@ -77,7 +77,7 @@ class AllReduceConformance(Conformance):
 
     @pytest.fixture
     def join(self) -> Join:
-        """Makes the back end of one member, as a job does."""
+        """Return a function that creates the back end of one member, the way a job does."""
         if not self.sums:
             raise Misuse("set `sums` to the back end's name, as in FTHSDP_SUMS, or give a fixture 'join'")
         return partial(_as_a_job, self.sums, self.members, self.device, timeout_s=self.patience_s)
@@ -101,8 +101,8 @@ class AllReduceConformance(Conformance):
         return Ring(join, self.members, dtype, self.device, timeout_s)
 
     def _with_short_timeout(self, join: Join, test: Callable[[Ring], None]) -> None:
-        """On a busy machine a correct back end runs into a short timeout. So a failed round counts only if
-        it also fails with longer ones. Anything else, such as a wrong sum, counts at once."""
+        """Run ``test`` on a ring with a short timeout. A correct back end can exceed that on a busy machine,
+        so a failed round counts only if it also fails with longer ones. A wrong sum counts at once."""
         factors = LONGER if _takes_timeout(join) else LONGER[:1]
         for factor in factors:
             with closing(self._ring(join, timeout_s=factor * self.timeout_s)) as ring:
@@ -131,7 +131,7 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g4_all_members_have_the_same_bits(self, ring: Ring) -> None:
-        """Numbers of many magnitudes show the order of summing, and any loss of precision."""
+        """Sum numbers of many magnitudes, which expose another order of summing or a loss of precision."""
         chance = torch.Generator().manual_seed(self.seed)
         shape = (self.members, 500)
         values = torch.randn(shape, generator=chance) * 10.0 ** torch.randint(-6, 6, shape, generator=chance)
@@ -145,7 +145,7 @@ class AllReduceConformance(Conformance):
             raise Broken(f"{exact[at]:.9g} but for rounding", f"{sums[0][at]:.9g}", guarantee=GRADIENT)
 
     def test_g6_infinity_and_nan_reach_every_member(self, ring: Ring) -> None:
-        """A job skips a step whose sum is not finite."""
+        """Every member must see them, because a job skips a step whose sum is not finite."""
         grads = ring.whole(self._everyone, (40,))
         grads[ring.ids[0]][0][3], grads[ring.ids[1]][0][30] = math.inf, math.nan
         found = ring.reduce(grads)
@@ -163,7 +163,7 @@ class AllReduceConformance(Conformance):
         ring.expect(ring.finish(ring.start(requests)), total(grads))
 
     def test_g6_gradients_are_left_unchanged(self, ring: Ring) -> None:
-        """They are summed again if the round is not committed."""
+        """The gradients must survive, because they are summed again if the round is not committed."""
         requests = ring.requests(ring.whole(self._everyone, (100, 7)))
         before = [(me, grad, grad.clone()) for me, one in requests.items() for grad in one.grads or ()]
         ring.finish(ring.start(requests))
@@ -171,7 +171,7 @@ class AllReduceConformance(Conformance):
             hold(torch.equal(grad, copy), "gradients are only read", f"those of {me} were overwritten")
 
     def test_g6_a_gradient_is_not_read_before_it_is_ready(self, ring: Ring) -> None:
-        """A job starts the round while backward still runs."""
+        """A back end must wait for each bucket, because a job starts the round while backward still runs."""
         grads = ring.whole(self._everyone, (100, 100))
         requests, late, event = ring.requests(grads), ring.ids[1], _DeviceEvent()
         events: list[_DeviceEvent | None] = [None]
@@ -191,8 +191,8 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
-        """Back ends may be costly to make. So only after a failure does each example get new ones, which
-        makes its history complete."""
+        """Check the sums of rounds with random subsets of the members. Back ends may be costly to make, so
+        each example gets new ones only after a failure, which makes the reported history complete."""
         numbers = st.lists(st.integers(0, self.members - 1), min_size=1, unique=True)
         sound = [ring]
 
@@ -210,7 +210,7 @@ class AllReduceConformance(Conformance):
         for_all(rounds, check, self.examples, self.seed)
 
     def test_g11_a_round_ends_only_when_a_second_member_has_the_sums(self, ring: Ring) -> None:
-        """Otherwise one crash after the commit loses the step."""
+        """If only one member had the sums, its crash after the commit would lose the step."""
         for _ in range(20):
             grads = ring.whole([0, 1], (300,))
             requests, expected = ring.requests(grads), total(grads)
@@ -232,7 +232,7 @@ class AllReduceConformance(Conformance):
             ring.check(self._everyone, (100,))
 
     def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, join: Join) -> None:
-        """A member that trains the microbatches of a missing replica is late in this way."""
+        """The round must wait for a member that also trains the microbatches of a missing replica."""
         if not _takes_timeout(join):
             self._needs_factory()
         self._with_short_timeout(join, self._late)
@@ -250,7 +250,7 @@ class AllReduceConformance(Conformance):
         ring.expect(ring.finish(started), total(grads))
 
     def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, join: Join) -> None:
-        """Another member has failed the round. Data in flight must not leak into the next sums."""
+        """When a round is abandoned because a member failed, data in flight must not reach the next sums."""
         self._with_short_timeout(join, self._given_up)
 
     def _given_up(self, ring: Ring) -> None:
@@ -267,7 +267,7 @@ class AllReduceConformance(Conformance):
         ring.check(self._everyone, (50, 3))
 
     def test_g9_nothing_is_written_after_a_round_has_failed(self, join: Join) -> None:
-        """By the time a late member sends its part, the buffers have been reused."""
+        """A late member's data must not land in a failed round's buffers, which have been reused by then."""
         self._with_short_timeout(join, self._written_late)
 
     def _written_late(self, ring: Ring) -> None:
@@ -301,7 +301,7 @@ class AllReduceConformance(Conformance):
         ring.check(self._everyone, (100,))
 
     def test_g10_the_others_go_on_when_a_process_is_killed(self, join: Join, other_processes: Pool) -> None:
-        """The first member, on which back ends often depend, dies between two buckets."""
+        """Kill the first member, on which back ends often depend, between two buckets of a round."""
         self._needs_factory()
         self._with_short_timeout(join, partial(self._killed, other_processes))
 
@@ -353,7 +353,7 @@ def _as_a_job(sums: str, members: int, device: str, me: MemberId, dtype: str, ti
 
 
 def _all_failed(found: Outcomes) -> list[ErrorReport]:
-    """The reports of a round in which one member's gradient was missing."""
+    """Check that all members failed a round that lacked a gradient, none fatally. Return their reports."""
     reports = []
     for me, report in found.items():
         if not isinstance(report, ErrorReport):

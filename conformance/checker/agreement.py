@@ -1,4 +1,4 @@
-"""Invariant 1, agreement: all ranks of a replica that decide a round decide alike.
+"""Invariant 1, agreement: all ranks of a replica apply a round, or all of them drop it.
 
 Deciding is applying or dropping. The first rank of a life that decides a round fixes the verdict
 for all others of that life, so a split verdict within a replica is seen at the second rank, and a

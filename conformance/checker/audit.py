@@ -11,7 +11,8 @@ NAMED = 3  # differing parts that a finding lists
 
 
 class Audit:
-    """Reads the entries ``audit`` and ``parts``. Without them, all names are generic or empty."""
+    """Names parameters in findings, from the ``audit`` and ``parts`` log entries. In a log without those, all
+    names are generic or empty."""
 
     def __init__(self) -> None:
         self._gradients: dict[int, list[Any]] = {}  # by position: (name, bucket, start, count)

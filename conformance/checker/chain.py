@@ -1,4 +1,4 @@
-"""The chain of commits as the heads in the log make it, and the states that ever were on it."""
+"""Rebuilds the chain of commits from the heads in the log, and remembers the states that were ever on it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ KNOWN_WINDOW = 65_536  # lineages that are remembered as having been committed o
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One commit. ``by`` made it; ``next`` is its right neighbour in the ring, or None if unknown:
-    the one member that had acknowledged every chunk of the committer when it voted (design 3.3)."""
+    """Describes one commit. ``by`` made it, and ``next`` is its right neighbour in the ring, or None if
+    unknown. That neighbour had acknowledged every chunk of the committer when it voted (design 3.3)."""
 
     step: int
     lineage: str
@@ -24,7 +24,7 @@ class Link:
 
 
 class Chain:
-    """The surviving line of commits, in order of steps."""
+    """Holds the commits that no rollback has discarded, in the order of their steps."""
 
     def __init__(self, root: str, step: int = 0) -> None:
         self.root = Link(step, root, 0, 0.0)
@@ -45,7 +45,7 @@ class Chain:
             del self.known[next(iter(self.known))]
 
     def find(self, lineage: str) -> Link | None:
-        """The link of ``lineage`` if it is on the surviving chain."""
+        """Return the commit that produced ``lineage``, or None if it is not on the surviving chain."""
         for link in reversed(self.links):
             if link.lineage == lineage:
                 return link
@@ -55,7 +55,7 @@ class Chain:
         return link_or_none if link_or_none and link_or_none.step <= self.end.step else None
 
     def beyond(self, step: int) -> list[Link]:
-        """The commits that a rollback to ``step`` gives up."""
+        """Return the commits that a rollback to ``step`` discards."""
         return [link for link in self.links if link.step > step]
 
     def pin(self, lineage: str) -> None:

@@ -30,7 +30,7 @@ class Convergence(Invariant):
         self.due = False  # the run was long enough to tell
 
     def on_fault(self, e: Entry) -> None:
-        """Whatever was shared before is no answer to this fault."""
+        """Forget earlier agreement between replicas: they must reach one state again after this fault."""
         self._met.clear()
         self._reached.clear()
         for life in self.world.lives.values():

@@ -1,4 +1,4 @@
-"""Whose state is not the one that its lineage names, because a fault has said so.
+"""Tracks the ranks whose state an injected fault has corrupted, so that they do not count as violations.
 
 A bit that flips in a state (``corrupt_parameter``, ``corrupt_optimizer``) makes a rank differ from its peers
 from then on, until it installs another state. Unless replicas compare their states (guarantee 4), it
@@ -18,7 +18,7 @@ KINDS = ("corrupt_parameter", "corrupt_optimizer")
 
 
 class Corrupt:
-    """Ranks whose states are corrupt, by life and position. ``seen``: how many were seen to differ."""
+    """Tracks the ranks with a corrupt state, by life and position. ``seen`` counts those seen to differ."""
 
     def __init__(self) -> None:
         self._ranks: dict[tuple[Member, int], bool] = {}  # -> whether it was seen
@@ -28,7 +28,7 @@ class Corrupt:
         self.seen = 0
 
     def plant(self, fault: dict[str, Any], registered: list[int]) -> None:
-        """``fault`` takes effect on the life that is there."""
+        """If ``fault`` corrupts a state, mark its target rank in the replica's current life as corrupt."""
         if fault.get("kind") in KINDS and isinstance(fault.get("rank"), list):
             replica, position = fault["rank"]
             self._positions.add(position)
@@ -38,7 +38,7 @@ class Corrupt:
         return bool(self._ranks) and (life, position) in self._ranks
 
     def doubt(self, life: Member, position: int) -> None:
-        """The rank has installed a state that nothing is known of, and that may be corrupt."""
+        """Mark a rank as possibly corrupt: it has installed a state that cannot be compared with any yet."""
         self._ranks[life, position] = False
         self._in_doubt.add((life, position))
 
@@ -46,11 +46,11 @@ class Corrupt:
         return (life, position) in self._in_doubt
 
     def may_spread(self, position: int) -> bool:
-        """Whether some state of this position is, or was, corrupt: who copies one may have got that."""
+        """Whether a state at this position was ever corrupted, so that a rank may have copied the damage."""
         return position in self._positions
 
     def differs(self, life: Member, position: int) -> None:
-        """The state of this rank is seen to be another than its peers'; it is corrupt, if it was not yet."""
+        """Record that this rank's state differs from its peers', and mark the rank as corrupt."""
         if not self._ranks.get((life, position), False):
             self.seen += 1
         self._ranks[life, position] = True
@@ -69,13 +69,13 @@ class Corrupt:
                     self.differs(*rank)
 
     def repaired(self, life: Member, position: int) -> None:
-        """The rank is seen to hold what its peers have."""
+        """Stop treating a rank as corrupt, because its state was seen to equal its peers'."""
         self._ranks.pop((life, position), None)
         self._deferred.pop((life, position), None)
         self._in_doubt.discard((life, position))
 
     def forget(self, life: Member) -> None:
-        """The life is over."""
+        """Forget the corrupt ranks of a life that has ended."""
         for rank in [rank for rank in self._ranks if rank[0] == life]:
             del self._ranks[rank]
             self._deferred.pop(rank, None)

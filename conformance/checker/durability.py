@@ -71,7 +71,7 @@ class Durability(Invariant):
         return self.world.faults.clean_since(life.key[0], self._settled_since())
 
     def _settled_since(self) -> float:
-        """Whoever has lived, and been in reach, since then must have a lease."""
+        """Return the time since which a replica must have been reachable to surely hold a lease."""
         return self.world.recovering_since - self.world.config.stall_bound_s
 
     def _holder(self, e: Entry, head: HeadView, life: Life, lost: list[Link]) -> None:

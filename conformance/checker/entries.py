@@ -1,4 +1,4 @@
-"""The entries of an event log: their kinds, their fields, and one clear error for anything else.
+"""Defines the kinds and fields of the entries of an event log, and rejects malformed entries.
 
 The checker works on raw entries (lists) where it must be fast; this file says what each number in
 one of them means, and turns an entry into a typed view for messages and for validation. An entry
@@ -22,7 +22,7 @@ class BadEntry(ValueError):
 
 
 class Config(msgspec.Struct, frozen=True):
-    """What the run was asked to do, as its first entry says. Times in seconds.
+    """Holds the settings of a run, which are the first entry of its log. Times are in seconds.
 
     hang_bound_s: within which a replica with a rank that hangs is ended
     calm_bound_s: what a step may take beyond twice the usual time when nothing disturbs it, and for how long
@@ -66,7 +66,7 @@ class Config(msgspec.Struct, frozen=True):
 
 
 class Closed(msgspec.Struct, frozen=True):
-    """What became of the round that was open: ``outcome`` is "committed" or "closed"."""
+    """Says how the previously open round ended: ``outcome`` is "committed" or "closed"."""
 
     round: int
     outcome: str
@@ -95,9 +95,10 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """A cut of the chain. ``live``: (replica, incarnation, step, lineage) of the records used.
+    """Describes a rollback of the chain of commits to an earlier step.
 
-    ``ordered``: an operator chose the target.
+    live:     (replica, incarnation, step, lineage) of each replica's record that the decision used
+    ordered:  an operator chose the target
     """
 
     to_step: int
@@ -124,7 +125,7 @@ class Start(_Entry, frozen=True, array_like=True, tag="start", forbid_unknown_fi
 
 
 class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_fields=True):
-    """A life that has just registered has no GPU for the positions ``missing``.
+    """Logs that a newly registered life of a replica has no GPU for the positions ``missing``.
 
     speed:       samples a second, relative to a whole replica
     microbatch:  its share of a step is a multiple of so many samples
@@ -140,7 +141,7 @@ class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_
 
 
 class Grows(_Entry, frozen=True, array_like=True, tag="grows", forbid_unknown_fields=True):
-    """A shrunk life was told to restart with more GPUs."""
+    """Logs that a replica which runs on fewer GPUs was told to restart with more."""
 
     replica: int
     incarnation: int
@@ -154,8 +155,8 @@ class Crash(_Entry, frozen=True, array_like=True, tag="crash", forbid_unknown_fi
 
 
 class RankHangs(_Entry, frozen=True, array_like=True, tag="hangs", forbid_unknown_fields=True):
-    """A rank lives on and does nothing any more. Its fault may have come long before: a rank that is to
-    hang in an exchange goes on until it has one."""
+    """Logs that a rank has stopped working, though its process lives. The fault may have been injected long
+    before: a rank that is to hang in an all-reduce runs on until its next one."""
 
     replica: int
     incarnation: int
@@ -178,7 +179,7 @@ class Heal(_Entry, frozen=True, array_like=True, tag="heal", forbid_unknown_fiel
 
 
 class Head(_Entry, frozen=True, array_like=True, tag="head", forbid_unknown_fields=True):
-    """The store has taken a head that changes the round or the chain."""
+    """Logs that the store has accepted a new head which changes the round or the chain of commits."""
 
     version: int
     epoch: int
@@ -201,7 +202,7 @@ class Fenced(_Entry, frozen=True, array_like=True, tag="fenced", forbid_unknown_
 
 
 class Computed(_Entry, frozen=True, array_like=True, tag="computed", forbid_unknown_fields=True):
-    """A device has really computed: on which state, on which samples, with which gradients.
+    """Logs that a rank has computed gradients, with the state and the samples that it used.
 
     In a retry of a constant batch ``ranges`` may be the last of the plan's alone. ``grads`` then includes the
     gradients that the rank has kept of the others.
@@ -228,7 +229,7 @@ class Reused(_Entry, frozen=True, array_like=True, tag="reused", forbid_unknown_
 
 
 class Applied(_Entry, frozen=True, array_like=True, tag="applied", forbid_unknown_fields=True):
-    """A rank has made the update of a round: from which state, by which sum, to which state."""
+    """Logs that a rank has applied a round's update, with the summed gradients and both states."""
 
     replica: int
     incarnation: int
@@ -289,7 +290,7 @@ class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_
 
 
 class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fields=True):
-    """The digest of each part of the state that the next entry of this rank reports."""
+    """Logs a digest of each part of the state that this rank's next entry reports."""
 
     replica: int
     incarnation: int
@@ -299,7 +300,7 @@ class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fi
 
 
 class Samples(_Entry, frozen=True, array_like=True, tag="samples", forbid_unknown_fields=True):
-    """What a rank of an audited real job has read from iterable data, for the ``computed`` that follows.
+    """Logs what a rank of an audited real job read from iterable data for its next ``computed`` entry.
 
     batches:  for each its shard, its number there, its epoch, and a digest of each sample
     """
@@ -337,7 +338,7 @@ class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_
 
 
 class Resources(_Entry, frozen=True, array_like=True, tag="resources", forbid_unknown_fields=True):
-    """What a rank uses with the state of ``step``, times ``weight``: for how many ranks it stands."""
+    """Logs a rank's resource counters at ``step``, multiplied by ``weight``, the ranks that it stands for."""
 
     replica: int
     incarnation: int
@@ -353,8 +354,8 @@ class End(_Entry, frozen=True, array_like=True, tag="end", forbid_unknown_fields
 
 
 class Refold(_Entry, frozen=True, array_like=True, tag="refold", forbid_unknown_fields=True):
-    """From here on other positions are run. ``states`` has a row for each replica that runs: (replica,
-    incarnation, step, lineage, [(position, digest) of each position that was not run before])."""
+    """Logs that the emulator now runs other positions. ``states`` has a row for each running replica:
+    (replica, incarnation, step, lineage, [(position, digest) of each position that was not run before])."""
 
     positions: list[int]
     counts: list[int]
@@ -362,20 +363,20 @@ class Refold(_Entry, frozen=True, array_like=True, tag="refold", forbid_unknown_
 
 
 class Final(_Entry, frozen=True, array_like=True, tag="final", forbid_unknown_fields=True):
-    """The head that was just taken ends the job with this state."""
+    """Logs that the newest head ends the job, with this step and lineage as its final state."""
 
     step: int
     lineage: str
 
 
 class GoesOn(_Entry, frozen=True, array_like=True, tag="goes_on", forbid_unknown_fields=True):
-    """A job that was over is asked to go on to step ``until``."""
+    """Logs that a finished job was extended to step ``until``."""
 
     until: int
 
 
 class Over(_Entry, frozen=True, array_like=True, tag="over", forbid_unknown_fields=True):
-    """A rank ends well, as the job is over, with this state."""
+    """Logs that a rank has exited normally at the end of the job, with this step and lineage."""
 
     replica: int
     incarnation: int
@@ -408,7 +409,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 def typed(entry: Entry, number: int = 0) -> Any:
-    """The typed view of ``entry``. Raises BadEntry with one clear line; ``number`` counts from 1."""
+    """Convert a raw log entry to its struct, or raise BadEntry. ``number`` is its place, counted from 1."""
     if not isinstance(entry, list) or not entry or not isinstance(entry[0], str):
         raise BadEntry(f"entry {number}: not [kind, t, ...] but {str(entry)[:80]}")
     kind = entry[0]

@@ -21,13 +21,13 @@ PINNED = 8  # recorded checkpoints whose digests are kept
 
 
 class _Shards:
-    """Which shards of the newest checkpoints were written, and by whom: the last to write is who counts."""
+    """Tracks which shards of the newest checkpoints were written. Only the last writer's shards count."""
 
     def __init__(self) -> None:
         self._written: dict[str, tuple[tuple[int, int], set[int], int]] = {}
 
     def add(self, e: Entry, width: int) -> None:
-        """A shard of ``width`` was written."""
+        """Record that one shard was written of a checkpoint that needs ``width`` shards."""
         writer, name = (e[2], e[3]), e[5]
         known = self._written.get(name)
         if known is None or known[0] != writer:
@@ -111,7 +111,8 @@ class Equality(Invariant):
         life: Life | None = None,
         copied: bool = False,
     ) -> None:
-        """``copied``: the state was made by another rank, which may have been corrupt."""
+        """Check ``digest`` against the first one logged for this lineage and position. ``copied`` means that
+        the state came from another rank, which may have been corrupt."""
         table = self._tables.get(lineage)
         if table is None:
             table = self._pinned.get(lineage) or self._table(lineage)

@@ -105,7 +105,7 @@ class ExactlyOnce(Invariant):
             book.corpus[i] = old.corpus[old.index[life.key]]
 
     def _take(self, e: Entry, life: Life, book: Book, ranges: list[list[int]]) -> int | None:
-        """Count one rank's work. Returns the contributor's place, or None if the work is not to count."""
+        """Check a rank's samples against the plan. Return its replica's index there, or None if wrong."""
         self.checked += 1
         i = book.index.get(life.key)
         if i is None:
@@ -124,7 +124,7 @@ class ExactlyOnce(Invariant):
         return i
 
     def _tokens(self, ranges: list[list[int]], digest: int) -> int:
-        """The digest that was read first for these ranges, in this round or in an earlier one."""
+        """Return the first digest logged for these sample ranges in any round; store ``digest`` if none."""
         key = str(ranges)
         if len(self._read) >= READ_WINDOW:
             del self._read[next(iter(self._read))]
@@ -150,7 +150,7 @@ class ExactlyOnce(Invariant):
         self._planned(e, head.opens)
 
     def _planned(self, e: Entry, book: Book) -> None:
-        """The ranges of a plan begin where its own ledger ends, and neither overlap nor leave gaps."""
+        """Check that a plan's ranges continue its ledger, without overlaps, gaps or samples to be skipped."""
         cursors = dict(enumerate(book.base_ledger))
         for stream, start, count in book.in_order():
             if stream in cursors:

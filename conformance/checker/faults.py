@@ -1,4 +1,4 @@
-"""Which faults are in effect, and whom they touch.
+"""Tracks which injected faults are in effect, and which replicas they affect.
 
 The log carries faults as maps of an open vocabulary: ``kind`` and whom they hit are all that the
 checker reads. A fault that it cannot place is taken to touch the whole job: the checker then claims
@@ -31,7 +31,7 @@ NEVER = float("-inf")
 
 
 class Active(NamedTuple):
-    """A fault in effect. ``bound``: to the processes of the replicas that it touches."""
+    """Holds a fault in effect and the replicas it affects. If ``bound``, it ends with their processes."""
 
     fault: dict[str, Any]
     who: frozenset[int]
@@ -39,7 +39,7 @@ class Active(NamedTuple):
 
 
 def touched(fault: dict[str, Any]) -> frozenset[int]:
-    """The replicas that ``fault`` touches, or EVERYONE, or STORE.
+    """Return the replicas that ``fault`` affects. EVERYONE stands for the job, and STORE for the store.
 
     Read off, in this order: the kind (of the store, or of nobody); ``groups`` of a partition, of which
     the one with the store, or else the largest, counts as untouched; ``rank``, ``host``, ``rack``,
@@ -101,7 +101,7 @@ class Faults:
         self.seen = 0
 
     def begin(self, t: float, fault: dict[str, Any]) -> None:
-        """``fault`` takes effect; one that strikes once leaves its mark and is over."""
+        """Record that ``fault`` begins at ``t``. A one-off fault is recorded, but does not stay active."""
         kind, who = str(fault.get("kind", "")), touched(fault)
         around = any(word in kind for word in SURROUNDINGS) or EVERYONE in who
         if kind not in ONCE:
@@ -117,11 +117,11 @@ class Faults:
         self.last = t
 
     def life_over(self, t: float, replica: int) -> None:
-        """The life of ``replica`` is over, and the faults of its processes with it."""
+        """End the faults that were bound to the processes of ``replica``, which have exited."""
         self._end(t, [a for a in self.active if a.bound and replica in a.who])
 
     def new_epoch(self, t: float) -> None:
-        """The store has a head again."""
+        """End the faults that erased the store's content, now that the store has a head again."""
         lost = [a for a in self.active if a.fault.get("kind") in CONTENT_LOST]
         self._end(t, lost)
         if lost:
@@ -154,7 +154,7 @@ class Faults:
 
 
 def _same(active: dict[str, Any], healed: dict[str, Any]) -> bool:
-    """A heal may carry less than the fault did: what both carry must be the same."""
+    """Whether the ``heal`` entry ``healed`` is about ``active``. Only fields that both have are compared."""
     return active.get("kind") == healed.get("kind") and all(
         active[key] == value for key, value in healed.items() if key in active
     )

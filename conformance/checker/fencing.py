@@ -1,4 +1,4 @@
-"""Invariant 9, fencing: nothing stale has an effect.
+"""Invariant 9, fencing: an incarnation of a replica has no effect once a later one has registered.
 
 From the moment that the head has accepted (replica, k), an earlier life (replica, j < k) changes no
 head, and no plan made from then on counts on it: neither as contributor nor as catcher.
@@ -85,7 +85,7 @@ class Fencing(Invariant):
                 self.fail(f"{life} was fenced, yet is to start again", e, members=(life.key,))
 
     def ghost(self, e: Entry) -> None:
-        """An entry of a life that is over."""
+        """Report a violation for a log entry from a life that has already exited."""
         self.fail(f"{e[2]}.{e[3]} acts after it has exited", e, members=((e[2], e[3]),))
 
     def on_end(self, e: Entry) -> None:

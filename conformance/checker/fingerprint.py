@@ -1,4 +1,4 @@
-"""The arithmetic of fidelity ``fingerprint``, computed here a second time and on its own.
+"""Reimplements the arithmetic of the emulator's ``fingerprint`` devices, to check them independently.
 
 A shard is one 64-bit number and so is a bucket of gradients; sums are exact, so that every
 invariant is checked bit for bit. All arithmetic is modulo 2**64. Source: the event log's schema.
@@ -18,7 +18,7 @@ MUL_2 = 0x94D0_49BB_1331_11EB
 
 
 def mix(x: int) -> int:
-    """The finalizer that makes neighbouring inputs unlike."""
+    """Hash a 64-bit integer, so that similar inputs give unrelated outputs."""
     x &= MASK
     x ^= x >> 30
     x = x * MUL_1 & MASK
@@ -33,7 +33,7 @@ def initial(seed: int, position: int) -> int:
 
 
 def gradients(state: int, corpus: int, position: int, buckets: int) -> list[int]:
-    """The raw gradient sums over own samples, one a bucket."""
+    """Return the gradient that a rank must compute from its state and samples, as one integer a bucket."""
     seed = corpus + position * GOLDEN + 1
     return [mix(state ^ mix(seed + bucket * BUCKET)) for bucket in range(buckets)]
 
@@ -41,8 +41,8 @@ def gradients(state: int, corpus: int, position: int, buckets: int) -> list[int]
 def all_gradients(
     states: Sequence[int], corpora: Sequence[int], positions: Sequence[int], bucket: int
 ) -> int | None:
-    """``gradients`` of many ranks at once, for one bucket, packed as by ``pack``; None if a number is
-    not one of 64 bits.
+    """Compute one bucket of ``gradients`` for many ranks at once, and return it in the form of ``pack``.
+    Return None if an input is not a 64-bit number.
 
     Every rank of every step passes here. One long integer holds a number in every other 64 bits, so
     that a multiplication by a constant multiplies them all and none runs over into the next.
@@ -57,7 +57,7 @@ def all_gradients(
 
 
 def pack(values: Sequence[int]) -> int | None:
-    """``values`` as one integer, 128 bits apart; None if one is not a number of 64 bits."""
+    """Pack ``values`` into one integer, 128 bits apart. Return None if one is not a 64-bit number."""
     spread = [0] * (2 * len(values))
     spread[::2] = values
     try:
@@ -79,7 +79,7 @@ def _lanes(n: int) -> tuple[int, int]:
 
 
 def scalar(last_buckets: Iterable[int]) -> float:
-    """The one scalar of a round: a sum of small integers, exact in any order of positions."""
+    """Return the scalar that a round's votes carry. It sums small integers, so it is exact in any order."""
     return float(sum(bucket >> 40 for bucket in last_buckets))
 
 

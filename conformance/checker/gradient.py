@@ -88,14 +88,14 @@ class Gradient(Invariant):
             self._add(book, life, e[4], grads)
 
     def _without_kept(self, e: Entry, life: Life, book: Book | None) -> Entry:
-        """``e`` with the gradients of its own ranges alone."""
+        """Return the entry ``e`` without the gradients that the rank kept from an earlier attempt."""
         kept, self._kept[e[2], e[4]] = self._kept.get((e[2], e[4]), []), e[10]
         if book is None or not book.adds_to_kept(life.key, e[8]):
             return e
         return [*e[:10], [(total - old) & fingerprint.MASK for total, old in zip(e[10], kept, strict=False)]]
 
     def _recompute(self) -> None:
-        """Compute the gradients of what has been put by anew, all at once, and singly if any is wrong."""
+        """Recompute and check the queued gradients in one batch, and one by one if any of them is wrong."""
         batch, self._computed = self._computed, []
         self.checked += len(batch)
         states, corpora, positions = [e[7] for e in batch], [e[9] for e in batch], [e[4] for e in batch]
@@ -166,14 +166,14 @@ class Gradient(Invariant):
             self._bad(message, e, life)
 
     def _on_its_own(self, e: Entry, life: Life, sums: Any) -> None:
-        """An update of a state that nobody else has, by the same sums as others'."""
+        """Check a corrupt rank's update: it must use its peers' sums, and follow from its own state."""
         if sums is not None and not same(sums, e[9]):
             self._bad(f"{life} rank {e[4]} applies another sum than its peers in round {e[5]}", e, life)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
             self._bad(f"{life} rank {e[4]}: the new state does not follow from the update", e, life)
 
     def _first(self, e: Entry, life: Life, book: Book) -> None:
-        """The first update of this round at this position: compute it anew."""
+        """Check the first update of a round at a position by recomputing it. Later ones must equal it."""
         assert book.sums is not None and book.after is not None
         position = e[4]
         missing = len(book.contributors) - book.counts[position]
@@ -218,7 +218,7 @@ class Gradient(Invariant):
         )
 
     def _scalars(self, e: Entry, book: Book) -> list[float]:
-        """What must ride on the votes; where it cannot be computed, what the first rank says.
+        """Return the scalars that the round's votes must carry, or the entry's if they cannot be computed.
 
         Rows of positions that have no update yet hold sums that are not reduced; others are.
         """

@@ -1,4 +1,4 @@
-"""Ranks that hang: a replica that has one must be ended, so that it can start anew.
+"""Checks that a replica with a hanging rank is ended in time, so that it can restart.
 
 The clock begins when the rank stops, which may be long after the fault: who is to hang in an exchange goes
 on until it has one. It begins anew at each fault and each heal, since the bound is on what one costs; and
@@ -12,23 +12,23 @@ from .world import World
 
 
 class Hangs:
-    """Lives with a rank that hangs, and since when they should have been ended."""
+    """Tracks the lives that have a hanging rank, and for how long each has waited to be ended."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._since: dict[Member, float] = {}
 
     def disturbed(self, t: float) -> None:
-        """A fault begins or ends."""
+        """Restart the clock of every hang at ``t``, because a fault has begun or ended."""
         self._since = dict.fromkeys(self._since, t)
 
     def begin(self, life: Member, t: float) -> None:
-        """A rank of ``life`` does nothing any more."""
+        """Start the clock for ``life``, one of whose ranks began to hang at ``t``."""
         if life in self._world.lives:
             self._since.setdefault(life, t)
 
     def overdue(self, t: float) -> list[tuple[Member, float]]:
-        """Lives that hang for longer than the bound, each told once, and for how long."""
+        """Return (life, seconds) for each life that has hung for longer than the bound, once for each."""
         bound, found = self._world.config.hang_bound_s, []
         if bound is None or not self._since:
             return []

@@ -1,4 +1,4 @@
-"""What the checks of all invariants have in common: counting, and the first violations."""
+"""The base class of the invariants' checks, which counts checks and keeps the first violations."""
 
 from __future__ import annotations
 
@@ -55,4 +55,4 @@ class Invariant:
             self.violations.append(Violation(self.name, message, t, round, members, shown))
 
     def finish(self) -> None:
-        """The log is over: judge what only the end can tell."""
+        """Make the checks that need the whole log. This is called once, after the last entry."""

@@ -1,4 +1,4 @@
-"""One life of one replica, as the log shows it: the walk of states that its ranks make.
+"""Tracks the sequence of states, called the walk, that the ranks of one life of a replica pass through.
 
 Within a replica every rank must pass through the same states in the same order; a rank may be
 behind the others for as long as a decision takes to come down the tree, but it may never be
@@ -21,7 +21,7 @@ MAX_SPREAD = 4096  # states that the last rank of a life may be behind the first
 
 
 class Life:
-    """(replica, incarnation), and where its ranks are.
+    """Tracks one start of a replica, and which state each of its ranks holds.
 
     positions: of the ranks that are run; ``width`` of them
     at_top:    how many ranks have reached the newest state of the walk
@@ -53,14 +53,14 @@ class Life:
         self.fenced: float | None = None
 
     def state_of(self, position: int) -> State | None:
-        """What the rank at ``position`` holds, or None while it has not said so."""
+        """Return the state of the rank at ``position``, or None if it has not logged one yet."""
         if self.strays and position in self.strays:
             return self.strays[position]
         i = self.index[position]
         return None if i < 0 else self.walk[i - self.offset]
 
     def move(self, position: int, state: State) -> State | None:
-        """The rank at ``position`` now holds ``state``. Returns what it should hold instead, if so."""
+        """Record a rank's next state. If its peers went to another state, return that one; otherwise None."""
         at = self.index[position] + 1
         self.index[position] = at
         k = at - self.offset
@@ -87,7 +87,7 @@ class Life:
 
     @property
     def level(self) -> State | None:
-        """The state that all ranks hold, or None while they are on their way."""
+        """The state that all ranks hold, or None while their states differ."""
         return self.walk[-1] if self.at_top == self.width and not self.strays else None
 
     def states(self) -> set[State | None]:
@@ -95,7 +95,7 @@ class Life:
         return {self.state_of(position) for position in self.positions}
 
     def reseat(self, positions: Sequence[int]) -> None:
-        """Other ranks are run from here on. Those that were not are where all of the others are."""
+        """Switch to the ``positions`` that the emulator now runs. All of them start at the newest state."""
         top = self.offset + len(self.walk) - 1
         self.index = [-1] * len(self.index)
         for position in positions:

@@ -1,4 +1,4 @@
-"""The story of a violation: what a person needs to read of a log to understand it, and no more."""
+"""Extracts from a log the few lines that a person needs to understand a violation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WORK = ("computed", "reused", "applied", "dropped")
 
 
 def narrate(entries: Iterable[Entry], violation: Violation, lines: int = LINES) -> list[str]:
-    """The story of ``violation`` in at most ``lines`` lines, in the order of the log.
+    """Return at most ``lines`` lines that tell what led to ``violation``, in the order of the log.
 
     Heads of the rounds around it, the lives of the members involved, the faults before it; what many
     ranks did alike is one line with their number. ``entries`` is read once and may be a LogReader.
@@ -60,7 +60,7 @@ def _tells(entry: Entry, violation: Violation) -> bool:
 
 
 class _Crowd:
-    """Ranks of one life that did the same thing, one after another."""
+    """Merges consecutive entries in which ranks of one life do the same thing into one line."""
 
     def __init__(self) -> None:
         self._key: tuple[object, ...] = ()

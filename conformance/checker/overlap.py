@@ -20,7 +20,7 @@ class Place(NamedTuple):
 
 
 class Overlap:
-    """Reads the entries ``samples``. ``between`` counts samples that two shards have in one epoch."""
+    """Finds overlapping data shards. ``between`` counts the samples that two shards share in one epoch."""
 
     def __init__(self) -> None:
         self._first: dict[tuple[int, int], Place] = {}  # by epoch and digest

@@ -25,7 +25,7 @@ class Progress(Invariant):
 
     @property
     def due(self) -> bool:
-        """The run was whole, or well for long enough, to show a commit."""
+        """Whether progress should have been checked: the run committed, and had no fault or a long calm."""
         world = self.world
         return world.commits > 0 and (not world.faults.seen or self._ran > world.config.progress_bound_s)
 
@@ -45,7 +45,7 @@ class Progress(Invariant):
     on_register = on_crash = on_exit = on_end = on_start
 
     def _tick(self, e: Entry, again: bool) -> None:
-        """Judge the time until now, then look whether the clock goes on."""
+        """Report a commit that is overdue, then update the clock. ``again`` restarts the clock."""
         t, bound = e[1], self.world.config.progress_bound_s
         self._ran += (t - self._last) * self._running
         self._last = t

@@ -1,4 +1,4 @@
-"""Entries as lines that a person reads."""
+"""Formats log entries as lines for people to read."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHOWN = 4  # digests of buckets in one line
 
 
 def describe(entry: Entry) -> str:
-    """One line for ``entry``, whatever is in it."""
+    """Format ``entry`` as one readable line. A malformed entry is shown raw."""
     try:
         kind, t = entry[0], entry[1]
         return f"t={t:.6f} {_TEXTS.get(kind, _other)(entry)}"

@@ -24,18 +24,17 @@ MARK = b"FTFM"
 
 
 class CorruptLog(ValueError):
-    """A log that no writer made. The message names the file, the block and its offset in bytes."""
+    """Raised for a file that is not a valid log. The message names the file, block and byte offset."""
 
 
 def parts_of(path: Path) -> list[Path]:
-    """The logs of a run that several processes wrote: ``events.log``, and ``events.1.log`` and so on
-    beside it."""
+    """Return the log files of all processes of a run: ``events.log``, then ``events.1.log`` and so on."""
     others = [p for p in path.parent.glob(f"{path.stem}.*{path.suffix}") if p.suffixes[0][1:].isdigit()]
     return [path, *sorted(others, key=lambda p: int(p.suffixes[0][1:]))]
 
 
 class LogReader:
-    """Iterates over the entries of a log, in order: of one file, or by time of all that one run wrote.
+    """Iterates over the entries of a log. The files of a run with several processes are merged by time.
 
     alone:     read this file only, without listing its folder
     truncated: after iteration, one line if the last block was cut off (the run was killed), else "".
@@ -116,6 +115,6 @@ def write(path: str | Path, entries: Iterable[Entry], block: int = 65_536) -> No
 
 
 def pack(entries: list[Entry]) -> bytes:
-    """One block."""
+    """Encode ``entries`` as one block of a log: its length, then the compressed msgpack array."""
     payload = zlib.compress(msgspec.msgpack.encode(entries), 1)
     return len(payload).to_bytes(4, "little") + payload

@@ -1,4 +1,4 @@
-"""Invariant 12, resources: after N recoveries everything is back where it was.
+"""Invariant 12, resources: recoveries leak nothing, so resource counters return to their earlier values.
 
 Counters are compared at quiet moments only: all replicas contribute, nobody catches up, no fault is
 on, and this has been so for some commits. Quiet moments between two disturbances (fault, crash, start
@@ -22,7 +22,7 @@ GROWTH = 4  # epochs in a row in which a counter has grown
 
 
 class _Sum:
-    """What the ranks of a replica use together, as far as they have said."""
+    """Sums the resource counters that the ranks of one replica have reported for one step."""
 
     __slots__ = ("counters", "step", "weight")
 
@@ -31,7 +31,7 @@ class _Sum:
         self.counters: dict[str, int] = {}
 
     def add(self, e: Entry) -> int:
-        """One rank more, or as many as it stands for. Returns how many these are together."""
+        """Add one rank's counters, and return how many ranks the sum now stands for."""
         for name, value in e[7].items():
             self.counters[name] = self.counters.get(name, 0) + value
         self.weight += e[6]
@@ -56,7 +56,7 @@ class Resources(Invariant):
 
     @property
     def due(self) -> bool:
-        """There was a recovery, with quiet epochs before and after it that are long enough to be sampled."""
+        """Whether the run had two fault-free periods, around a recovery, long enough to be compared."""
         return self._longest[0] >= SETTLED + SAMPLES * max(1, self._every)
 
     def on_head(self, e: Entry, head: HeadView) -> None:
@@ -70,7 +70,7 @@ class Resources(Invariant):
             self._full = 0
 
     def on_resources(self, e: Entry) -> None:
-        """What all ranks of a replica use with the state of one step is one sample."""
+        """Add up a replica's counters for one step. Once all ranks have reported, the sum is one sample."""
         who, step = (e[2], e[3]), e[5]
         self._every = math.gcd(self._every, step)
         total = self._sums.get(who)
@@ -98,7 +98,7 @@ class Resources(Invariant):
         self._close()
 
     def _close(self) -> None:
-        """The epoch is over: judge it, or make it what later ones are judged by."""
+        """End a fault-free period. The first one sets the baseline, and later ones are checked against it."""
         self._longest = sorted([*self._longest, self._full])[1:]
         judged = [who for who, n in self._samples.items() if n >= SAMPLES]
         if judged and self._baseline is None:

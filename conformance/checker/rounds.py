@@ -1,4 +1,4 @@
-"""What is known of one round while entries about it may still come: its plan, its outcome, its sums."""
+"""Keeps the plan, outcome and gradient sums of each recent round, while entries about it may still come."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .entries import Member
 
 
 class Book:
-    """One round.
+    """Holds what the checker knows about one round: its plan, who has computed it, and its sums.
 
     index:    contributor -> its place in the plan
     done:     for each contributor one flag a position: it has computed (or reused) its gradients
@@ -28,7 +28,7 @@ class Book:
     )  # fmt: skip
 
     def __init__(self, round: int, t: float, plan: dict[str, Any], ranks: int, run: int) -> None:
-        """``run`` of the ``ranks`` positions are run."""
+        """Start from ``plan``. A replica has ``ranks`` positions, of which the emulator runs ``run``."""
         self.round = round
         self.opened = t
         self.kind: str = plan["kind"]
@@ -65,16 +65,16 @@ class Book:
         return cursor
 
     def reseat(self, positions: Sequence[int]) -> None:
-        """Other positions are run from here on."""
+        """Recount the ranks that have yet to compute, now that the emulator runs these ``positions``."""
         if self.done is not None:
             self.missing = [sum(not done[position] for position in positions) for done in self.done]
 
     def free_done(self) -> None:
-        """The round is decided: who computed it has been checked."""
+        """Free the table of who has computed the round. It has been checked once the round is decided."""
         self.done = None
 
     def free_sums(self) -> None:
-        """The round is closed, or too old for its updates to be looked at again."""
+        """Free the sums of a round that is closed, or too old for its updates to be checked again."""
         self.sums = self.after = None
         self.counts = []
 
@@ -84,7 +84,7 @@ class Book:
         return dict(zip(self.contributors, counts, strict=False))
 
     def in_order(self) -> list[list[int]]:
-        """The ranges of all contributors, by stream and start."""
+        """Return the sample ranges of all contributors, sorted by stream and start."""
         return sorted(part for owned in self.ranges for part in owned)
 
     def adds_to_kept(self, member: Member, ranges: list[list[int]]) -> bool:
@@ -92,12 +92,12 @@ class Book:
         return member in self.index and len(ranges) < len(self.ranges[self.index[member]])
 
     def samples(self) -> int:
-        """Samples that the plan's contributors train together."""
+        """Return the total number of samples that the plan gives to its contributors."""
         return sum(count for owned in self.ranges for _, _, count in owned)
 
 
 class Books:
-    """The books of recent rounds: ``light`` rounds with their plans, ``heavy`` ones with their sums.
+    """Keeps a ``Book`` for each of the last ``light`` rounds, and the sums of the last ``heavy`` commits.
 
     Both are windows, so that memory does not grow with the number of rounds.
     """
@@ -116,7 +116,7 @@ class Books:
             self.oldest = next(iter(self._books))
 
     def decided(self, book: Book) -> None:
-        """``book`` has its outcome: a closed round's sums go at once, a committed one's later."""
+        """Free the tables of a decided round. The sums of a committed round are kept for a while."""
         book.free_done()
         if book.outcome != "committed":
             book.free_sums()

@@ -1,4 +1,4 @@
-"""Running all checks over a log, in one pass, and saying what came of it.
+"""Runs all checks over a log in one pass, and reports the result.
 
 An invariant that was never checked, though the run should have exercised it, has failed: a checker
 that saw nothing has shown nothing. What a run should have exercised is read off the log itself.
@@ -81,7 +81,7 @@ class Result:
         return not self.failures
 
     def as_json(self) -> dict[str, dict[str, int]]:
-        """The map that reports carry: name -> {checked, violated}."""
+        """Return the counts for a report, as {invariant: {"checked": n, "violated": n}}."""
         return {
             name: {"checked": found.checked, "violated": found.violated}
             for name, found in self.invariants.items()
@@ -89,7 +89,7 @@ class Result:
 
 
 class Checker:
-    """All invariants over one log. Feed it entries in order, then ask for the result."""
+    """Checks one log against all invariants. Call ``observe`` for each entry in order, then ``finish``."""
 
     def __init__(self, first: Entry) -> None:
         meta = typed(first, 1)
@@ -148,7 +148,7 @@ class Checker:
         return route
 
     def _named(self, entry: Entry) -> Life | None:
-        """The life that ``entry`` speaks of; a life that is over has no business in the log any more."""
+        """Return the life that ``entry`` names. If that has exited, report a violation and return None."""
         self.world.now = entry[1]
         life = self.world.life(entry[2], entry[3])
         if life is None:
@@ -176,7 +176,7 @@ class Checker:
         return route
 
     def observe(self, entry: Entry) -> None:
-        """One entry. Raises BadEntry if it is not of the schema."""
+        """Check the next entry of the log. Raises BadEntry if it does not fit the schema."""
         self.entries += 1
         try:
             arity, route = self._table[entry[0]]
@@ -210,7 +210,7 @@ class Checker:
                 raise BadEntry(f"entry {self.entries}: {message}") from None
 
     def finish(self, truncated: str = "") -> Result:
-        """The log is over. ``truncated``: what the reader says if it was cut off, else empty."""
+        """Make the last checks and return the result. ``truncated`` says where the log is cut, if it is."""
         for invariant in self.invariants:
             invariant.finish()
         found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in self.invariants}
@@ -228,7 +228,7 @@ class Checker:
         return result
 
     def expected(self) -> frozenset[str]:
-        """What this run should have exercised."""
+        """Return the names of the invariants that this run should have exercised, judging by its log."""
         world, names = self.world, set()
         disturbed = world.faults.seen > 0 or world.crashes > 0
         if world.commits:

@@ -1,7 +1,7 @@
-"""What the log has told so far: the one picture that all invariants look at.
+"""Keeps the state of the job as the log has shown it so far. All invariants read it; it checks nothing.
 
-It only keeps; it judges nothing. Of a head it is told after the invariants have looked at it, so
-that they see what was before; of everything else before.
+It takes in a head after the invariants have seen that head, so that they can compare it with the earlier
+state. It takes in every other entry before they do.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ UNNAMED_S = 1.0  # seconds that processes may be there, and be hit, before they 
 
 
 class HeadView:
-    """A head entry taken apart. ``end`` is the end of the chain that this head should leave.
+    """Holds the parsed fields of a ``head`` entry. ``end`` is where the chain should end after this head.
 
     done:      the round that it decides, if that round was open and its book is known
     committed: the round was committed
@@ -56,7 +56,7 @@ class HeadView:
 
 
 class World:
-    """Config, lives, books of rounds, chain and faults. Memory: a few words a rank."""
+    """Holds the job's settings, lives, recent rounds, chain and faults, in a few words of memory a rank."""
 
     def __init__(self, config: Config) -> None:
         self.audit = Audit()
@@ -89,7 +89,8 @@ class World:
     # -- lives -------------------------------------------------------------------------------
 
     def life(self, replica: int, incarnation: int) -> Life | None:
-        """The life of this name; made at its first mention; None if it is over.
+        """Return this life of a replica, creating it at its first mention, or None if it has exited. Raises
+        IndexError for a replica that the job does not have.
 
         Raises IndexError for a replica that the job does not have."""
         key = (replica, incarnation)
@@ -150,7 +151,7 @@ class World:
             self.growing.add((entry[2], entry[3]))
 
     def speed(self, member: Member) -> float:
-        """Samples a second, relative to a whole replica."""
+        """Return the throughput of ``member`` relative to a replica that has all its GPUs."""
         return self.shrunk[member].speed if member in self.shrunk else 1.0
 
     # -- faults and the end ---------------------------------------------------------------------
@@ -185,7 +186,7 @@ class World:
     # -- heads -----------------------------------------------------------------------------------
 
     def adopt(self, head: HeadView) -> None:
-        """Take over what ``head`` says, after everyone has looked at it."""
+        """Update the rounds and the chain from ``head``. Call this after all invariants have seen it."""
         if head.epoch > self.epoch:
             self.epoch = head.epoch
             self.faults.new_epoch(head.t)
@@ -228,11 +229,11 @@ class World:
     # -- who is well -------------------------------------------------------------------------------
 
     def well(self) -> list[Life]:
-        """Lives that run and that no fault touches now."""
+        """Return the running lives that have not crashed and that no fault affects now."""
         faults = self.faults
         return [v for v in self.lives.values() if v.crashed is None and not faults.on(v.key[0])]
 
     def enough(self) -> bool:
-        """Whether the job should make progress: not over, enough replicas well, the store there."""
+        """Whether the job should progress: it is not over, and has its store and enough healthy replicas."""
         replicas = {life.key[0] for life in self.well()}
         return not self.final and len(replicas) >= self.config.min_replicas and not self.faults.store_away()

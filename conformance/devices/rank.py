@@ -29,20 +29,20 @@ class Bench(Protocol):
     ranges: int
 
     def device(self, replica: Replica) -> Device:
-        """A new device in ``replica``, always of the same position: step 0, lineage ``ROOT``."""
+        """Create a device for ``replica`` at step 0 with lineage ``ROOT``, always at the same position."""
 
     def used(self, device: Device) -> int:
-        """Bytes in use, on the device and on its host."""
+        """Return the bytes of memory that ``device`` uses, on the device and on its host together."""
 
     def full(self, device: Device) -> AbstractContextManager[type[Exception]]:
         """A context in which no memory is left. Yields the device's out-of-memory error class."""
 
     def damaged(self, data: Any) -> Any:
-        """A result of ``range_data`` with one bit flipped."""
+        """Return ``data``, which came from ``range_data``, with one bit flipped."""
 
 
 class Update(NamedTuple):
-    """The inputs of a step besides the state: a number that selects samples, and how their sum is applied."""
+    """Holds the inputs of a test step: a number that selects the samples, the divisor and the rate factor."""
 
     samples: int = 0
     divisor: int = 1
@@ -63,7 +63,7 @@ def corpus(samples: int) -> Corpus:
 
 
 class Rank:
-    """A device with its clock, and the calls of a training step."""
+    """Drives one device under test through the calls of a training step, and keeps its virtual time."""
 
     def __init__(self, bench: Bench, replica: Replica = 0) -> None:
         self.bench, self.device, self.now = bench, bench.device(replica), 0.0
@@ -83,7 +83,7 @@ class Rank:
         self.now = device.apply(round, named, divisor, lr_factor, scalars, self.now)
 
     def train(self, *updates: Update) -> int:
-        """Train alone, in a ring of one. Returns the digest."""
+        """Train one step for each of ``updates`` without peers, and return the digest of the state."""
         for update in updates:
             self.compute(update.samples)
             reduce([self], self.device.step + 1)
@@ -96,7 +96,7 @@ class Rank:
         return self.device.lineage
 
     def fetch(self, donor: Rank, lineage: Lineage, order: Sequence[int]) -> None:
-        """Stage the ranges of a frozen copy as they come."""
+        """Copy ranges of the donor's frozen state to this device's staging area, in the given ``order``."""
         for index in order:
             data = donor.device.range_data(lineage, index)
             assert self.device.intact(index, data), "a range that nothing has damaged"
@@ -110,7 +110,7 @@ def shape(bench: Bench, members: int) -> Geometry:
 def reduce(
     ranks: Sequence[Rank], round: Round, catchers: Sequence[Rank] = (), tapped: bool = False
 ) -> list[Exchange]:
-    """Sum what was computed, in a ring of all ``ranks``, to which ``catchers`` add nothing."""
+    """All-reduce the computed gradients in a ring of ``ranks``. Those in ``catchers`` contribute zeros."""
     ring = shape(ranks[0].bench, len(ranks))
     exchanges = [
         rank.device.exchange(round, ring, index, tapped, rank in catchers) for index, rank in enumerate(ranks)

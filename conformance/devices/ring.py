@@ -1,4 +1,4 @@
-"""Runs the data plane of a ring by hand: what a network would carry from device to device."""
+"""Moves the chunks of a ring all-reduce between devices in one process, in place of a network."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from ftruntime.seams import Exchange, HeldRound
 
 
 def run_ring(exchanges: Sequence[Exchange], geometry: Geometry) -> dict[tuple[int, int], Any]:
-    """Every chunk to every member, in order; finished ones end in each member's buffer. Returns those sent,
-    by (member, number)."""
+    """Run a whole ring all-reduce, which leaves the sums in each member's buffer. Return the chunks that were
+    sent, by (member, number)."""
     members = geometry.members
     chunks: dict[tuple[int, int], Any] = {}
     sent: dict[tuple[int, int], Any] = {}
@@ -32,6 +32,6 @@ def run_ring(exchanges: Sequence[Exchange], geometry: Geometry) -> dict[tuple[in
 
 
 def run_tap(exchange: Exchange, held: HeldRound, geometry: Geometry) -> None:
-    """Every finished chunk of a member to a learner."""
+    """Copy every summed chunk from a ring member's ``exchange`` to the ``held`` round of a learner."""
     for index in range(geometry.finished_total):
         held.store(index, exchange.finished(index))

@@ -46,7 +46,7 @@ FREES: Final[dict[str, Act]] = {
 
 
 class DeviceConformance(Conformance):
-    """Inherit from it, and give the fixture ``bench``: a ``Bench`` that makes the devices.
+    """Tests a device. Inherit from it, and provide the fixture ``bench``: a ``Bench`` that makes devices.
 
     examples:  how many histories of a state are drawn
     """
@@ -85,7 +85,7 @@ class DeviceConformance(Conformance):
         assert catcher.device.digest() == then
 
     def test_g4_who_installs_a_state_trains_on_to_the_donors_bits(self, bench: Bench) -> None:
-        """Ranges come from several donors, in any order."""
+        """The ranges are fetched in reverse, because in a job they come from several donors in any order."""
         donor, catcher = Rank(bench, 0), Rank(bench, 1)
         before = catcher.device.digest()
         donor.train(Update(1), Update(2))
@@ -148,7 +148,7 @@ class DeviceConformance(Conformance):
         assert len({trained(1, 2, 3), trained(1, 2, 4), trained(1, 4, 3), trained(4, 2, 3)}) == 4
 
     def test_g6_a_catcher_adds_nothing(self, bench: Bench) -> None:
-        """Even if it still has gradients of its own."""
+        """A replica that is catching up must add zeros to the sum, even if it still has old gradients."""
         digests = set()
         for left_over in (False, True):
             rank, catcher = Rank(bench, 0), Rank(bench, 1)

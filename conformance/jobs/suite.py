@@ -1,4 +1,4 @@
-"""What an adapter must do that trains a framework through ``fthsdp.Job`` (docs/adapters.md).
+"""Tests an adapter that trains a framework through ``fthsdp.Job`` (docs/adapters.md).
 
     class TestMine(JobConformance):
         @pytest.fixture
@@ -28,7 +28,7 @@ HALF: Final = STEPS // 2
 
 
 class Undisturbed(NamedTuple):
-    """What ``replica`` did without faults: each step's buckets, and the state before each and at the end."""
+    """Holds the reference run without faults: each step's gradient buckets, and every state on the way."""
 
     replica: Replica
     buckets: list[list[Any]]
@@ -36,7 +36,8 @@ class Undisturbed(NamedTuple):
 
 
 class JobConformance(Conformance):
-    """Inherit from it, and give the fixture ``make``: a function that returns a new job and its loop's body.
+    """Tests a framework adapter. Inherit from it, and provide the fixture ``make``: a function that returns a
+    new job and the body of its training loop.
 
     ``make`` must seed the model, and the job must have no end before step 4.
 
@@ -64,7 +65,7 @@ class JobConformance(Conformance):
     def test_g2_an_attempt_without_an_update_leaves_no_trace(
         self, start: Any, undisturbed: Undisturbed
     ) -> None:
-        """A round that fails is tried again, perhaps with other samples."""
+        """An attempt must not change the state, since a failed round is retried, perhaps on other samples."""
         other = start()
         for step in range(STEPS):
             other.attempt(step + 1)
@@ -72,7 +73,7 @@ class JobConformance(Conformance):
             _train(other, undisturbed, step, "an attempt does not depend on earlier ones", until=step + 1)
 
     def test_g7_updates_need_no_attempt(self, start: Any, undisturbed: Undisturbed) -> None:
-        """A replica that catches up applies the sums of the others."""
+        """An update must work without a forward pass: a replica that catches up applies others' sums."""
         other = start()
         other.attempt(0)  # its warm-up
         other.install(undisturbed.states[0])

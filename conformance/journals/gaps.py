@@ -1,4 +1,4 @@
-"""Finds what is missing from the journals of a job, where the checker would only see less to object to.
+"""Finds what is missing from the journals of a job, which the checker alone would not notice.
 
 A killed process may leave a journal that ends early, or none. One that ended well has left a whole one.
 """
@@ -19,14 +19,14 @@ Rank = tuple[int, int, int]  # replica, incarnation and position
 
 
 class Gaps(NamedTuple):
-    """Lines about what should be there and is ``missing``, and ``caveats`` about what may be."""
+    """Lists what the journals surely lack in ``missing``, and what they may lack in ``caveats``."""
 
     missing: list[str]
     caveats: list[str]
 
 
 def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
-    """Compare the journals with the lives that the store and the launcher know."""
+    """Return what the ranks' journals lack, given the lives that the store and the launcher have logged."""
     held, finished = _states(entry for journal in logs.ranks for entry in journal)
     lives: list[Life] = []
     is_final = False

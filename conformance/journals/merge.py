@@ -161,7 +161,7 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
 
 
 def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> list[tuple[float, Entry]]:
-    """Of the ``heads`` with their times as written, return the next after each noted fault, and the last."""
+    """Return the first head after each noted fault, and the last head, each with its time as written."""
     times = sorted(map(_time, noted))
     following: dict[int, tuple[float, Entry]] = {}  # by the number of noted faults before it
     last = (-inf, list[object]())

@@ -49,7 +49,7 @@ class Scratch:
 
 
 class Spool:
-    """A log in a ``Scratch``. Each iteration gives new lists, so changing one changes nothing here."""
+    """Holds a log in a temporary database. Iterating gives copies, so changing an entry does not store it."""
 
     def __init__(self, scratch: Scratch, number: int, length: int) -> None:
         self._scratch = scratch
@@ -79,7 +79,7 @@ class Spool:
 
 
 class Facts:
-    """A dictionary in a ``Scratch``, in which the first value of a name stays."""
+    """Maps names to values in a temporary database. Only the first value added for a name is kept."""
 
     def __init__(self, scratch: Scratch, topic: str) -> None:
         self._scratch = scratch

@@ -20,7 +20,7 @@ EPOCHS: Final = (0, 7)  # in which reading begins
 
 
 def as_sharded(make: Any) -> Sharded:
-    """``make()`` as the trainer would shard it. Raises Misuse unless it is iterable data."""
+    """Call ``make``, and shard its data as the trainer would. Raises Misuse unless the data is iterable."""
     if not callable(make):
         raise Misuse(f"the fixture 'make' gives a {type(make).__name__}: give a function that builds it")
     data = make()
@@ -48,7 +48,7 @@ class EveryPosition(Bookmarks):
 
 
 class Reader(ShardReader):
-    """Its batch 0 is the first of ``epoch``. ``history`` lists its actions, for failures."""
+    """Reads one shard, with batch 0 at the start of ``epoch``. ``history`` lists its actions for reports."""
 
     def __init__(
         self, data: Sharded, shard: int, shards: int, epoch: int = 0, bookmarks: Bookmarks | None = None
@@ -68,7 +68,7 @@ class Reader(ShardReader):
         return [fingerprint(self.get(number)[0]) for number in range(count)]
 
     def one_epoch(self, limit: int) -> Iterator[Any]:
-        """The batches of its first epoch, ``limit`` at most."""
+        """Yield the batches of the reader's first epoch, but no more than ``limit``."""
         first = self._epoch
         for number in range(limit):
             content, epoch = self.get(number)
@@ -77,7 +77,7 @@ class Reader(ShardReader):
             yield content
 
     def resume(self, mark: Bookmark) -> bool:
-        """Load the state into a new loader. Whether the trainer would accept it."""
+        """Load a saved state into a new loader, and return whether the trainer would accept the result."""
         self.history.append(f"a new loader loads the state that was saved before batch {mark.number}")
         return self._restore(mark)
 
@@ -92,7 +92,7 @@ class Reader(ShardReader):
 
 
 def read_all(make: Callable[[], Any] | str, shards: int, count: int) -> list[tuple[str, str]]:
-    """(which batch, its digest) of the first and the last shard."""
+    """Read ``count`` batches of the first and the last shard, and return (description, digest) for each."""
     data = as_sharded(resolved(make) if isinstance(make, str) else make)
     return [
         (f"batch {number} of shard {shard}, counted from epoch {epoch},", digest)

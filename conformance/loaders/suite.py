@@ -1,4 +1,4 @@
-"""What iterable data must do: ``Sharded``, or a DataLoader over an iterable dataset (docs/data.md).
+"""Tests iterable data: ``Sharded``, or a DataLoader over an iterable dataset (docs/data.md).
 
     class TestMine(LoaderConformance):
         capabilities = frozenset({"stateful"})
@@ -37,7 +37,7 @@ LIVES: Final = 5  # of the rank in a job with restarts
 
 
 class LoaderConformance(Conformance):
-    """Inherit from it, and give the fixture ``make``: a function that builds the data, as each rank does.
+    """Tests iterable data. Inherit from it, and provide the fixture ``make``, which builds a rank's data.
 
     shards:    into how many the data is split
     batches:   how many of a shard are compared
@@ -62,7 +62,7 @@ class LoaderConformance(Conformance):
         return as_sharded(make)
 
     def samples_in(self, batch: Any) -> list[Any]:
-        """The rows of its columns. Override it for batches of another layout."""
+        """Split a batch of columns into its samples. Override this for batches of another layout."""
         if isinstance(batch, Mapping):
             batch = list(batch.values())
         elif getattr(batch, "ndim", 0) or (isinstance(batch, list | tuple) and rows(batch) is None):
@@ -75,7 +75,7 @@ class LoaderConformance(Conformance):
 
     @pytest.mark.parametrize("epoch", EPOCHS)
     def test_g5_a_shard_is_the_same_beside_others(self, make: Any, sharded: Sharded, epoch: int) -> None:
-        """A rank that takes over from absent replicas has several shards open."""
+        """Open shards must not affect each other: a rank that covers for absent replicas reads several."""
         shards = range(self.shards)
         alone = [Reader(as_sharded(make), n, self.shards, epoch).digests(self.batches) for n in shards]
         readers = {shard: Reader(sharded, shard, self.shards, epoch) for shard in reversed(shards)}
@@ -105,15 +105,15 @@ class LoaderConformance(Conformance):
         hold(self.samples in (0, sum(counts)), f"{self.samples} samples", f"{sum(counts)}, by shard {counts}")
 
     def test_g5_a_batch_is_not_overwritten_by_later_ones(self, sharded: Sharded) -> None:
-        """The trainer reads all microbatches of a step before it trains the first."""
+        """Batches must share no buffer: the trainer reads all microbatches of a step before it trains one."""
         reader = Reader(sharded, 0, self.shards)
         contents = (reader.get(number)[0] for number in range(self.batches))
         for number, (content, digest) in enumerate([(one, fingerprint(one)) for one in contents]):
             hold(fingerprint(content) == digest, f"batch {number} stays as it was", "a later read changed it")
 
     def _resumed(self, sharded: Sharded) -> Iterator[tuple[Reader, bool, range, list[str]]]:
-        """For each position within an epoch: a reader that has loaded its state, whether the trainer accepts
-        that, and what must follow."""
+        """Yield for each saved position within an epoch: a reader resumed there, whether the trainer accepts
+        it, the numbers of the batches that follow, and the expected digests of all batches."""
         shard, epoch, saved = self.shards - 1, EPOCHS[-1], EveryPosition()
         expected = Reader(sharded, shard, self.shards, epoch).digests(self.batches)
         saver = Reader(sharded, shard, self.shards, epoch, saved)
@@ -132,7 +132,7 @@ class LoaderConformance(Conformance):
 
     @needs("stateful")
     def test_g7_a_resumed_loader_continues_without_reading_again(self, sharded: Sharded) -> None:
-        """Also from a state that a resumed loader has saved."""
+        """Resume before every batch, so that states saved by a resumed loader are tested too."""
         if not hasattr(sharded.make(0, self.shards), "state_dict"):
             raise Broken("a loader with state_dict, as 'stateful' is declared", "one without")
         saved = EveryPosition()
@@ -144,7 +144,7 @@ class LoaderConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g5_a_job_with_restarts_reads_what_one_without_does(self, sharded: Sharded) -> None:
-        """Each life finds the bookmarks of earlier ones, and may have been rolled back."""
+        """Restart a reader several times from the saved positions, sometimes after a rollback."""
         chance = random.Random(self.seed)
         shard, every = chance.randrange(self.shards), chance.randint(2, 5)
         expected = Reader(sharded, shard, self.shards).digests(2 * self.batches)
@@ -159,7 +159,7 @@ class LoaderConformance(Conformance):
                 start = max(0, stop - chance.randrange(4))
 
     def test_g5_another_process_reads_the_same(self, make: Callable[[], Any], tmp_path: Path) -> None:
-        """With another rank, replica, hash seed and working directory."""
+        """Compare with a process that has another rank, replica, hash seed and working directory."""
         expected, folder = read_all(make, self.shards, self.batches), tmp_path / "elsewhere"
         folder.mkdir()
         if self.maker:

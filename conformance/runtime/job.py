@@ -14,9 +14,9 @@ from typing import NamedTuple, Protocol
 
 
 class Commit(NamedTuple):
-    """A replica has applied the update that made step ``step``, at second ``at`` of the machine's monotonic
-    clock, with the gradients of ``members`` replicas. counts: its parameters, where ``step`` is a multiple of
-    ``Wish.counts``."""
+    """Reports that a replica has applied the update of ``step``, summed over ``members`` replicas. ``at`` is
+    the machine's monotonic time in seconds. ``counts`` holds the replica's parameters if ``step`` is a
+    multiple of ``Wish.counts``."""
 
     at: float
     step: int
@@ -51,13 +51,13 @@ class JobUnderTest(Protocol):
         """How often the replica has been restarted."""
 
     def kill(self, replica: int) -> None:
-        """SIGKILL to its processes."""
+        """Send SIGKILL to all processes of ``replica``."""
 
     def stop(self, replica: int) -> None:
-        """SIGSTOP to its processes."""
+        """Suspend all processes of ``replica`` with SIGSTOP."""
 
     def go_on(self, replica: int) -> None:
-        """SIGCONT to its processes."""
+        """Resume all processes of ``replica`` with SIGCONT."""
 
     def turn(self) -> None:
         """Let the job run for at most 50 ms."""
@@ -97,7 +97,7 @@ def together(job: JobUnderTest, steps: int) -> None:
 
 
 def longest_step(job: JobUnderTest, replica: int, begin: float) -> float:
-    """Seconds between two commits of ``replica``, of which the second came after ``begin``."""
+    """Return the longest gap in seconds between two commits of ``replica`` that ended after ``begin``."""
     times = [commit.at for commit in job.commits(replica)]
     return max(b - a for a, b in pairwise(times) if b > begin)
 

@@ -25,7 +25,7 @@ Train = Callable[[Wish], JobUnderTest]
 
 
 class RuntimeConformance(Conformance):
-    """Inherit from it, and give the fixture ``train``: starts a job of three replicas or more.
+    """Tests a runtime. Inherit from it, and let the fixture ``train`` start a job of at least 3 replicas.
 
     stall_s:  the most that a death may add to a step of the others
     """
@@ -77,7 +77,7 @@ class RuntimeConformance(Conformance):
 
     @needs("fails")
     def test_g1_a_vote_that_is_missing_parts_nobody(self, train: Train) -> None:
-        """All have the same sums, one dies before it votes: either everybody applies them or nobody does."""
+        """Kill a replica between the all-reduce and its vote. All replicas must apply the sums, or none."""
         job = train(Wish(fails=(1, 12)))
         until(job, lambda: job.life(1) == 1, "the death, and the next life")
         together(job, 3)

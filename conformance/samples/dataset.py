@@ -12,7 +12,7 @@ from .reads import STREAMS, sample
 
 
 def as_source(data: Any) -> SampleSource:
-    """Raises Misuse for data that can only be iterated."""
+    """Return ``data`` as a sample source, wrapping a map-style dataset. Raises Misuse for iterable data."""
     if not callable(getattr(data, "tokens", None)):
         if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
             return DatasetSource(data)
@@ -23,7 +23,8 @@ def as_source(data: Any) -> SampleSource:
 
 
 class DatasetSource:
-    """Sample ``index`` of ``stream`` is the digest of item ``index * STREAMS + stream``, in every epoch."""
+    """Reads a dataset as a sample source. A sample is the digest of item ``index * STREAMS + stream``, and
+    numbers past the dataset's end continue in the next epoch."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset, self._epoch = dataset, -1

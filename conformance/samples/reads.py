@@ -1,4 +1,4 @@
-"""Orders in which a job reads a source, and the shortest one in which a sample changes."""
+"""Generates the orders in which a job reads samples, and finds the shortest in which a sample changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SHOWN: Final = 12  # reads in a history
 
 
 class Read(NamedTuple):
-    """Source number ``source``, which is opened for its first read, reads ``indexes`` of ``stream``."""
+    """Describes one read: instance ``source``, opened at its first use, reads ``indexes`` of ``stream``."""
 
     source: int
     stream: int
@@ -29,7 +29,7 @@ class Read(NamedTuple):
 
 
 def sample(source: SampleSource, stream: int, index: int) -> bytes:
-    """Raises Broken if there is none."""
+    """Return the bytes of one sample. Raises Broken if the source fails or returns no bytes."""
     tokens, promised = source.tokens, f"bytes for sample {index} of stream {stream}"
     try:
         found: object = tokens(stream, index)
@@ -48,8 +48,8 @@ def changed(at: SampleId, before: bytes, now: bytes, history: Sequence[str] = ()
 
 
 def of_a_job(chance: random.Random, start: int, steps: int) -> Iterator[Read]:
-    """A job whose streams begin at ``start``. Ranks take samples in turn, replicas are away and return,
-    steps are tried again, and halfway it restarts from a checkpoint with more replicas and ranks."""
+    """Yield the reads of a simulated job whose streams begin at ``start``. Ranks take samples in turn,
+    replicas leave and return, steps are retried, and halfway it resumes with more replicas and ranks."""
     cursor, opened = start, 0
     for replicas, ranks in ((2, 1), (3, 2)):
         sources: dict[tuple[int, int], int] = {}
@@ -68,7 +68,7 @@ def of_a_job(chance: random.Random, start: int, steps: int) -> Iterator[Read]:
 
 
 def hold_consistent(make: Make, reads: list[Read]) -> None:
-    """Raise Broken, with as few of ``reads`` as show it, if a sample has two contents."""
+    """Run ``reads``. If a sample differs between two, raise Broken with as few reads as reproduce it."""
     broken = _inconsistency(make, reads)
     if broken is None:
         return

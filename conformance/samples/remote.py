@@ -1,4 +1,4 @@
-"""Reads a source in processes that differ as the ranks of a job do, and finds on what a sample depends."""
+"""Reads a source in processes set up as other ranks, and finds the setting that makes a sample differ."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FOLDER: Final = "PWD"
 
 
 def resolved(maker: str) -> Any:
-    """What MODULE:NAME names. Raises Misuse."""
+    """Import and return the object that ``maker`` names as MODULE:NAME. Raises Misuse if that fails."""
     try:
         return pkgutil.resolve_name(maker)
     except (ImportError, AttributeError, ValueError) as error:
@@ -36,7 +36,7 @@ def read_all(make: Callable[[], Any] | str, wanted: Sequence[SampleId]) -> list[
 def hold_same_elsewhere(
     work: bytes, wanted: Sequence[SampleId], expected: list[bytes], folder: str, preload: Sequence[str] = ()
 ) -> None:
-    """``work`` reads ``wanted``. Raise Broken unless that gives ``expected`` at a quite different rank."""
+    """Run ``work``, which reads ``wanted``, as another rank. Raise Broken unless it gives ``expected``."""
     found, history = read_elsewhere(work, expected, folder, preload)
     for at, before, now in zip(wanted, expected, found, strict=True):
         if before != now:
@@ -46,8 +46,8 @@ def hold_same_elsewhere(
 def read_elsewhere(
     work: bytes, expected: list[Any], folder: str, preload: Sequence[str]
 ) -> tuple[list[Any], list[str]]:
-    """What ``work`` gives at a quite different rank and, unless that is ``expected``, a history that names
-    the setting on which it depends. Raises Broken if it fails there."""
+    """Run ``work`` in a process set up as another rank. Return its result and, if that is not ``expected``,
+    lines that name the setting which causes the difference. Raises Broken if it fails there."""
     read = partial(_read, work, preload)
     hash_seed = "3" if os.environ.get("PYTHONHASHSEED") == "2" else "2"
     differences = [
@@ -77,7 +77,7 @@ def read_elsewhere(
 
 
 def _read(work: bytes, preload: Sequence[str], environment: dict[str, str]) -> list[Any] | str:
-    """The samples, or what went wrong."""
+    """Run ``work`` in a new process with ``environment``, and return its samples or an error message."""
     with closing(
         Process({"PYTHONHASHSEED": "1", **environment}, environment.get(FOLDER), preload)
     ) as process:

@@ -37,8 +37,8 @@ STARTS: Final = (0, *(10**power for power in range(1, 10)), 2**31 - 2, 2**32 - 2
 
 
 class SampleSourceConformance(Conformance):
-    """Inherit from it, and give the fixture ``make``: a function that opens the source, as each rank does,
-    with ``STREAMS`` streams or more.
+    """Tests a source of samples. Inherit from it, and provide the fixture ``make``: a function that opens the
+    source as each rank does, with ``STREAMS`` streams or more.
 
     maker:     that function as MODULE:NAME, for other processes, if it cannot be pickled
     distinct:  below this index all samples of all streams differ; 0: the corpus may have duplicates
@@ -81,7 +81,7 @@ class SampleSourceConformance(Conformance):
         read_all(open_source, _spread())
 
     def test_g5_samples_differ(self, open_source: Make) -> None:
-        """Not all of them must; but a source that ignores a number trains one sample again and again."""
+        """Some duplicates are fine, but a source that ignores the index or the stream repeats one sample."""
         source = open_source()
         for start in (0, FAR):
             along = {sample(source, 0, start + index) for index in range(30)}
@@ -108,7 +108,7 @@ class SampleSourceConformance(Conformance):
 
     @needs("importable")
     def test_g5_another_process_reads_the_same(self, make: Callable[[], Any], tmp_path: Path) -> None:
-        """With another rank, replica, hash seed and working directory."""
+        """Compare with a process that has another rank, replica, hash seed and working directory."""
         wanted, folder = _spread(), tmp_path / "elsewhere"
         folder.mkdir()
         if self.maker:

@@ -50,7 +50,7 @@ def same(shelf: Shelf, name: str, state: Bytes) -> bool:
 
 
 def refused(shelf: Shelf, name: str, size: int) -> bool:
-    """Whether reading is refused. Asserts that the message is one line."""
+    """Whether ``shelf`` refuses to read checkpoint ``name``. Asserts that its message is one line."""
     try:
         shelf.read(name, size)
     except BadCheckpoint as error:
@@ -61,7 +61,7 @@ def refused(shelf: Shelf, name: str, size: int) -> bool:
 
 @contextmanager
 def full_disk(left: int) -> Iterator[None]:
-    """No file gets longer than ``left`` bytes."""
+    """Imitate a full disk: within this context, no file can grow beyond ``left`` bytes."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (left, limits[1]))
     try:
@@ -75,7 +75,7 @@ def on_record(*steps: int) -> list[Checkpoint]:
 
 
 class SnapshotStoreConformance(Conformance):
-    """Inherit from it, and give the fixture ``kept``: empty storage, and states to write to it."""
+    """Tests checkpoint storage. Inherit from it, and provide the fixture ``kept``: an empty ``Kept``."""
 
     SEAMS: ClassVar = (Shelf,)
     SCOPE: ClassVar = "for Driver(shelf=...) only: Trainer does not take a checkpoint store"
@@ -127,7 +127,7 @@ class SnapshotStoreConformance(Conformance):
         assert same(shelf, "step-2-a", new)
 
     def test_g11_a_second_writer_that_fails_spoils_nothing(self, kept: Kept) -> None:
-        """All replicas may write the same; one of them is enough."""
+        """Several replicas may write the same checkpoint, and one success must be enough."""
         state = kept.states[0]
         kept.shelf(0).write("step-1-a", state)
         with full_disk(len(state) // 2), suppress(OSError):
@@ -149,7 +149,7 @@ class SnapshotStoreConformance(Conformance):
                 assert all(threads.map(write, shelves, names))
 
     def test_g11_only_what_can_never_come_on_record_is_deleted(self, kept: Kept) -> None:
-        """The newest on record stays, and so does a newer one that is not on record yet."""
+        """The newest checkpoint that the head lists must stay, and so must a newer one not yet listed."""
         shelf, state = kept.shelf(0), kept.states[0]
         for step in range(1, 6):
             shelf.write(f"step-{step}-a", state)

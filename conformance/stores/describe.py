@@ -67,7 +67,7 @@ def record(written: Record) -> str:
 
 
 def several(name: str, lines: Iterable[str]) -> str:
-    """The number of ``lines``, and the first few."""
+    """Describe a list by its length and its first few items, as in "2 leases: a, b"."""
     found = list(lines)
     if not found:
         return f"no {name}"

@@ -31,7 +31,7 @@ lives = st.sampled_from((-1, 0, 1))  # offset from the replica's latest incarnat
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Two members send requests; ``model`` gives the expected results."""
+    """Sends random requests from two clients to the store, and compares the results with ``model``."""
 
     def __init__(self, members: list[Member], failures: Failures | None = None) -> None:
         super().__init__()
@@ -85,12 +85,12 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(asker=askers)
     def found(self, asker: int) -> None:
-        """The first head of a job, which only an empty store takes."""
+        """Try to write the first head of a job, which only an empty store accepts."""
         self._both(asker, cas(None, genesis(CONFIG)))
 
     @rule(asker=askers, behind=st.booleans(), replica=replicas, new_life=st.booleans())
     def swap(self, asker: int, behind: bool, replica: int, new_life: bool) -> None:
-        """``behind``: the request expects a stale version."""
+        """Try to replace the head by compare-and-set. With ``behind``, expect a stale version."""
         head = self.model.head
         if head is None:
             return self.found(asker)
@@ -120,7 +120,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 def hold_against_register(members: list[Member], examples: int, seed: int = 0) -> None:
-    """Draw ``examples`` sequences of requests. Raises Broken with the shortest history that failed."""
+    """Test the store against the model on random requests. Raises Broken with the shortest failure."""
     failures = Failures()
     machine: Any = hypothesis.seed(seed)(lambda: StoreMachine(members, failures))
     with failures.raise_shortest():

@@ -31,11 +31,11 @@ Connect = Callable[[Loop, Endpoint, StoreCallbacks], Client]
 
 
 def no_server() -> None:
-    """The ``restart`` of a store without a server, whose durability depends only on its clients' writes."""
+    """Do nothing: the ``restart`` of a store without a server, which is as durable as its clients' writes."""
 
 
 class Served(NamedTuple):
-    """A store of its own for one test, running and empty.
+    """Describes a running, empty store that one test has to itself.
 
     endpoint:  where it is reached; ``NOWHERE`` if that is no address, as for a store in a file
     connect:   makes a client that reaches the store at the given endpoint (a relay's, perhaps) and reports to
@@ -51,7 +51,7 @@ class Served(NamedTuple):
 
     @classmethod
     def at(cls, address: str, restart: Callable[[], object] = no_server, token: str = TOKEN) -> Served:
-        """The store that a job with ``FTHSDP_STORE=address`` uses, reached by the job's own code."""
+        """Describe the store at ``address``, given as in ``FTHSDP_STORE``. Clients connect as a job's do."""
         try:
             location = where(address)
         except ConfigError as error:
@@ -112,7 +112,7 @@ class Member:
         return call
 
     def ask(self, request: s.Request) -> Any:
-        """Ask, and wait for the answer."""
+        """Send ``request`` to the store, and return its answer once it has come."""
         return self.answer(self.send(request))
 
     def answer(self, call: int) -> Any:
@@ -138,7 +138,8 @@ class Member:
         return next(self.answers[call][0] for call in calls if call in self.answers)
 
     def _unanswered(self, request: s.Request, times: int) -> Exception:
-        """A store that refuses its very first write would cost every further test the same wait."""
+        """Return the error for an unanswered request. If the store has refused every write so far, it is a
+        Misuse, which spares the remaining tests the same wait."""
         reason = self.client.reason
         written = any(call in who.answers and not isinstance(one, s.Read) for who, call, one in self._asked)
         if reason and self.client.up and not written:
@@ -147,7 +148,7 @@ class Member:
         return Broken(f"an answer to a member that asks again within {self._patience_s:g} s", came)
 
     def read(self) -> s.View:
-        """What the store shows now."""
+        """Return the store's current head, records and leases."""
         view: s.View = self.insist(s.Read(True))
         return view
 
@@ -195,7 +196,7 @@ Asked: TypeAlias = tuple[Member, int, s.Request]
 
 
 class Place:
-    """The store of one test and its members, all on one loop."""
+    """Connects the clients of one test to its store, and runs them all on one event loop."""
 
     def __init__(self, served: Served, patience_s: float = 60.0) -> None:
         self.served, self.loop, self._patience_s = served, Loop(), patience_s
@@ -203,7 +204,7 @@ class Place:
         self._asked: list[Asked] = []
 
     def member(self, endpoint: Endpoint | None = None, watches: bool = True) -> Member:
-        """A member that reaches the store, perhaps through a relay at ``endpoint``."""
+        """Connect a new client to the store, or to a relay at ``endpoint``, and return it."""
         at = endpoint or self.served.endpoint
         member = Member(self.loop, self.served.connect, at, self._patience_s, self._asked, watches)
         self._members.append(member)

@@ -69,7 +69,7 @@ class Relay:
             self._cut()
 
     def renew(self) -> None:
-        """Break every connection and end the mute: an answer that was late is lost all the same."""
+        """Break every connection and stop dropping replies. A reply that is still on its way is lost too."""
         with self._lock:
             self._cut()
             self._muted = -abs(self._muted)

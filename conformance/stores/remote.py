@@ -21,8 +21,8 @@ _watchers: list[Member] = []  # of this process, from ``begin_watch`` to ``end_w
 
 
 class Count(NamedTuple):
-    """One process's results. begun: the head version at its start. taken: the versions for which its CAS
-    succeeded. round: of the last record that it wrote."""
+    """Holds one process's results from ``swap``: the head's version at its start, the versions for which its
+    CAS succeeded, and the round of the last record that it wrote."""
 
     begun: int
     taken: list[int]
@@ -30,7 +30,7 @@ class Count(NamedTuple):
 
 
 def swap(connect: Connect, endpoint: Endpoint, patience_s: float, me: int) -> Count:
-    """Write the own record and change the head, again and again, as fast as the store answers."""
+    """Repeatedly write this process's record and try to replace the head, as fast as the store answers."""
     place = Place(Served(endpoint, connect), patience_s)
     member = place.member()
     begun = member.read().head
@@ -87,13 +87,13 @@ def end_watch(changes: list[s.Change], later: s.Change) -> None:
 
 
 def write(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
-    """Write a history of a job as one of its ranks does. Returns what the store must show from then on."""
+    """Connect, and write heads, records and a lease as a rank does. Return what the store must then show."""
     place = Place(Served(endpoint, connect), patience_s)
     return written(place)
 
 
 def written(place: Place, count: int = 40) -> s.View:
-    """``count`` heads and records, and a lease, each answered before the next one is asked for."""
+    """Write ``count`` heads and records and then a lease, one at a time. Return what the store must show."""
     member, before = place.member(), None
     for round, head in enumerate(heads(count)):
         hold(member.ask(cas(before, head)).taken, "a swap of the head that stands is taken", "it was refused")
@@ -105,7 +105,7 @@ def written(place: Place, count: int = 40) -> s.View:
 
 
 def look(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
-    """The view that a new client reads."""
+    """Connect a new client to the store, and return the head, records and leases that it reads."""
     place = Place(Served(endpoint, connect), patience_s)
     view = place.member().read()
     place.close()

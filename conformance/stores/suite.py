@@ -53,7 +53,7 @@ PENDING: Final = 300  # changes in a burst that a watcher must receive
 
 
 class ConsensusStoreConformance(Conformance):
-    """Inherit from it, and give the fixture ``served``: a store of its own for each test (``Served``)."""
+    """Tests a consensus store. Inherit from it, and let the fixture ``served`` return a new ``Served``."""
 
     SEAMS: ClassVar = (Client,)
     CAPABILITIES: ClassVar = {
@@ -99,7 +99,7 @@ class ConsensusStoreConformance(Conformance):
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
 
     def _restart(self, place: Place) -> None:
-        """Restart the store, and see that it was killed."""
+        """Restart the store and, if it has a TCP endpoint, check that this broke an open connection."""
         if "relayed" not in self.capabilities:
             return place.restart()
         at = place.served.endpoint
@@ -129,7 +129,7 @@ class ConsensusStoreConformance(Conformance):
             equal(member.read().head, second)
 
     def test_g3_many_that_swap_at_once_win_once_each(self, place: Place) -> None:
-        """Thousands of swaps, because a race may be rare."""
+        """Make thousands of competing swaps, because a race may be rare."""
         members, before, end = place.members(8), None, time.monotonic() + SWAPS_S
         for number in range(SWAPS // len(members)):
             head = following(before, number)
@@ -201,7 +201,7 @@ class ConsensusStoreConformance(Conformance):
     def test_g3_processes_that_swap_at_once_take_each_version_once(
         self, place: Place, other_processes: Pool
     ) -> None:
-        """Each of them writes a record, too, and the last one of each must be there."""
+        """Each process also writes records, and the store must end up with the last one of each."""
         first = heads(1)[0]
         with other_processes.some(2, [__name__]) as processes:
             # Pickled while the store is empty: an in-memory store would be copied with its content.
@@ -312,7 +312,7 @@ class ConsensusStoreConformance(Conformance):
             watcher.call(self.patience_s, end_watch, changes, later)
 
     def test_g1_callbacks_run_on_the_thread_of_the_loop(self, place: Place) -> None:
-        """The protocol has no locks."""
+        """A callback on another thread would race with the protocol, which has no locks."""
         member = place.member()
         member.ask(s.Put(record(0, 1)))
         member.heard([s.RecordChanged(record(0, 1))])
@@ -446,7 +446,7 @@ def equal(came: Any, promised: Any) -> None:
 
 
 def _burst(member: Member) -> tuple[list[s.Change], s.Change]:
-    """Make ``PENDING`` changes without waiting for answers, and then a later one. Returns those, and this."""
+    """Write ``PENDING`` records at once, and then one more. Return the burst's changes, and the last one."""
     records = [record(replica, 1) for replica in range(PENDING)]
     for call in [member.send(s.Put(one)) for one in records]:
         member.answer(call)
@@ -455,14 +455,13 @@ def _burst(member: Member) -> tuple[list[s.Change], s.Change]:
 
 
 def _forward(watcher: Member) -> None:
-    """Heads arrive in the order of their versions."""
+    """Check that ``watcher`` received the heads in the order of their versions."""
     versions = [change.head.version for change in watcher.changes if isinstance(change, s.HeadChanged)]
     hold(versions == sorted(versions), "heads arrive in their order", f"versions {cut(versions)}")
 
 
 def _renewed(member: Member, watcher: Member, lease: MemberId) -> float:
-    """Renew a lease of 2 s for longer than that. The longest time from one renewal to the next, in
-    seconds."""
+    """Keep renewing a lease of 2 s for 3 s, and return the longest gap between renewals in seconds."""
     times = []
     for _ in range(10):
         times.append(time.monotonic())

@@ -1,4 +1,4 @@
-"""Heads and records as members of a small job write them."""
+"""Builds the heads and records of a small job, for tests of stores."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def record(replica: int, incarnation: int, round: int = 0) -> Record:
 
 
 def following(before: Head | None, number: int) -> Head:
-    """The head in which one more process is registered, the ``number``-th; None: the first head of a job."""
+    """Return ``before`` with one more process registered, or a job's first head if ``before`` is None."""
     return genesis(CONFIG) if before is None else register(CONFIG, before, number % 3, f"{number}", 0)[0]
 
 

@@ -33,7 +33,7 @@ PATIENCE_S = 60.0
 
 
 class End:
-    """A wire with its slots, and all events polled from it."""
+    """Holds one end of a connection under test: its wire, its buffers, and all events polled from it."""
 
     def __init__(self, make: Make, replica: int, slots: int = SLOTS) -> None:
         self.me = MemberId(replica, 1)
@@ -68,8 +68,8 @@ def until(ends: tuple[End, ...], done: Callable[[], bool], what: str) -> None:
 
 
 class WireConformance(Conformance):
-    """Inherit from it, and give the fixture ``make``: makes the wire of one rank from its slots, [C, S] bytes
-    to send from and to receive in.
+    """Tests a wire. Inherit from it, and provide the fixture ``make``: a function that creates one rank's
+    wire from its send and receive buffers, each a byte tensor of shape [slots, bytes of a slot].
 
     examples:  how many sequences of writes and messages are drawn
     """
@@ -120,7 +120,7 @@ class WireConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_whatever_is_written_arrives_in_order(self, pair: tuple[End, End]) -> None:
-        """Slots are filled anew as soon as their write is done, and not before."""
+        """Send random writes and messages, and refill each slot as soon as its last write is done."""
         one, other = pair
         move = st.tuples(st.integers(0, SLOTS - 1), st.integers(0, 255), st.booleans())
 
