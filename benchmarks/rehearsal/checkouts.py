@@ -63,9 +63,13 @@ def _tokens(count: int, vocabulary: int) -> bytes:
     return np.random.default_rng(0).integers(vocabulary, size=count, dtype=np.uint16).tobytes()
 
 
-def _torchtitan(folder: Path) -> None:
+def _llama3_tokenizer(folder: Path) -> None:
     lines = (b"%s %d\n" % (base64.b64encode(word), rank) for word, rank in _vocabulary(LLAMA3_TOKENS).items())
     _write(folder / "tokenizer.model", b"".join(lines))
+
+
+def _torchtitan(folder: Path) -> None:
+    _llama3_tokenizer(folder)
     _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 1024)
     _word_tokenizer().save_pretrained(folder / "assets/words")  # which later versions read instead
     (folder / "torchtitan/__init__.py").touch()  # or an installed torchtitan would be imported instead
@@ -111,9 +115,10 @@ def _nanochat(folder: Path) -> None:
         )
 
 
-def _word_tokenizer() -> Any:
+def _word_tokenizer(size: int = 3) -> Any:
     tokenizers = import_module("tokenizers")
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"end": 0, "some": 1, "words": 2}, "end"))
+    vocabulary = {"end": 0, "some": 1, "words": 2} | {f"word{n}": n for n in range(3, size)}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "end"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     return import_module("transformers").PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
 
@@ -125,6 +130,44 @@ def _trl(folder: Path) -> None:
     for part in (_word_tokenizer(), transformers.LlamaForCausalLM(config)):
         part.save_pretrained(folder / "model")
     _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 32)
+
+
+def _peft(folder: Path) -> None:
+    """Write conversations, and the config and a tokenizer of Mistral 7B, without its weights."""
+    folder /= "examples/sft"
+    for part in (_word_tokenizer(32_000), import_module("transformers").MistralConfig()):
+        part.save_pretrained(folder / "model")
+    turns = [{"role": role, "content": TEXT} for role in ("user", "assistant")]
+    for split in ("train", "test"):
+        _write(folder / f"corpus/{split}.json", (json.dumps({"messages": turns}) + "\n").encode() * 64)
+
+
+def _torchtune(folder: Path) -> None:
+    """Write instructions, a tokenizer, and a checkpoint of Llama 3.2 3B as a sparse file of zeros."""
+    _llama3_tokenizer(folder)
+    example = {"instruction": "some words", "input": "", "output": TEXT[:400]}
+    _write(folder / "corpus/train.json", (json.dumps(example) + "\n").encode() * 512)
+    transformers = import_module("transformers")
+    config = transformers.LlamaConfig(
+        vocab_size=128_256,
+        hidden_size=3072,
+        intermediate_size=8192,
+        num_hidden_layers=28,
+        num_attention_heads=24,
+        num_key_value_heads=8,
+    )
+    config.save_pretrained(folder / "model")
+    with import_module("torch").device("meta"):
+        weights = transformers.LlamaModel(config).state_dict(prefix="model.")
+    header = {}
+    end = 0
+    for name, weight in weights.items():
+        start, end = end, end + 2 * weight.numel()
+        header[name] = {"dtype": "BF16", "shape": weight.shape, "data_offsets": [start, end]}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)  # aligns the tensors, so that they are mapped and not copied
+    _write(folder / "model/model.safetensors", struct.pack("<Q", len(text)) + text)
+    os.truncate(folder / "model/model.safetensors", 8 + len(text) + end)
 
 
 def _mnist(folder: Path) -> None:
@@ -174,6 +217,8 @@ DATA = {
     "pytorch/torchtitan": _torchtitan,
     "pytorch/examples": _examples,
     "huggingface/pytorch-image-models": _mnist,
+    "huggingface/peft": _peft,
+    "pytorch/torchtune": _torchtune,
     "trl": _trl,
     "karpathy/nanoGPT": _nanogpt,
     "karpathy/llama2.c": _llama2c,

@@ -59,6 +59,7 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
     reserved_gib: float | None = None
     allocated_gib: float | None = None
     network_gbps: float | None = None
+    unfold: list[int] = []
     assumed: str = ""
     fitted: str = ""
     variables: dict[str, str] = {}
@@ -107,7 +108,8 @@ def trace(run: Run, program: Program, clones: Path) -> None:
         if program.checkout:
             check_out(clones, program.checkout, folder)
         command = shlex.split(f"{program.command} {run.arguments}".replace("HERE", str(HERE)))
-        options = f"--mock-gpu {run.gpu}:{min(8, run.gpus)} --ranks {run.gpus} {OPTIONS} --".split()
+        unfold = " ".join(f"--unfold {rank}" for rank in run.unfold)
+        options = f"--mock-gpu {run.gpu}:{min(8, run.gpus)} --ranks {run.gpus} {unfold} {OPTIONS} --".split()
         log = Path(f"{run.name}.log").absolute()
         if rehearse([*options, *command], folder, log, program.variables | run.variables):
             print(f"{run.name} failed: see {log}")
