@@ -2,8 +2,9 @@
 
 A host that failed again and again in the log does so in the job, and neighbours stay neighbours. A job that
 is smaller than the cluster gets a window of neighbouring hosts. Each time the log begins again, the window
-moves on, so that every failure is played. A larger job suffers several copies of the log at once, each on
-hosts of its own and from another starting point. An outage of the whole site strikes all copies together.
+moves on, so that every failure is played. One more window covers the hosts that fail most, if chance does not
+explain them. A larger job suffers several copies of the log at once, each on hosts of its own and from
+another starting point. An outage of the whole site strikes all copies together.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -28,12 +30,14 @@ __all__ = [
     "Event",
     "Found",
     "gap_seconds",
+    "hot_spot",
     "period_seconds",
     "placed",
     "read_events",
     "read_record",
     "replayed",
     "strike_seconds",
+    "window_seconds",
 ]
 
 MOST_COPIES = 1024
@@ -42,6 +46,16 @@ BOOT_SECONDS = (150, 260)  # as for the cause "reboot" of the published table
 FLAP_SECONDS = (0.5, 30)
 FEWEST_OF_AN_OUTAGE = 4  # In a tiny cluster, fewer hosts fail together by chance.
 ROUNDING = 1e-9  # keeps a host at the edge of a window on the side where exact arithmetic puts it
+CHANCE_DEVIATIONS = (
+    4  # Of hundreds of windows with equally reliable hosts, hardly one exceeds the mean by more.
+)
+
+
+class HotSpot(NamedTuple):
+    """The window with most failures. ``start``: where it begins, as a share of the cluster."""
+
+    start: float
+    failures: int
 
 
 class _Strike(NamedTuple):
@@ -70,7 +84,29 @@ def gap_seconds(events: Sequence[Event]) -> float:
 
 def period_seconds(events: Sequence[Event], scale: float) -> float:
     """Return how long a job of ``scale`` times the cluster's size needs to suffer every logged failure."""
-    return _log_seconds(events) * _window_count(min(1.0, scale)) / _speed(scale)
+    return window_seconds(events, scale) * len(_window_starts(events, min(1.0, scale)))
+
+
+def window_seconds(events: Sequence[Event], scale: float) -> float:
+    """Return how long the job stays on one window of hosts."""
+    return _log_seconds(events) / _speed(scale)
+
+
+@lru_cache(maxsize=8)
+def hot_spot(events: tuple[Event, ...], width: float) -> HotSpot | None:
+    """Return the worst window of ``width`` times the cluster, if it fails more often than chance explains."""
+    hosts = sorted(event.host for event in events)
+    logged = hosts[-1] + 1
+    reach = width * logged * (1 - ROUNDING)
+    failures = {
+        host: bisect_left(hosts, host + reach) - bisect_left(hosts, host) for host in sorted({*hosts})
+    }
+    first = max(failures, key=failures.__getitem__)
+    mean = width * len(events)
+    # The 1 allows for the long tail that counts have when their mean is small.
+    if failures[first] <= mean + CHANCE_DEVIATIONS * (math.sqrt(mean) + 1):
+        return None
+    return HotSpot(first / logged, failures[first])
 
 
 def strike_seconds(events: Sequence[Event], scale: float) -> list[float]:
@@ -87,26 +123,32 @@ def _speed(scale: float) -> float:
     return max(1.0, scale / MOST_COPIES)
 
 
-def _window_count(width: float) -> int:
-    return math.ceil(1 / width - ROUNDING)
+def _window_starts(events: Sequence[Event], width: float) -> list[float]:
+    """Return where each window begins, as a share of the cluster. If they do not tile it, they overlap."""
+    count = math.ceil(1 / width - ROUNDING)
+    starts = [window / count for window in range(count)]
+    if count > 1 and (hot := hot_spot(tuple(events), width)):
+        starts.append(hot.start)
+    return starts
 
 
 def _in_windows(events: Sequence[Event], width: float) -> list[_Strike]:
     """Play the log once for each window, with the failures of that window's hosts alone.
 
-    ``width`` is a window's share of the cluster. If the windows do not tile the cluster, they overlap.
+    ``width`` is a window's share of the cluster. The last windows go on at the first host.
     """
-    windows = _window_count(width)
     logged = max(event.host for event in events) + 1
     log_s = _log_seconds(events)
+    numbers = sorted(range(len(events)), key=lambda number: events[number].host)
+    places = [events[number].host / logged + ROUNDING * width for number in numbers]
+    places += [1 + place for place in places]
     strikes = []
-    for event in events:
-        nearest = math.floor(event.host * windows / logged + ROUNDING)
-        for window in {nearest, (nearest - 1) % windows}:
-            place = (event.host / logged - window / windows + ROUNDING * width) % 1 / width
-            if place < 1:
-                strikes.append(_Strike(window * log_s + event.seconds, place, event))
-    return sorted(strikes, key=lambda strike: strike.seconds)
+    for window, start in enumerate(_window_starts(events, width)):
+        inside = range(bisect_left(places, start), bisect_left(places, start + width))
+        for number, place in sorted((numbers[at % len(events)], places[at]) for at in inside):
+            event = events[number]
+            strikes.append(_Strike(window * log_s + event.seconds, (place - start) / width, event))
+    return strikes
 
 
 def _site_wide(events: Sequence[Event], cluster_hosts: float) -> set[Event]:
@@ -144,7 +186,7 @@ def placed(
     parts = {width: _split(_in_windows(events, width), site_wide) for width in set(widths)}
     turns = []
     for copy, width in enumerate(widths):
-        period = _log_seconds(events) * _window_count(width)
+        period = _log_seconds(events) * len(_window_starts(events, width))
         local, shared = parts[width]
         shift = period * rng.random() if copy else 0.0
         turns.append(_turns(local, period, begin * speed + shift, copy))

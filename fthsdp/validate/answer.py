@@ -232,7 +232,8 @@ def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
     for burst, run in zip(found.worst, bursts, strict=False):
         down = f"{burst.replicas} of {job.layout.replicas} replicas are down"
         stall = duration_text(max((each.seconds for each in run.history.stalls), default=0.0))
-        lines.append(f"on day {burst.end / 86_400:,.1f}, {down}, and training stands still for {stall}")
+        day = burst.end % found.seconds / 86_400  # The log begins again for each part of a larger cluster.
+        lines.append(f"on day {day:,.1f}, {down}, and training stands still for {stall}")
     return lines
 
 

@@ -28,7 +28,7 @@ from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Pause
 from ftruntime.protocol.config import JobConfig
 
 from .job import GIB, PlannedJob
-from .record import scale_of
+from .record import failure_share, scale_of
 from .sizes import sizes, traffic_bytes
 
 RANKS = 2
@@ -120,7 +120,7 @@ def mtbf_seconds(job: PlannedJob) -> float:
     """Return the time between failures of the whole job: the log's, scaled to the job's size, or else the job
     file's, or else the published one."""
     if job.recorded:
-        return gap_seconds(job.recorded) / scale_of(job)
+        return gap_seconds(job.recorded) / failure_share(job)
     minutes = job.failures.mtbf_minutes
     return faultinject.default_mtbf(shape_of(job)) if minutes is None else minutes * 60
 

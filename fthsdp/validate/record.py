@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 import faultinject
 from faultinject.cause_names import EFFECTS
-from faultinject.recorded import Event, Found, gap_seconds
+from faultinject.recorded import Event, Found, gap_seconds, hot_spot
 from faultinject.records.rows import printable
 
 from .job import PlannedJob, Source
@@ -27,6 +27,17 @@ def scale_of(job: PlannedJob) -> float:
         return used / job.failures.trace_gpus
     quiet = gap_seconds(job.recorded) / faultinject.default_mtbf(job.shape)
     return quiet if quiet > TOO_QUIET else 1.0
+
+
+def failure_share(job: PlannedJob) -> float:
+    """Return the ratio of the job's failure rate to that of the log.
+
+    The log does not say which hosts a smaller job gets. If some are worse than the rest, it gets those.
+    """
+    scale = scale_of(job)
+    if scale < 1 and (hot := hot_spot(job.recorded, scale)):
+        return hot.failures / len(job.recorded)
+    return scale
 
 
 def repair_times(events: Iterable[Event]) -> list[float]:
@@ -130,7 +141,13 @@ def _scaled(job: PlannedJob, a_day: float) -> str:
     spread = "spread over the job's hosts"
     scaled = rate_text(scale * a_day)
     if recorded is not None and scale < 1:
-        return f"the job gets {gpus:,} of its {recorded:,} GPUs, each part in turn: {scaled} failures a day"
+        text = f"the job gets {gpus:,} of its {recorded:,} GPUs, each part in turn: {scaled} failures a day"
+        if failure_share(job) > scale:
+            text += (
+                f" on average; the worst part has {rate_text(failure_share(job) * a_day)} and is judged, "
+                "unless you give the log of the job's own hosts"
+            )
+        return text
     if recorded is not None:
         return f"scaled from {recorded:,} to {gpus:,} GPUs: {scaled} failures a day, {spread}"
     if scale == 1.0:

@@ -6,6 +6,8 @@ the worst bursts, which are then emulated. Drawn failures are surveyed too if th
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate, islice, takewhile
@@ -14,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from faultinject.recorded import BOOT_SECONDS, Event, period_seconds, placed
+from faultinject.recorded import BOOT_SECONDS, Event, period_seconds, placed, window_seconds
 from faultinject.vocabulary import Crash, Hang
 
 from .emulated import away_seconds, drawn_faults
@@ -36,7 +38,7 @@ class Burst(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``seconds`` of the job's failures contain.
+    """What ``seconds`` of the job's failures contain. In a larger cluster, the counts are of its worst part.
 
     outages:  how often all replicas were down at once, so that the job went back to a checkpoint
     worst:    the bursts that took most replicas down, the most sudden first
@@ -84,10 +86,12 @@ def _of_log(
                 which = (host, event.host if crowded else 0)
                 yield _Down(at, replica, away_s + boot_s, which, event.out_seconds(repair_s))
 
-    period_s = period_seconds(events, scale)
+    part_s = window_seconds(events, scale)
     if all(event.effect == "flap" for event in events):
-        return Survey(seconds=period_s)
-    return _surveyed(downs(), size[0], period_s, max(MOST_FAILURES, len(events)))
+        return Survey(seconds=part_s)
+    # A failure may be in two windows that overlap, and in that of the hot spot.
+    most = max(MOST_FAILURES, len(events)) * (3 if scale < 1 else 1)
+    return _surveyed(downs(), size[0], period_seconds(events, scale), most, part_s)
 
 
 def _drawn(job: PlannedJob) -> Iterator[_Down]:
@@ -101,7 +105,10 @@ def _drawn(job: PlannedJob) -> Iterator[_Down]:
                 yield from (_Down(fault.at or 0.0, each, away_s) for each in hit)
 
 
-def _surveyed(downs: Iterable[_Down], replicas: int, seconds: float, most: int) -> Survey:
+def _surveyed(
+    downs: Iterable[_Down], replicas: int, seconds: float, most: int, part_s: float = math.inf
+) -> Survey:
+    """Survey at most ``most`` failures. The job moves to another part of the cluster every ``part_s``."""
     found = list(islice(takewhile(lambda down: down.at < seconds, downs), most))
     if len(found) == most:
         seconds = max(found[-1].at, 1.0)
@@ -114,11 +121,13 @@ def _surveyed(downs: Iterable[_Down], replicas: int, seconds: float, most: int) 
             break
         if all(burst.end < other.begin or other.end < burst.begin for other in worst):
             worst.append(burst)
+    # A failure at the very start of a part may have been rounded to the millisecond before it.
+    outages = Counter((burst.end + 0.001) // part_s for burst in bursts if burst.replicas == replicas)
     return Survey(
-        seconds=seconds,
+        seconds=min(seconds, part_s),
         most_hosts_out=most_out,
         mean_hosts_out=host_seconds / seconds,
-        outages=sum(burst.replicas == replicas for burst in bursts),
+        outages=max(outages.values(), default=0),
         worst=tuple(worst),
     )
 

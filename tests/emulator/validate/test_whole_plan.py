@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from datetime import date
 from itertools import islice
 
@@ -308,6 +309,32 @@ def test_the_log_of_the_own_hosts_and_of_the_whole_cluster_give_one_verdict(tmp_
     assert outages_in_plan(whole) == pytest.approx(outages_in_plan(own), rel=0.2)
     assert survey(whole).most_hosts_out == survey(own).most_hosts_out == len(hosts) * (cause == "fan")
     assert [check.ok for check in _answer(whole).acceptance] == [each.ok for each in _answer(own).acceptance]
+
+
+@pytest.mark.parametrize("hosts", [range(32), range(64, 96), range(101, 133), range(224, 256)])
+@pytest.mark.parametrize("trouble", ["outages", "single failures"])
+def test_trouble_of_the_own_hosts_alone_is_not_diluted_by_the_rest_of_the_cluster(tmp_path, trouble, hosts):
+    rows = [(7001 * n, n * 37 % 256, "segfault") for n in range(690)]
+    if trouble == "outages":
+        rows += [(DAY * day + 999, host, "segfault") for day in range(3, 56, 7) for host in hosts]
+    else:
+        rows += [(2400 * n + 1200, hosts[n * 5 % 32], "segfault") for n in range(2000)]
+    job = ["cluster.gpus=256", "model.parameters=8B", "layout.replicas=8", "accept.lost_steps=100"]
+    job.append("accept.effective_training_time=99%")
+    own = _logged(tmp_path, [row for row in rows if row[1] in hosts], *job, "failures.trace_gpus=256")
+    whole = _logged(tmp_path, rows, *job, "failures.trace_gpus=2048")
+    assert outages_in_plan(whole) == pytest.approx(outages_in_plan(own), rel=0.05)
+    assert mtbf_seconds(whole) == pytest.approx(mtbf_seconds(own), rel=0.05)
+    verdicts = [[check.ok for check in _answer(each).acceptance] for each in (own, whole)]
+    assert verdicts[0] == verdicts[1] and not all(verdicts[0])
+    assert "the worst part has" in reading(whole)[-1]
+
+
+def test_a_cluster_of_equally_reliable_hosts_gives_its_mean_rate(tmp_path):
+    draw = random.Random(0)
+    rows = [(3600 * n, draw.randrange(2048), "segfault") for n in range(2000)]
+    job = _logged(tmp_path, rows, "cluster.gpus=256", "model.parameters=8B")
+    assert mtbf_seconds(job) == pytest.approx(64 * 3600, rel=0.01)
 
 
 @pytest.mark.parametrize("gpus", [3072, 8192])
