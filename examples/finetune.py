@@ -15,8 +15,9 @@ parser.add_argument("--model", required=True, help="a name on the Hugging Face H
 parser.add_argument("--method", choices=["full", "lora", "qlora"], default="lora")
 parser.add_argument("--batch-size", type=int, default=1, help="sequences on each GPU")
 parser.add_argument("--length", type=int, default=1024)
-parser.add_argument("--recompute", action="store_true", help="use gradient checkpointing")
-parser.add_argument("--fsdp", action="store_true", help="shard the model over all ranks")
+switch = argparse.BooleanOptionalAction  # Each also has a form such as --no-fsdp.
+parser.add_argument("--recompute", action=switch, default=False, help="use gradient checkpointing")
+parser.add_argument("--fsdp", action=switch, help="shard the model over all ranks")
 options = parser.parse_args()
 
 loading = {"dtype": torch.bfloat16}

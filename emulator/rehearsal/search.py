@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
-from ..gpu.models import format_bytes, model_name, parse_gpus
+from ..gpu.models import format_bytes, model_name
+from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
 from .step_time import duration_text
 
@@ -19,6 +20,7 @@ MEAN_ERROR = 0.07  # of the published transformers that were not used for fittin
 AXIS = re.compile(r"([A-Za-z_][\w-]*)=(.+)")
 RANGE = re.compile(r"(\d{1,9})\.\.(\d{1,9})")
 Values = dict[str, str]
+Axes = dict[str, Sequence[str] | range]  # the values to try for each placeholder
 
 
 class Trial(NamedTuple):
@@ -31,7 +33,7 @@ class Trial(NamedTuple):
 
     @property
     def label(self) -> str:
-        return " ".join(f"{name}={value}" for name, value in self.values.items())
+        return label_of(self.values)
 
     @property
     def passed(self) -> bool:
@@ -39,16 +41,24 @@ class Trial(NamedTuple):
 
     @property
     def speed(self) -> float:
-        """The model's operations a second on each GPU. Unlike a step's time, it compares across batches and
-        layouts. A program without matrix products has only its steps a second."""
+        """The operations of the forward pass on each GPU, divided by the time of the whole step.
+
+        For one model this is proportional to its tokens a second, whatever the batch and the layout. MFU is
+        not: frozen weights lower it, and recomputing them raises it.
+        """
         if self.step is None:
             return 0.0
-        return self.step.mfu * parse_gpus(self.summary["gpus"])[0].peak_flops or 1 / self.step.seconds
+        # A program without matrix products has only its steps a second.
+        return (self.step.forward_flops or 1) / self.step.seconds
 
 
-def parse_axes(texts: Sequence[str], words: Sequence[str]) -> dict[str, Sequence[str] | range]:
+def label_of(values: Values) -> str:
+    return " ".join(f"{name}={value}" for name, value in values.items())
+
+
+def parse_axes(texts: Sequence[str], words: Sequence[str]) -> Axes:
     """Return the values of each ``--vary``, whose placeholder must be in ``words``. Raises ConfigError."""
-    axes: dict[str, Sequence[str] | range] = {}
+    axes: Axes = {}
     for text in texts:
         if not (found := AXIS.fullmatch(text)) or found[1] in axes:
             raise ConfigError(f"--vary {text}: name each placeholder once, as batch=1,2,4 or batch=1..64")
@@ -59,7 +69,8 @@ def parse_axes(texts: Sequence[str], words: Sequence[str]) -> dict[str, Sequence
             axes[name] = range(int(ends[1]), int(ends[2]) + 1)
         else:
             axes[name] = list(dict.fromkeys(value.strip() for value in values.split(",")))
-        if not axes[name] or (not ends and ("" in axes[name] or ".." in values.replace("../", ""))):
+        mistyped_range = not ends and ".." in values.replace("../", "")  # A path may have dots.
+        if not axes[name] or mistyped_range or "" in values.replace(" ", "").split(","):
             raise ConfigError(f"--vary {text}: list values as 1,2,4, or give a rising range as 1..64")
     if sum(isinstance(values, range) for values in axes.values()) > 1:
         raise ConfigError("--vary: only one placeholder can have a range; list the values of the others")
@@ -75,13 +86,13 @@ def filled(word: str, values: Mapping[str, str]) -> str:
     return word
 
 
-def listed(axes: Mapping[str, Sequence[str] | range]) -> list[Values]:
+def listed(axes: Axes) -> list[Values]:
     """Return each combination of the listed values. A range has its first value in all of them."""
     choices = [[str(each[0])] if isinstance(each, range) else each for each in axes.values()]
     return [dict(zip(axes, values, strict=True)) for values in itertools.product(*choices)]
 
 
-def trials(axes: Mapping[str, Sequence[str] | range], rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
+def trials(axes: Axes, rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
     """Rehearse each combination of the listed values, and search a range for the largest value that fits."""
     ranges = [(name, values) for name, values in axes.items() if isinstance(values, range)]
     for values in listed(axes):
@@ -116,12 +127,13 @@ def _up_to_the_largest(
 
 def _next_guess(spare_bytes: dict[int, int], too_large: int, misses: int) -> int:
     *smaller, largest = spare_bytes
-    slope = (spare_bytes[smaller[-1]] - spare_bytes[largest]) / (largest - smaller[-1]) if smaller else 0
     if misses:
         # Fragmentation ends a program somewhat before the line does. So step back from where it ran out,
         # twice as far each time, but no further than halving would.
         return max(too_large - (max(1, too_large // 32) << (misses - 1)), (largest + too_large) // 2)
-    return largest + int(spare_bytes[largest] / slope) if slope > 0 else 2 * largest
+    if smaller and (taken_bytes := spare_bytes[smaller[-1]] - spare_bytes[largest]) > 0:
+        return largest + spare_bytes[largest] * (largest - smaller[-1]) // taken_bytes
+    return 2 * largest
 
 
 def _alike(faster: Trial, slower: Trial) -> bool:
@@ -140,7 +152,7 @@ def ranked(found: Sequence[Trial]) -> list[Trial]:
     return sorted(found, key=lambda trial: -trial.speed if trial.passed else 1)
 
 
-def lines(axes: Mapping[str, Sequence[str] | range], found: Sequence[Trial]) -> Iterator[str]:
+def lines(axes: Axes, found: Sequence[Trial], tokens_given: bool = False) -> Iterator[str]:
     """Yield the answer of a search: the largest value of a range, and then all trials."""
     passed = [trial for trial in ranked(found) if trial.passed]
     if not passed:
@@ -151,15 +163,28 @@ def lines(axes: Mapping[str, Sequence[str] | range], found: Sequence[Trial]) -> 
     if passed:
         yield "these fit, with the fastest for each GPU first:"
     for place, trial in enumerate(passed):
-        text = f"  {trial.label}: {format_bytes(trial.summary['memory']['spare_bytes'])} to spare"
-        if step := trial.step:
-            text += f", a step takes {duration_text(step)}"
-            if step.tokens_per_second_per_gpu and not step.mostly_guessed:
-                text += f", {step.tokens_per_second_per_gpu:,.0f} tokens a second for each GPU"
-        if twin := next((other for other in passed[:place] if _alike(other, trial)), None):
-            text += f"; its speed cannot be told from that of {twin.label}"
-        yield text
+        yield f"  {trial.label}: {'; '.join(_findings(trial, faster=passed[:place]))}"
     yield from (f"{trial.label}: {trial.verdict}" for trial in found if not trial.passed)
+    if not tokens_given and any(trial.step and "collectives" in trial.step.busy_seconds for trial in passed):
+        yield "tokens are counted as if each rank had its own batch; if ranks share one, give --tokens"
+    if parts := dict.fromkeys(each["part"] for trial in found for each in trial.summary["substituted"]):
+        yield f"substituted (a run without --vary says how): {'; '.join(parts)}"
+
+
+def _findings(trial: Trial, faster: Sequence[Trial]) -> Iterator[str]:
+    """Yield the figures of a trial that fits, and then what limits the trust in them."""
+    figures = f"{format_bytes(trial.summary['memory']['spare_bytes'])} to spare"
+    if (step := trial.step) is None:
+        yield f"{figures}, but no optimizer has stepped twice, and training may need more"
+        return
+    figures += f", a step takes {duration_text(step)}"
+    if step.tokens_per_second_per_gpu and not step.mostly_guessed:
+        figures += f", {step.tokens_per_second_per_gpu:,.0f} tokens a second for each GPU"
+    yield figures
+    if not costs_of(model_name(trial.summary["gpus"])).checked:
+        yield "no published run has checked this GPU"
+    if twin := next((other for other in faster if _alike(other, trial)), None):
+        yield f"its speed cannot be told from that of {twin.label}"
 
 
 def _largest(name: str, numbers: range, found: Sequence[Trial]) -> Iterator[str]:

@@ -44,6 +44,7 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     limit: str = ""
     guessed_share: float = 0.0
     guessed_seconds: dict[str, float] = {}
+    forward_flops: float = 0.0
 
     @property
     def mostly_guessed(self) -> bool:
@@ -65,11 +66,14 @@ class TypicalStep(NamedTuple):
         return self.end_s - self.start_s
 
     @property
+    def forward_flops(self) -> int:
+        return self.after.forward_flops - self.before.forward_flops
+
+    @property
     def model_flops(self) -> int:
         """The operations of the step without recomputation, as MFU counts them."""
-        forward = self.after.forward_flops - self.before.forward_flops
         backward = self.after.backward_flops - self.before.backward_flops
-        return min(TRAINING_PASSES * forward, forward + backward)
+        return min(TRAINING_PASSES * self.forward_flops, self.forward_flops + backward)
 
 
 def representatives(recordings: Sequence[Recording]) -> list[Recording]:
@@ -79,6 +83,7 @@ def representatives(recordings: Sequence[Recording]) -> list[Recording]:
         if len(_boundaries(recording)) > 1:
             jobs[recording.job].append(recording)
     job = max(jobs.values(), key=lambda ranks: sum(len(each.steps) for each in ranks), default=[])
+    # The stages of a pipeline wait for each other, even those that do the same work.
     if any(work.kind == "send" for each in job for work in each.works):
         return job
     distinct: dict[object, Recording] = {}
@@ -150,6 +155,7 @@ def predict(
         limit=max(parts, key=parts.__getitem__),
         guessed_share=min(1.0, sum(guessed.values()) / seconds),
         guessed_seconds=_longest_first(guessed),
+        forward_flops=fmean(step.forward_flops for step in steps),
     )
 
 

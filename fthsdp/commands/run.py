@@ -277,7 +277,7 @@ def _search(o: dict[str, Any]) -> int:
         for trial in search.trials(axes, lambda values: _trial(o, values, found)):
             found.append(trial)
     finally:  # after Ctrl-C too
-        for line in search.lines(axes, found) if found else ():
+        for line in search.lines(axes, found, bool(o["tokens"])) if found else ():
             click.echo(line)
         if o["json_file"] and found:
             results = [{"values": trial.values, **trial.summary} for trial in search.ranked(found)]
@@ -309,7 +309,7 @@ def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]
     """Rehearse in a new process, because mock GPUs cannot be uninstalled."""
     with tempfile.TemporaryDirectory(prefix="fthsdp-search-") as folder:
         file, log = Path(folder, "summary.json"), Path(folder, "output")
-        label = " ".join(f"{name}={value}" for name, value in values.items())
+        label = search.label_of(values)
         click.echo(f"rehearsing {label}", err=True)
         own = _with_values(o, values) | {"json_file": file}
         # With -P, a package in the working folder cannot hide one of fthsdp's.
