@@ -175,8 +175,8 @@ def test_imports_between_packages_follow_the_layer_order(file):
 # separated by spaces. A folder on a floor may import no folder that is missing here.
 FLOORS = {
     "emulator": (
-        "engine",
-        "devices",
+        "engine timing",
+        "devices gpu",
         "cluster config",
         "job results",
         "faults shortcuts",
@@ -184,6 +184,7 @@ FLOORS = {
         "workers",
         "realtime",
         "runs",
+        "rehearsal",
     ),
     "ftruntime": (
         "protocol",

@@ -103,7 +103,9 @@ class Allocator:
         free = self._free[pool]
         index = bisect_left(free, (size,))
         block = free.pop(index)[2] if index < len(free) else self._new_segment(size, pool)
-        if block.size - size > (0 if pool[2] or self.expandable else SMALL_BYTES):
+        # As in torch, a large block keeps a remainder that only the pool of small blocks could use.
+        kept_bytes = 0 if size <= SMALL_BYTES or self.expandable else SMALL_BYTES
+        if block.size - size > kept_bytes:
             self._split(block, size)
         block.requested, block.has_values, block.constant, block.written = requested, None, None, False
         block.invented = False

@@ -47,6 +47,12 @@ class Call(NamedTuple):
         return *values, *self.kwargs, torch.get_default_dtype()
 
 
+def operator_named(namespace: str, name: str) -> Any:
+    """Return the operator that the dispatcher calls ``add.Tensor``, or ``relu`` for a default overload."""
+    packet, _, overload = name.partition(".")
+    return getattr(getattr(getattr(torch.ops, namespace), packet), overload or "default")
+
+
 def leaves(value: Any) -> list[Any]:
     """The items of an argument or a result, without its tuples and lists."""
     if isinstance(value, tuple | list):

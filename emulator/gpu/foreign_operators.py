@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from .calls import operator_named
 from .cuda_module import replace
 from .kernel import Kernel
 from .machine import Machine
@@ -60,8 +61,7 @@ class _ForeignOperators:
                 self._replace(namespace, name)
 
     def _replace(self, namespace: str, name: str) -> None:
-        packet, _, overload = name.partition(".")
-        op = getattr(getattr(getattr(torch.ops, namespace), packet), overload or "default")
+        op = operator_named(namespace, name)
         if namespace not in self._libraries:
             self._libraries[namespace] = torch.library.Library(namespace, "IMPL")
         with warnings.catch_warnings():

@@ -75,7 +75,7 @@ class Kernel:
         with self._machine.lock, PlainTorch():
             if self._takes_no_numbers:
                 args = self._with_tensors(args)
-            if self._name == "index":
+            if self._name == "index":  # As on CUDA, a mask becomes indices, for which the host waits.
                 refusals.check_masks(*args)
                 args = args[0], [index for given in args[1] for index in _without_mask(given)]
             named = dict(zip(self._names, args, strict=False), **kwargs)
@@ -106,11 +106,12 @@ class Kernel:
         if shapes is None:
             return self._run_at_once(call, named, device, stream)
         for tensor, meta in zip(written, shapes.written, strict=True):
-            if tensor.shape != meta.shape:
+            if tensor.shape != meta.shape:  # An ``out`` argument is resized, and may then overlap an input.
                 self._check_overlap(named, read, [tensor.resize_(meta.shape)])
         result = None if self._returned else map_tensors(partial(_like, device=device), shapes.result)
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         accesses = self._accesses(read, written + made)
+        # A CUDA graph adds its operations to the machine's at each replay.
         (machine.capturing(stream) or machine).flops += shapes.work.flops
         checks = list(self._index_checks(named))
         action: Action | None
@@ -130,7 +131,7 @@ class Kernel:
                     block.invented |= writes
         machine.count_flops(shapes.model_flops)
         machine.enqueue(self._name, stream, accesses, workloads.as_configured(shapes.work, machine.model))
-        if self._name in ("fill_", "zero_") and not read:
+        if self._name in ("fill_", "zero_") and not read:  # It forgets what the block held before.
             _mark_exact(accesses[0])
         if actions := checks + ([action] if action else []):
             machine.submit(stream, lambda: [each() for each in actions])
@@ -327,14 +328,16 @@ class Kernel:
         return write
 
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
-        """What writes the placeholders. A tensor that is updated in place keeps the values that it has."""
+        """Return what writes the placeholders. A tensor that is updated in place keeps its values."""
         fills: list[Action] = []
         limit_bytes = self._machine.compute_bytes
         for tensor, block, writes in accesses:
             if not writes or block is None or (block.written and not self._overwrites):
                 continue
-            exact = not placeholders.is_inexact(tensor)
-            constant = self._constant(call, tensor) if exact else self._expected_value(named)
+            if placeholders.is_inexact(tensor):
+                constant = self._expected_value(named)
+            else:
+                constant = self._constant(call, tensor)
             if tensor.itemsize == 1 and not self._returned and tensor.nbytes > limit_bytes:
                 block.has_values = False  # or large masks and quantized weights would be kept and computed
             if not block.has_values:
@@ -349,13 +352,19 @@ class Kernel:
         return (lambda: [fill() for fill in fills]) if fills else None
 
     def _expected_value(self, named: dict[str, Any]) -> float:
-        """Of random numbers. Rejection sampling, as in ``trunc_normal_``, would never accept a 1."""
+        """Return the placeholder of a floating-point result: the mean of random numbers, and else 1.
+
+        Rejection sampling, as in ``trunc_normal_``, would never accept a 1.
+        """
         if self._name == "uniform_":
             return float(named.get("from", 0) + named.get("to", 1)) / 2
         return float(named.get("mean", 0)) if self._name == "normal_" else 1
 
     def _constant(self, call: Call, output: Tensor) -> float:
-        """The result for one element of each input: so ``isfinite(x).all()`` holds, and ``isnan`` not."""
+        """Return the placeholder of integers or booleans: the result for one element of each input.
+
+        So ``isfinite(x).all()`` holds for skipped values, and ``isnan(x).any()`` does not.
+        """
         if not (self._keeps_constant or self._name == "sum"):
             return 0
         first = call.on("cpu", self._one_element)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from . import attention
+from .calls import operator_named
 from .copies import copy
 from .cuda_module import refused
 from .kernel import Kernel
@@ -49,13 +50,14 @@ def register(machine: Machine) -> torch.library.Library:
             if namespace != "aten" or name in IN_BACKEND:
                 continue
             has = partial(torch._C._dispatch_has_kernel_for_dispatch_key, qualified)
+            # A composite operator calls other operators, and so needs no kernel of its own.
             composite = name not in FUSED and not has("CPU") and any(map(has, COMPOSITE))
             if name in own:
                 library.impl(name, own[name], "CUDA", allow_override=True)
             elif name.startswith("_foreach_") and composite:
                 library.impl(name, partial(_for_each, machine, name), "CUDA", allow_override=True)
             elif name in VIEWS or (composite and has("CUDA")):
-                machine.backend.use_cpu_kernel(name)
+                machine.backend.use_cpu_kernel(name)  # It reads no values, or only through other operators.
             elif not composite and (has("CPU") or not has("CompositeExplicitAutogradNonFunctional")):
                 library.impl(name, _lazy_kernel(machine, name), "CUDA", allow_override=True)
         library.impl("scaled_dot_product_attention", attention.scaled_dot_product, "AutogradCUDA")
@@ -64,21 +66,16 @@ def register(machine: Machine) -> torch.library.Library:
     return library
 
 
-def _operator(name: str) -> Any:
-    packet, _, overload = name.partition(".")
-    return getattr(getattr(torch.ops.aten, packet), overload or "default")
-
-
 def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Run the CPU's loop over the tensors, and time it as the one kernel that CUDA launches for them."""
     with machine.lock, PlainTorch(), machine.recorder.as_one_kernel(name):
-        return _operator(name).redispatch(CPU, *args, **kwargs)
+        return operator_named("aten", name).redispatch(CPU, *args, **kwargs)
 
 
 def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:
     @cache
     def kernel() -> Kernel:
-        return Kernel(machine, _operator(name))
+        return Kernel(machine, operator_named("aten", name))
 
     return lambda *args, **kwargs: kernel()(*args, **kwargs)
 

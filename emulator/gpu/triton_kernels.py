@@ -17,7 +17,7 @@ from . import placeholders
 from .calls import leaves, map_tensors
 from .cuda_module import replace
 from .machine import Access, Machine, PlainTorch, host_view
-from .triton_products import launch_flops
+from .triton_products import has_descriptor, launch_flops
 from .workloads import distinct_bytes
 
 # For one block, by capability. The smaller GPUs have the default.
@@ -90,27 +90,24 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
             access._replace(writes=bool(access.block and not access.block.written)) for access in accesses
         ]
         stream = machine.backend.current_stream(-1)
-        known = all(access.exact for access in accesses)
         flops = launch_flops(kernel, tensors, grid, args, kwargs) if machine.recorder.active else 0
         work = Work(name, "triton", flops, sum(distinct_bytes(tensor) for tensor in tensors))
         if flops:
             machine.count_flops(flops)
-        described = any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()]))
-        if known and not described and not machine.capturing(stream):
+        # The interpreter takes no descriptors of mock memory, and would miscompute bfloat16.
+        interpretable = not has_descriptor(args, kwargs) and all(t.dtype != torch.bfloat16 for t in tensors)
+        if interpretable and all(access.exact for access in accesses) and not machine.capturing(stream):
             machine.streams.execute(machine.streams.clocks[stream])
             options = {key: map_tensors(host_view, value) for key, value in kwargs.items()}
             with contextlib.suppress(Exception):  # the interpreter lacks libdevice and inline assembly
-                if not any(tensor.dtype == torch.bfloat16 for tensor in tensors):  # it would miscompute them
-                    _interpreted(kernel).run(
-                        *map_tensors(host_view, args), grid=grid, warmup=False, **options
-                    )
-                    machine.enqueue(name, stream, accesses, work)
-                    machine.computed += 1
-                    return compiled
+                _interpreted(kernel).run(*map_tensors(host_view, args), grid=grid, warmup=False, **options)
+                machine.enqueue(name, stream, accesses, work)
+                machine.computed += 1
+                return compiled
         instead = "skipped, so its results are placeholders and its time is guessed"
         machine.substitute(f"Triton kernel {name}", instead)
         skip_kernel(machine, name, accesses, work)
-        for access in accesses:
+        for access in accesses:  # It may also have updated its inputs in place.
             if access.block is not None:
                 access.block.invented = True
     return compiled

@@ -34,7 +34,7 @@ def launch_flops(
     they are guessed from the sizes of ``tensors``."""
     if not _multiplies(kernel.fn):
         return 0
-    if any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()])):
+    if has_descriptor(args, kwargs):
         return guessed_product_flops(tensors)  # The interpreter would copy the tensor of a descriptor.
     key = kernel.fn, repr(Call(args, kwargs).signature(False)), None if callable(grid) else tuple(grid)
     if key not in _counted:
@@ -45,6 +45,11 @@ def launch_flops(
             warnings.simplefilter("ignore")  # numpy's, about dividing the zeros
             _counted[key] = _count(kernel, grid, args, kwargs)
     return _counted[key] or guessed_product_flops(tensors)
+
+
+def has_descriptor(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Return whether a launch gets a tensor through a ``TensorDescriptor`` instead of a pointer."""
+    return any(hasattr(value, "block_shape") for value in leaves([*args, *kwargs.values()]))
 
 
 @cache

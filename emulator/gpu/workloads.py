@@ -51,14 +51,14 @@ def describe(
     if found := PACKED_ATTENTION.match(name):
         return _packed_attention(name, named, backward=found[1] == "backward")
     matrices = [t for key, t in named.items() if isinstance(t, Tensor) and t.ndim > 1 and key != "out"]
-    if PRODUCTS.match(name):
+    if PRODUCTS.match(name):  # The matrix that is added stands before the two factors.
         return _product(name, *(matrices[-2:] if "add" in name else matrices[:2]))
     moved = moved_bytes(name, read, written)
     if GROUPED_PRODUCTS.match(name):
         left, right = matrices[:2]
-        flops = (
-            2 * left.shape[-2:].numel() * right.size(-1) * (len(left) if left.ndim == right.ndim == 3 else 1)
-        )
+        flops = 2 * left.shape[-2:].numel() * right.size(-1)
+        if left.ndim == right.ndim == 3:  # Otherwise offsets divide a matrix among the groups.
+            flops *= len(left)
         return Work(name, PRODUCT_KINDS[left.itemsize], flops, moved), flops
     if name in ("convolution", "convolution_backward"):
         return _convolution(name, named, written, moved)
@@ -93,12 +93,13 @@ def _convolution(name: str, named: dict[str, Any], written: Sequence[Tensor], mo
         return Work(name, "depthwise", flops, moved), flops
     if given.ndim > 2 and given.stride(1) != 1:
         moved *= 3  # Tensor cores need the channels last, so cuDNN converts each tensor, both ways.
-    padding = max(1, NARROWEST_GROUP // max(1, weight.size(1))) if named["groups"] > 1 else 1
     if given.dtype.to_real().itemsize == 8:
         return Work(name, "product_64", flops, moved), flops
-    return Work(
-        name, "convolution" if given.itemsize == 2 else "convolution_32", padding * flops, moved
-    ), flops
+    executed = flops
+    if named["groups"] > 1:
+        executed *= max(1, NARROWEST_GROUP // max(1, weight.size(1)))
+    kind = "convolution" if given.itemsize == 2 else "convolution_32"
+    return Work(name, kind, executed, moved), flops
 
 
 def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]) -> int:
@@ -122,6 +123,7 @@ def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], writte
 def guessed_product_flops(tensors: Sequence[Tensor]) -> int:
     """Return the operations of a matrix product whose three matrices are the largest of ``tensors``."""
     sizes = sorted((tensor.numel() for tensor in tensors), reverse=True)[:3]
+    # They have m x k, k x n and m x n elements, so the root of the product is m x k x n.
     return 2 * math.isqrt(math.prod(sizes)) if len(sizes) == 3 else 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -40,7 +41,7 @@ class Fit(NamedTuple):
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     """Judge the memory. ``trained``: an optimizer has stepped twice, so its state was there at a peak."""
-    usages = [report for report in reports if isinstance(report, Usage)]
+    usages = _usages(reports)
     if failed and (refused := max(usages, key=lambda usage: usage.refused_bytes, default=None)):
         needed, capacity = format_bytes(refused.refused_bytes), format_bytes(refused.capacity_bytes)
         if refused.refused_bytes > refused.capacity_bytes:
@@ -52,9 +53,8 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
             return Fit(False, None, f"DOES NOT FIT: out of memory at {needed} of {capacity}; {remedy}")
     if not any(usage.peak_bytes for usage in usages):
         return Fit(None, None, "NOT KNOWN whether it fits: no process that ended by itself has used a GPU")
-    # ``--memory-gib`` is for tensors alone.
-    needs = [(u.peak_bytes + (0 if rehearsal.memory_bytes else _allowance_bytes(u)), u) for u in usages]
-    needed_bytes, most = max(needs, key=lambda need: need[0])
+    most = max(usages, key=partial(_needed_bytes, rehearsal))
+    needed_bytes = _needed_bytes(rehearsal, most)
     spare_bytes = most.capacity_bytes - needed_bytes
     taken = f"{format_bytes(needed_bytes)} of {format_bytes(most.capacity_bytes)}"
     if spare_bytes < 0:
@@ -83,7 +83,7 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
             others = rehearsal.shape.ranks - rehearsal.processes
             classes = rehearsal.shape.replicas * len(folding.positions) - rehearsal.processes
             yield f"the other {others:,} ran only the protocol, folded into {classes:,} state machines"
-    if usages := [report for report in reports if isinstance(report, Usage)]:
+    if usages := _usages(reports):
         most = max(usages, key=lambda usage: usage.peak_bytes)
         peak = format_bytes(most.peak_bytes)
         capacity = format_bytes(most.capacity_bytes)
@@ -103,6 +103,16 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         how = "in miniature" if sizes.miniature else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matrix products need {sizes.step_s:.2g} s at the GPU's peak rate"
+
+
+def _usages(reports: Sequence[Report]) -> list[Usage]:
+    return [report for report in reports if isinstance(report, Usage)]
+
+
+def _needed_bytes(rehearsal: Rehearsal, usage: Usage) -> int:
+    if rehearsal.memory_bytes:  # ``--memory-gib`` is for tensors alone.
+        return usage.peak_bytes
+    return usage.peak_bytes + _allowance_bytes(usage)
 
 
 def _allowance_bytes(usage: Usage) -> int:
@@ -159,7 +169,7 @@ def as_json(
     memory_fit: Fit,
 ) -> bytes:
     """Return the summary as a JSON document. ``found`` are the problems, and ``status`` is the exit code."""
-    usages = [report for report in reports if isinstance(report, Usage)]
+    usages = _usages(reports)
     most = max(usages, key=lambda usage: usage.peak_bytes, default=None)
     memory = most and {
         "allocated_bytes": most.peak_bytes,
@@ -192,7 +202,7 @@ def as_json(
 
 def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
     """Yield a line for each GPU that several ranks share, if their peaks do not fit into it together."""
-    usages = [report for report in reports if isinstance(report, Usage)]
+    usages = _usages(reports)
     peaks = defaultdict[str, dict[str, int]](dict)
     for usage in usages:
         for gpu, size in usage.reserved_bytes.items():
@@ -206,10 +216,9 @@ def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
 
 
 def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
-    """Yield a line if the tensors fit only without the allowance. ``--memory-gib`` is for tensors alone."""
-    usages = (report for report in reports if isinstance(report, Usage))
-    most = max(usages, key=lambda usage: usage.peak_bytes + _allowance_bytes(usage), default=None)
-    if most and not rehearsal.memory_bytes and most.peak_bytes + _allowance_bytes(most) > most.capacity_bytes:
+    """Yield a line if the tensors fit only without the allowance."""
+    most = max(_usages(reports), key=partial(_needed_bytes, rehearsal), default=None)
+    if most and _needed_bytes(rehearsal, most) > most.capacity_bytes:
         yield (
             f"rank {most.rank} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
             f"{format_bytes(_allowance_bytes(most))} that the CUDA context and NCCL are likely to need"

@@ -68,6 +68,7 @@ class Costs(msgspec.Struct, frozen=True):
             return self._collective_seconds(work, rate) * self.factors.get(family, 1)
         computing_s = (work.flops / rate.flops_per_s + work.scores / rate.scores_per_s) / self.sustained
         moving_s = work.bytes / rate.bytes_per_s
+        # The longer of the two dominates, but they never overlap wholly.
         seconds = (rate.latency_s + math.hypot(computing_s, moving_s)) * self.factors.get(family, 1)
         return max(seconds, self._least_seconds(work))
 

@@ -17,14 +17,8 @@ FAMILIES: Final = {
     "collectives": ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send"),
     "convolutions": ("convolution", "convolution_32", "depthwise"),
     "guessed": (
-        *(
-            "flex",
-            "flex_backward",
-            "efficient",
-            "efficient_backward",
-            "attention_32",
-            "attention_32_backward",
-        ),
+        *("flex", "flex_backward", "efficient", "efficient_backward"),
+        *("attention_32", "attention_32_backward"),
         *("product_64", "triton", "arithmetic", "host_copy", "host_compute"),
     ),
 }
