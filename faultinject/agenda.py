@@ -1,4 +1,4 @@
-"""The agenda of a run: which faults of a schedule fall due now. Each falls due once.
+"""Tells a run which faults of its schedule are due now. Each fault is returned once.
 
 The driver asks by time when its clock moves, and by phase at its hooks; turning a fault into
 what the emulator does is the driver's work.
@@ -15,7 +15,7 @@ from .vocabulary import AnyFault, Phase
 
 
 class Agenda:
-    """Faults by time and by phase, in an order that depends on the schedule alone.
+    """Holds a schedule's pending faults, and hands out each when its time, phase or point is reached.
 
     Faults of one time, or of one phase, fall due in the order in which the schedule lists them.
     At a phase for which no fault waits, asking costs one look into a dict.
@@ -36,18 +36,18 @@ class Agenda:
                 self._by_phase.setdefault(fault.phase, []).append(fault)
 
     def next_time(self) -> float | None:
-        """Virtual seconds at which the next fault by time falls due; None when there is none left."""
+        """Return the virtual time of the next timed fault in seconds, or None if none is left."""
         return _onset(self._timed[0]) if self._timed else None
 
     def due(self, now: float) -> tuple[AnyFault, ...]:
-        """Takes off the faults whose time has come by ``now``."""
+        """Remove and return the timed faults whose time is ``now`` or earlier."""
         taken: list[AnyFault] = []
         while self._timed and _onset(self._timed[0]) <= now:
             taken.append(self._timed.popleft())
         return tuple(taken)
 
     def at_phase(self, replica: int, step: int, phase: Phase) -> tuple[AnyFault, ...]:
-        """Takes off the faults that fall due because ``replica`` has reached ``phase`` of ``step``.
+        """Remove and return the faults that are due now that ``replica`` is in ``phase`` of ``step``.
 
         ``step`` is the number of updates before this one. A fault waits for its own replica, or, if it
         has none (one of the store, a partition), for any; and it waits for its step or a later one.
@@ -61,8 +61,8 @@ class Agenda:
         return taken
 
     def at_point(self, point: str, step: int, hits: Callable[[AnyFault], bool]) -> tuple[AnyFault, ...]:
-        """Takes off the faults that fall due because a rank that has made ``step`` updates has reached
-        ``point``. ``hits``: whether a fault hits that rank, or no rank in particular."""
+        """Remove and return the faults that are due now that a rank has reached ``point`` after ``step``
+        updates. ``hits`` says whether a fault targets that rank, or no rank in particular."""
         waiting = self._by_point.get(point)
         if not waiting:
             return ()
@@ -85,7 +85,7 @@ class Agenda:
         return bool(self._by_phase.get(phase))
 
     def pending(self) -> tuple[AnyFault, ...]:
-        """What has not fallen due: by time, by phase, by point. At the end of a run: what never happened."""
+        """Return the faults that have not been due yet. At the end of a run, these never happened."""
         by_phase = (fault for phase in Phase for fault in self._by_phase.get(phase, ()))
         by_point = (fault for faults in self._by_point.values() for fault in faults)
         return (*self._timed, *by_phase, *by_point)

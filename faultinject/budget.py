@@ -35,7 +35,7 @@ RECOVERY_SECONDS = 900.0  # a cold restart at 98K ranks, the longest that is pub
 
 
 class Outage(NamedTuple):
-    """Replicas that may be out of the job from ``begin`` to before ``end`` (virtual seconds)."""
+    """Names the replicas that may be out of the job from ``begin`` until ``end``, in virtual seconds."""
 
     begin: float
     end: float
@@ -61,7 +61,7 @@ def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
 
 
 def outage_of(fault: AnyFault, faults: Iterable[AnyFault], shape: JobShape) -> Outage | None:
-    """Which replicas a fault may put out, and for how long, the delays of their launcher included."""
+    """Return which replicas ``fault`` may take out and when, launcher delays included, or None if none."""
     replicas = _put_out(fault, shape)
     if not replicas:
         return None
@@ -84,7 +84,7 @@ def _put_out(fault: AnyFault, shape: JobShape) -> frozenset[int]:
 
 
 def _cut_off(groups: tuple[Group, ...]) -> frozenset[int]:
-    """All replicas in groups but the core's, which is the store's own group or else the largest."""
+    """Return the replicas that a partition cuts off from the store's group, or else from the largest one."""
     core = next((group for group in groups if "store" in group), None)
     if core is None:
         core = max(groups, key=len)
@@ -103,7 +103,7 @@ def _length(fault: AnyFault) -> float:
 
 
 def _span(fault: AnyFault, length: float) -> tuple[float, float]:
-    """From its onset on; a fault with a step instead of a time may come at any moment."""
+    """Return the (begin, end) of a fault in seconds. One without a time may be in effect at any moment."""
     return (0.0, math.inf) if fault.at is None else (fault.at, fault.at + length)
 
 

@@ -75,7 +75,7 @@ _MILD_EFFECTS: dict[str, Effect] = {
 
 
 class Reading(NamedTuple):
-    """What a recorded cause does to the job, and on what ``basis`` that was decided."""
+    """Holds the ``effect`` that a logged failure has on the job, and the ``basis`` of that decision."""
 
     effect: Effect
     basis: str

@@ -32,7 +32,7 @@ Maker: TypeAlias = Callable[[Random, Rank, float, str], tuple[AnyFault, ...]]
 
 @dataclass(frozen=True, slots=True)
 class CauseOutcome:
-    """One of the things that a cause does, ``percent`` of the times that it strikes."""
+    """Describes one possible effect of a cause: ``make`` builds its faults, in ``percent`` of the cases."""
 
     percent: float
     make: Maker
@@ -40,7 +40,7 @@ class CauseOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """A row of the table: ``percent`` of all interruptions, what it does, and why we say so."""
+    """Describes a cause of failures: its ``percent`` of all interruptions, its effects, and our reasoning."""
 
     name: str
     percent: float
@@ -49,23 +49,23 @@ class Cause:
 
 
 def uniform(rng: Random, low: float, high: float) -> float:
-    """Seconds or a factor, to three digits: readable in a file, and the same on every machine."""
+    """Draw a uniform number, rounded to three decimals so that it is readable and equal on every machine."""
     return round(rng.uniform(low, high), 3)
 
 
 def pick(rng: Random, rows: tuple[Cause, ...]) -> Cause:
-    """One of the causes, by their percentages (which need not add up to 100)."""
+    """Draw one of the causes in ``rows``, weighted by their percentages, which need not add up to 100."""
     return rng.choices(rows, weights=[row.percent for row in rows])[0]
 
 
 def strike(cause: Cause, rng: Random, rank: Rank, at: float) -> tuple[AnyFault, ...]:
-    """The faults of one interruption by this cause. Exactly one of them carries the cause's name."""
+    """Draw the faults of one interruption by ``cause``. Exactly one of them carries the cause's name."""
     outcome = rng.choices(cause.outcomes, weights=[each.percent for each in cause.outcomes])[0]
     return outcome.make(rng, rank, at, cause.name)
 
 
 def causes_seen(faults: Iterable[Fault]) -> dict[str, int]:
-    """How many interruptions each cause of the table made, in its order and with zeros."""
+    """Count the interruptions among ``faults`` for every cause in ``CAUSES``, in the table's order."""
     seen = {cause.name: 0 for cause in CAUSES}
     for fault in faults:
         if fault.cause in seen:

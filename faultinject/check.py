@@ -1,4 +1,4 @@
-"""Judges faults: types, ranges, onset, and targets against the shape of a job.
+"""Validates faults: their types, ranges and onsets, and their targets against the shape of a job.
 
 Used for what a file says and for what a program built, so both are refused in the same words.
 """
@@ -21,12 +21,12 @@ _FIELD_AT_FAULT = re.compile(r" - at `\$\.(\w+)")  # the path that msgspec puts 
 
 
 def misfit(place: str, name: str, value: Any) -> ScheduleError:
-    """The error for a value that its field cannot have; ``place`` ends before the field's name."""
+    """Return the error for an invalid ``value`` in the field ``name`` of the fault at ``place``."""
     return ScheduleError(f"{place}.{name}: {shown(value)} does not fit; write {FIELDS[name].write}")
 
 
 def typed(raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
-    """A fault from its fields, of which none is missing or unknown. Raises ScheduleError for a wrong type.
+    """Build a fault of class ``cls`` from a complete set of fields. Raises ScheduleError for a wrong type.
 
     msgspec says where a type is wrong, and the table of fields says what to write there.
     """
@@ -65,7 +65,7 @@ def _check_ranges(fault: Fault, place: str) -> None:
 
 
 def check_onset(fault: Fault, place: str) -> None:
-    """Raises ScheduleError for a fault that would fall due never, or twice."""
+    """Raise ScheduleError unless the fault has exactly one onset: a time, a step and phase, or a point."""
     either = 'give one of "at", "step" and "phase", or "point"'
     if fault.point is not None:
         _check_point(fault, place, either)
@@ -83,7 +83,7 @@ def check_onset(fault: Fault, place: str) -> None:
 
 
 def _check_point(fault: Fault, place: str, either: str) -> None:
-    """A point may have a step beside it, and nothing else."""
+    """Raise ScheduleError if the fault's point is unknown, or is combined with a time or a phase."""
     assert fault.point is not None
     if fault.point not in POINTS:
         text = f"{shown(fault.point)} is not a fault point"

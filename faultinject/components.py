@@ -1,4 +1,4 @@
-"""Failures by component: each GPU, host, link and process of a job fails on its own, and begins anew then.
+"""Models failures by component: each GPU, host, link and process fails independently, and is then as new.
 
 Each unit's times between failures are Weibull distributed. With shape 1 (exponential) a unit has no memory;
 below 1 it fails soon after it failed, or was new, and then for a long time not; above 1 it wears out. How
@@ -20,7 +20,7 @@ from .shape import RANKS_PER_HOST, JobShape, Rank
 
 
 class Component(NamedTuple):
-    """``units``: how many a job has; ``first``: the rank at which a unit sits (or begins).
+    """Describes a kind of part that fails. ``units`` counts them in a job; ``first`` gives one's first rank.
 
     causes: rows of the cause table that are this component's
     weibull_shape: of a unit's times between failures
@@ -38,7 +38,7 @@ class Component(NamedTuple):
 
     @property
     def percent(self) -> float:
-        """Of all interruptions."""
+        """The percentage of all interruptions that this component causes."""
         return sum(row.percent for row in self.rows)
 
 
@@ -72,7 +72,7 @@ COMPONENTS: tuple[Component, ...] = (
 def component_interruptions(
     shape: JobShape, rng: Random, mtbf: float, weibull_shape: float | None
 ) -> Iterator[tuple[float, Rank, Cause]]:
-    """Endless (seconds, victim, cause) in order of time. In the long run one comes in ``mtbf`` seconds.
+    """Yield (seconds, failing rank, cause) for ever, in order of time and on average ``mtbf`` apart.
 
     weibull_shape: of every component; None: each its own
     """

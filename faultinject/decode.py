@@ -1,6 +1,7 @@
-"""From what JSON gave (dicts, lists, numbers) to faults and shapes.
+"""Converts parsed JSON into faults and job shapes.
 
-Names are judged here, so that a slip of the pen gets an answer; types and values in ``check.py``.
+This file checks the names of kinds and fields, and suggests a correction for a typo. ``check.py`` checks
+types and values.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def decode_of_kinds(raw: Any, place: str, kinds: Mapping[str, type[Kind]]) -> Ki
 
 
 def decode_job(raw: Any) -> JobShape:
-    """The optional shape in a schedule. Raises ScheduleError."""
+    """Decode the ``job`` section of a schedule into the shape of a job. Raises ScheduleError."""
     write = 'write an object, as {"replicas": 12, "ranks_per_replica": 64}'
     if not isinstance(raw, dict):
         raise ScheduleError(f"job: {shown(raw)} is not the shape of a job; {write}")

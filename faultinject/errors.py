@@ -1,4 +1,4 @@
-"""The one error that this package raises for what a person wrote, and how it shows a value."""
+"""Defines the error for invalid input to this package, and helpers for its messages."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ SHOWN_CHARACTERS = 60
 
 
 class ScheduleError(ValueError):
-    """A schedule, or a request for one, that cannot be used.
+    """Raised for an invalid schedule of faults, or for invalid arguments from which to draw one.
 
-    The message is one line: the place (``faults[3].rank``), the value there, and the mend.
+    The message is one line: the place (``faults[3].rank``), the value there, and the remedy.
     """
 
 
 def choose(wrong: str, names: Iterable[str]) -> str:
-    """The mend for a name that is none of ``names``."""
+    """Return the advice for a ``wrong`` name: the closest of ``names``, or else a list of them all."""
     close = difflib.get_close_matches(wrong, list(names), n=1)
     return f"did you mean {close[0]}?" if close else f"choose one of {', '.join(names)}"
 
 
 def shown(value: Any) -> str:
-    """A value as JSON has it, on one line and shortened: for messages."""
+    """Format ``value`` for an error message, as one line of JSON that is cut off if it is long."""
     if isinstance(value, float) and not math.isfinite(value):
         return repr(value)  # JSON has no such number
     text = msgspec.json.format(msgspec.json.encode(value, enc_hook=repr), indent=0).decode()

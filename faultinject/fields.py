@@ -1,4 +1,4 @@
-"""The fields that faults have: what to write in each, and which values fit.
+"""Lists the fields that faults can have, with the values that each accepts and advice for error messages.
 
 One row serves for a wrong type, a value out of range and a missing field alike, so that a field
 is always explained in the same words.
@@ -14,7 +14,7 @@ from .vocabulary import Phase
 
 
 class Field(NamedTuple):
-    """``write`` completes the sentence "write ..."; ``fits`` judges a value whose type is right."""
+    """Validates one field: ``fits`` tests a value of the right type, and ``write`` describes valid values."""
 
     write: str
     fits: Callable[[Any], bool]

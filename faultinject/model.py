@@ -32,7 +32,7 @@ Arrival = tuple[float, Rank, Cause]  # seconds, victim, cause
 
 
 class Patterns(msgspec.Struct, frozen=True, kw_only=True):
-    """What failures have in common beyond their rate. The default: nothing.
+    """Configures how failures correlate in place and time. By default they are independent.
 
     bursts:          share of interruptions at which power fails, for a whole rack or building
     offenders:       hosts, drawn by the seed, that fail again and again
@@ -65,7 +65,7 @@ PLAIN = Patterns()
 
 
 def default_mtbf(shape: JobShape) -> float:
-    """Seconds between failures of a job of this size.
+    """Return the mean time between failures, in seconds, of a job of this size.
 
     Two sizes are published. Below and above them every server fails as often as there; between them the time
     is a power of the size.
@@ -88,7 +88,7 @@ def interruptions(
     patterns: Patterns = PLAIN,
     causes: tuple[Cause, ...] = CAUSES,
 ) -> Iterator[tuple[AnyFault, ...]]:
-    """Endless interruptions in order of time, each the faults that it consists of.
+    """Yield random interruptions for ever, in order of time. Each is a tuple of faults.
 
     Gaps are Weibull distributed with mean ``mtbf_seconds`` (default: ``default_mtbf``); shape 1 is
     the exponential distribution, below 1 failures come in bursts. The victim is any rank of the job
@@ -119,7 +119,7 @@ def draw(
     patterns: Patterns = PLAIN,
     causes: tuple[Cause, ...] = CAUSES,
 ) -> Schedule:
-    """The ``interruptions`` of the first ``horizon_seconds``. A longer horizon only adds to the end.
+    """Draw a schedule of the failures within ``horizon_seconds``. A longer horizon only adds to its end.
 
     Raises ScheduleError for arguments that make no sense or give more faults than a schedule may have.
     """
@@ -173,7 +173,7 @@ def _on_host(shape: JobShape, rng: Random, number: int) -> Rank:
 
 
 def _power_fails(shape: JobShape, rng: Random, rank: Rank, at: float) -> AnyFault:
-    """Correlated loss: the rack or the building of ``rank``."""
+    """Return a power failure, which crashes the whole rack or the whole building of ``rank``."""
     replica, position = rank
     if rng.random() < RACKS_OF_BURSTS:
         return Crash(rack=(replica, position // RANKS_PER_RACK), at=at, cause="rack power")

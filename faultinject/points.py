@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 
 class Point(NamedTuple):
-    """``where``: "leader" (position 0 alone), "rank" (any), or "driver". ``what`` happens there."""
+    """Describes a named place in the protocol at which a fault can strike. ``where`` is "leader" (position 0
+    alone), "rank" (any) or "driver", and ``what`` says what happens there."""
 
     name: str
     where: str

@@ -1,4 +1,4 @@
-"""Recognises the named fault points (``points.py``) in what a rank hears and asks for.
+"""Maps the events and effects of a rank to the named fault points (``points.py``).
 
 Every driver of ranks sees events on their way in and effects on their way out, so one table serves the
 emulator and real processes alike. Where nobody asks, nothing of it runs.
@@ -22,7 +22,7 @@ Name = str | Callable[[Any], str]  # of the point, or what gives it; "" for none
 
 
 def point_of_event(rank: Rank, event: e.Event) -> str:
-    """The point at which ``rank`` is when it hears of ``event``, and has not acted on it; "" for none."""
+    """Return the fault point that ``rank`` reaches just before it handles ``event``, or "" if none."""
     if type(event) is e.TimerFired:
         name = f"timer.{event.name}"
         return name if name in TIMERS and rank.awaits(event.name, event.tag) else ""
@@ -34,7 +34,7 @@ def point_of_event(rank: Rank, event: e.Event) -> str:
 
 
 def point_of_effect(rank: Rank, effect: f.Effect) -> str:
-    """The point at which ``rank`` is when it asks for ``effect``, and has not got it; "" for none."""
+    """Return the fault point that ``rank`` reaches just before ``effect`` is carried out, or "" if none."""
     known = _EFFECTS.get(type(effect))
     return known(rank, effect) if known is not None else ""
 
@@ -68,7 +68,7 @@ def _asked(rank: Rank, effect: f.StoreCall) -> str:
 
 
 def point_of_request(head: Head | None, request: s.Request) -> str:
-    """The point at which who has seen ``head`` asks the store for ``request``, or the store takes it in."""
+    """Return the fault point of a request to the store, or "". ``head`` is the head that it starts from."""
     if isinstance(request, s.Cas):
         return _change(head, request.head)
     if isinstance(request, s.Put) and request.record.growing:
@@ -77,7 +77,7 @@ def point_of_request(head: Head | None, request: s.Request) -> str:
 
 
 def _change(before: Head | None, after: Head) -> str:
-    """What a head that is to be written would change."""
+    """Return the fault point, such as "store.commit", for replacing the head ``before`` with ``after``."""
     if after.status is Status.LOST:
         return "store.suspend"
     if before is None or after.version == 1:

@@ -59,7 +59,7 @@ class HotSpot(NamedTuple):
 
 
 class _Strike(NamedTuple):
-    """A failure in a window. ``place``: where its host begins, as a share of that window."""
+    """Holds a logged failure within a window of hosts. ``place`` is its host's offset there, from 0 to 1."""
 
     seconds: float
     place: float

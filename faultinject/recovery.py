@@ -33,7 +33,7 @@ CHECKPOINT_S = 30.0
 
 
 class Recovery(NamedTuple):
-    """Seconds of the parts of a whole job's restart, one after the other."""
+    """Holds the seconds that each consecutive phase of a whole job's restart takes."""
 
     allocation: float
     communicator_init: float
@@ -42,12 +42,12 @@ class Recovery(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The whole recovery."""
+        """The duration of the whole recovery: the sum of its phases."""
         return sum(self)
 
 
 def recovery(gpus: int, *, cold: bool) -> Recovery:
-    """How long a synchronous job of ``gpus`` stands still at a failure. ``cold``: it gets new hosts.
+    """Return how long a failure stops a synchronous job of ``gpus``. With ``cold``, it needs new hosts.
 
     Raises ScheduleError for fewer GPUs than one.
     """
@@ -86,7 +86,7 @@ def synchronous_share(
 
 
 def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
-    """Seconds of training between two checkpoints with which most of the time trains.
+    """Return the seconds between checkpoints that maximise a synchronous job's effective training time.
 
     There the derivative of ``synchronous_share`` is 0: x + exp(-x - c) = 1, in units of the time between
     failures. Halving the range finds it, since the left side grows with x.
@@ -99,7 +99,7 @@ def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
 
 
 def published_share(mtbf_seconds: float, recovery_seconds: float, replicas: int) -> float:
-    """Effective training time of FT-HSDP as published: all stall for ``STALL_S`` (or the whole recovery, if
-    that is shorter), and one of the replicas is missing for the rest: (8 + 7 x 11/12) / 18."""
+    """Return FT-HSDP's effective training time by its published model. All replicas stall for ``STALL_S``, or
+    a shorter recovery, and one is missing for the rest of it, as in (8 + 7 x 11/12) / 18."""
     stall = min(STALL_S, recovery_seconds)
     return max(0.0, 1.0 - (stall + (recovery_seconds - stall) / replicas) / mtbf_seconds)

@@ -1,4 +1,4 @@
-"""How long a replica needs to come back, in its parts, with the source of each figure."""
+"""Models how long each phase of a replica's restart takes, and gives the source of each figure."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class RestartTime(msgspec.Struct, frozen=True):
-    """The parts of one restart, one after the other; catch-up of the state comes on top.
+    """Holds the durations of the consecutive phases of a replica's restart, without its catch-up.
 
     A runtime with a warm-up (design 3.5) spends ``first_step`` before it joins, and then its peers do
     not wait for it; without one, the first step of the returned replica takes that long for all.
@@ -39,12 +39,12 @@ class RestartTime(msgspec.Struct, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """The whole restart."""
+        """The duration of the whole restart: the sum of its phases."""
         return self.allocation.seconds + self.communicator_init.seconds + self.first_step.seconds
 
 
 def communicator_init_seconds(ranks: int) -> float:
-    """Interpolated between the published sizes, and beyond the largest along the last slope."""
+    """Estimate how long ``ranks`` take to set up their communicators, linearly from published figures."""
     if ranks < 1:
         raise ScheduleError(f"ranks: {ranks} does not fit; give an integer, 1 or more")
     between = list(pairwise(INIT_SECONDS))
@@ -56,7 +56,7 @@ def communicator_init_seconds(ranks: int) -> float:
 def draw_restart(
     ranks_per_replica: int, *, seed: int, replica: int, life: int, seconds: float | None = None
 ) -> RestartTime:
-    """The time that the ``life``-th restart of a replica takes; a function of the arguments alone.
+    """Draw the duration of a replica's ``life``-th restart. Equal arguments give equal results.
 
     seconds: how long the whole of it takes where that is known; its parts then keep their proportions
     Only communicator init grows with the replica. Allocation and first step are done by all processes

@@ -22,7 +22,7 @@ MAX_BYTES = 64 * 2**20
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """Faults, in an order that decides between those that fall due together (``docs/schedules.md``).
+    """Lists the faults of a run. Those due together strike in this order (``docs/schedules.md``).
 
     ``job`` is the shape for which it was written. It is optional: a run checks the targets against its own.
     """
@@ -44,7 +44,7 @@ def load(path: str | Path, shape: JobShape | None = None) -> Schedule:
 
 
 def loads(text: str | bytes, shape: JobShape | None = None) -> Schedule:
-    """A schedule from JSON text; otherwise like ``load``."""
+    """Parse a schedule from JSON text, and check it as ``load`` does. Raises ScheduleError."""
     raw = _json(text.encode(errors="surrogatepass") if isinstance(text, str) else text)
     if not isinstance(raw, dict):
         write = 'write an object, as {"schema": 1, "faults": [...]}'
@@ -79,7 +79,7 @@ def dumps(schedule: Schedule) -> str:
 
 
 def check(schedule: Schedule, shape: JobShape | None = None) -> None:
-    """Raises ScheduleError for the first thing wrong, judged by ``shape`` or else by the schedule's job."""
+    """Raise ScheduleError at a schedule's first mistake. Targets must exist in ``shape``, or else its job."""
     _check_schema(schedule.schema)
     _check_number(schedule.faults)
     for index, fault in enumerate(schedule.faults):
@@ -135,7 +135,7 @@ def _json(text: bytes) -> Any:
 
 
 def _malformed(text: bytes, error: Exception) -> str:
-    """Where JSON breaks off, by line and column, since that is what an editor shows."""
+    """Return the message for invalid JSON, with the line and column that an editor would show."""
     reason, found, position = str(error).partition(" (byte ")
     if not found:  # the text ends too early, is not UTF-8, or has a number beyond any float
         return f"not JSON: {reason.partition(' - at ')[0].lower()}; mend the syntax"

@@ -14,7 +14,7 @@ Interruption = tuple[AnyFault, ...]
 
 
 def with_repairs(interruptions: Iterable[Interruption], repair_seconds: float) -> Iterator[Interruption]:
-    """The same interruptions, in which a cause that breaks hardware takes its GPUs out until their repair."""
+    """Yield ``interruptions``, with hardware crashes turned into GPUs that break for ``repair_seconds``."""
 
     def lasting(f: AnyFault) -> AnyFault:
         if isinstance(f, Crash) and f.cause in BREAK_HOSTS and (f.rank or f.host):

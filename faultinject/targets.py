@@ -1,4 +1,4 @@
-"""Whom a fault hits, read off its fields whatever its kind: ``Fault.target()``."""
+"""Resolves the target of a fault of any kind to ranks and replicas; see ``Fault.target()``."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ IN_ONE_REPLICA = ("rank", "host", "rack")
 
 
 class Target(NamedTuple):
-    """``name``: the field that names it, "" for the consensus store; ``value``: what that field says."""
+    """Holds what a fault hits: the ``name`` and ``value`` of its target field. "" names the store."""
 
     name: str
     value: Any
 
     @classmethod
     def of(cls, fields: Mapping[str, Any]) -> Target:
-        """Of a fault as a schedule's file or an event log has it."""
+        """Return the target of a fault that is given by its fields, as in a schedule or an event log."""
         found = (cls(name, fields[name]) for name in NAMES if fields.get(name) is not None)
         return next(found, cls("", None))
 
@@ -35,7 +35,7 @@ class Target(NamedTuple):
         return int(self.value) if self.name == "replica" else None
 
     def ranks(self, shape: JobShape) -> tuple[Rank, ...]:
-        """Every rank that is hit: one, two ends of a link, those of a place, or none."""
+        """Return the ranks that are hit. There are none for the store, a position or a partition's groups."""
         if self.name == "rank":
             return (self.value,)
         if self.name == "link":
@@ -47,11 +47,11 @@ class Target(NamedTuple):
         return tuple(rank for replica in self._whole(shape) for rank in shape.ranks_of_replica(replica))
 
     def replicas(self, shape: JobShape) -> frozenset[int]:
-        """Every replica some rank of which is hit."""
+        """Return the replicas in which at least one rank is hit."""
         return frozenset(self._whole(shape) or (replica for replica, _ in self.ranks(shape)))
 
     def positions(self, shape: JobShape) -> frozenset[int]:
-        """The single positions that are hit; none where all ranks of a replica are hit alike."""
+        """Return the positions within a replica that are hit, or none if the fault hits whole replicas."""
         if self.name == "position":
             return frozenset({self.value})
         if self.name in (*IN_ONE_REPLICA, "link"):
@@ -66,21 +66,21 @@ class Target(NamedTuple):
 
 
 class HasTarget(Protocol):
-    """A fault."""
+    """Is satisfied by any fault, which this module cannot import without a cycle."""
 
     def target(self) -> Target: ...
 
 
 def replica_of(fault: HasTarget) -> int | None:
-    """``fault.target().replica``"""
+    """Return the replica that ``fault`` hits first, or None if it aims at no single replica."""
     return fault.target().replica
 
 
 def replicas_of(fault: HasTarget, shape: JobShape) -> frozenset[int]:
-    """``fault.target().replicas(shape)``"""
+    """Return the replicas of a job of ``shape`` in which ``fault`` hits at least one rank."""
     return fault.target().replicas(shape)
 
 
 def ranks_of(fault: HasTarget, shape: JobShape) -> tuple[Rank, ...]:
-    """``fault.target().ranks(shape)``"""
+    """Return the ranks of a job of ``shape`` that ``fault`` hits, as (replica, position)."""
     return fault.target().ranks(shape)

@@ -1,4 +1,4 @@
-"""Random cases for a campaign: what to draw, what is promised of it, and how to make a failing one small.
+"""Draws random jobs with faults for fuzzing, says which must be survived, and shrinks those that fail.
 
 Nothing here runs a case; ``fthsdp.selftest.fuzz`` does.
 """

@@ -1,4 +1,4 @@
-"""A case of a campaign: a job and its faults, a pure function of the campaign's seed and a number."""
+"""Draws one fuzzing case, a job and its faults, from nothing but the campaign's seed and a number."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHAPE = ("replicas", "ranks_per_replica", "min_replicas", "buildings")
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """``job``: values of the settings of an emulation, by their names there."""
+    """Holds one fuzzing case: the emulator's settings by name in ``job``, and the faults to inject."""
 
     number: int
     job: dict[str, Any]
@@ -81,7 +81,7 @@ def _last_onset(faults: tuple[AnyFault, ...], job: dict[str, Any]) -> float:
 
 
 def _draw_job(r: Random) -> dict[str, Any]:
-    """Small, for a small job does all that a large one does, and takes a hundredth of the time."""
+    """Draw the settings of a small job, which does all that a large one does in a hundredth of the time."""
     replicas = r.choice((2, 2, 3, 3, 4))
     return {
         "replicas": replicas,

@@ -17,7 +17,7 @@ LAST_ONSET_S = 300.0
 
 
 def draw_policy(r: Random, replicas: int) -> dict[str, Any]:
-    """Settings of the emulation. Restarts are short, so that a case has time to shrink and to grow."""
+    """Draw the settings of a job that loses GPUs. Restarts are short, so it has time to shrink and grow."""
     ranks = r.choice((2, 2, 3, 4))
     job: dict[str, Any] = {
         "ranks_per_replica": ranks,
@@ -36,7 +36,7 @@ def draw_policy(r: Random, replicas: int) -> dict[str, Any]:
 
 
 def draw_gpu_losses(r: Random, shape: JobShape, step_seconds: float) -> tuple[AnyFault, ...]:
-    """GPUs of some replicas break. Their repairs end close together, so that several want to grow at once."""
+    """Draw broken GPUs and a few other faults. Repairs end close together, so replicas grow at once."""
     repaired_at = round(r.uniform(100.0, LAST_ONSET_S - max(APART)), 1)
     faults: list[AnyFault] = []
     for replica in r.choices(range(shape.replicas), k=r.randint(1, shape.replicas + 1)):
@@ -57,7 +57,7 @@ def draw_gpu_losses(r: Random, shape: JobShape, step_seconds: float) -> tuple[An
 
 
 def _aimed(r: Random, fault: AnyFault, repaired_at: float) -> AnyFault:
-    """``fault`` at a point of a shrunk replica, or soon after the repair, or as it is."""
+    """Move ``fault`` at random to a fault point of shrinking, to just after the repair, or not at all."""
     chance = r.random()
     if chance < 0.4:
         rank = getattr(fault, "rank", None)

@@ -1,4 +1,4 @@
-"""Makes some cases last: an outage that is longer than the bound on progress, with a short fault inside it.
+"""Gives some cases an outage that is longer than the bound on progress, with a short fault inside it.
 
 Only then does a job that waits for the end of an outage, although it could train, violate an invariant.
 """

@@ -65,14 +65,14 @@ def _heads_are_known(losses: Sequence[AnyFault], faults: tuple[AnyFault, ...], s
 
 
 def _as_outage(fault: AnyFault) -> AnyFault:
-    """A rank whose gradient is not a number may end, and its replica with it."""
+    """Treat a NaN gradient as a crash, since it may end its replica. Return other faults unchanged."""
     if isinstance(fault, NanGradient):
         return Crash(rank=fault.rank, at=fault.at, step=fault.step, phase=fault.phase)
     return fault
 
 
 def _quiet(fault: AnyFault) -> tuple[float, float]:
-    """When ``fault`` may keep somebody from hearing of the newest head; one by phase may come at any time."""
+    """Return the (begin, end) in seconds during which ``fault`` may hide the newest head from a replica."""
     if fault.at is None:
         return (0.0, math.inf)
     return (fault.at - HEARD_SECONDS, fault.at + getattr(fault, "duration", 0.0) + HEARD_SECONDS)

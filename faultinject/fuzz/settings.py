@@ -118,12 +118,12 @@ def _microbatch(r: Random, job: Job) -> Job:
 
 
 def _ledger(r: Random, job: Job) -> Job:
-    """The job begins with a checkpoint of another one, whose streams are unequally far."""
+    """Draw the data cursors of a job that starts from another's checkpoint, with unequal streams."""
     return {"origin.ledger": [job["samples_per_step"] * r.randrange(5) for _ in range(_streams(job))]}
 
 
 def _stream_ends(r: Random, job: Job) -> Job:
-    """The data runs out near the last step, and not in all streams at once."""
+    """Draw where each data stream ends, so that they run out near the last step but not all at once."""
     streams = _streams(job)
     each = job["steps"] * job["replicas"] * job["samples_per_step"] // streams + 1
     begins = job.get("origin.ledger", [0] * streams)

@@ -1,4 +1,4 @@
-"""Makes a failing case small: fewer faults, shorter ones, a smaller job, as long as it fails alike."""
+"""Shrinks a failing case to fewer faults, shorter faults and a smaller job that still fail the same way."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ SIMPLER: dict[str, tuple[Any, ...]] = {
 
 
 def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Case:
-    """The smallest case found for which ``fails`` still says so, in at most ``tries`` questions.
+    """Return the smallest variant of ``case`` for which ``fails`` is true, calling it ``tries`` times at
+    most.
 
     Every case asked about is valid and promised to survive, as ``case`` is.
     """
@@ -57,7 +58,7 @@ def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Cas
 
 
 def _simpler(case: Case) -> Iterator[Case]:
-    """Cases that are simpler in one thing, the most worthwhile first."""
+    """Yield the valid variants of ``case`` that are simpler in one respect, the most useful ones first."""
     for faults in (*_fewer(case.faults), *_shorter(case.faults)):
         yield from _if_sound(msgspec.structs.replace(case, faults=faults))
     for job in _fewer_settings(case.job):
@@ -130,7 +131,7 @@ def _shorter_one(fault: AnyFault) -> Iterator[AnyFault]:
 
 
 def _rounder(fault: AnyFault) -> Iterator[AnyFault]:
-    """An earlier onset, at a whole number."""
+    """Yield variants of ``fault`` that begin earlier: at a whole second, or one step before."""
     if fault.at is not None and fault.at != round(fault.at):
         yield msgspec.structs.replace(fault, at=float(int(fault.at)))
     if fault.step:

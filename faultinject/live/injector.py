@@ -38,7 +38,7 @@ DEVICE_ERRORS: Final = {
 
 
 class Written(dict[str, Any]):
-    """A fault as a schedule has it, with its fields as attributes. One that is left out is None."""
+    """Holds a fault's JSON fields, and offers them as attributes. A missing field reads as None."""
 
     def __getattr__(self, name: str) -> Any:
         return self.get(name)
@@ -66,7 +66,8 @@ def acted_file(folder: Path, index: int) -> Path:
 
 
 class Injector:
-    """Strikes one process of the run in ``folder`` with ``effects``. ``address`` returns its rank.
+    """Injects faults into one process of the run in ``folder``. ``effects`` carries out each kind of fault,
+    and ``address`` returns the process's (replica, position).
 
     started_s:  the time on the monotonic clock from which the ``at`` of a fault counts
     parent:     the process that has started this one, which is its launcher or its node
@@ -117,7 +118,7 @@ class Injector:
         return self.faults[index].hits(self.address())
 
     def part(self, index: int) -> int | None:
-        """Return what a fault strikes once here, if that is not the whole job."""
+        """Return the part of the job in which fault ``index`` strikes once, or None for the whole job."""
         return None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
@@ -147,7 +148,8 @@ class Injector:
         return found
 
     def take(self, kind: str, address: tuple[int, int] | None = None, acts: bool = True) -> Written | None:
-        """Use up one ``count`` of a fault that waits for its occasion at this rank, or at ``address``.
+        """Claim and return a waiting fault of ``kind`` at this rank or at ``address``, or return None. Each
+        fault can be claimed ``count`` times.
 
         acts: the caller carries the fault out at once
         """
@@ -185,7 +187,7 @@ class Injector:
         self._doomed_by = fault or self._doomed_by
 
     def fail_device(self) -> None:
-        """Called when the device is used: raise the error of one that is doomed, or hang."""
+        """Hang or raise the device error that ``doom_device`` has set, if any. Called at each use of it."""
         if self._device_fault and self._doomed_by:
             self.acted(self._doomed_by)
         if self._device_fault == "hang":

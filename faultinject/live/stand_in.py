@@ -21,7 +21,8 @@ PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1
 
 
 def split(injector: Injector) -> None:
-    """Fork, and return in the real rank. Call it before the process has threads."""
+    """Fork into a stand-in, which the launcher watches, and the real rank, in which this call returns. Call
+    it before the process has threads."""
     reading, writing = os.pipe()
     injector.stand_in = os.getpid()
     if rank := os.fork():
@@ -33,15 +34,15 @@ def split(injector: Injector) -> None:
 
 
 def disown(injector: Injector, fault: Written) -> None:
-    """Show the launcher the death of this life. Its ranks stand still for the ``delay`` of ``fault``, if it
-    has one, and then go on beside their successors."""
+    """Kill the stand-in, so that the launcher takes this life for dead. Its ranks freeze for the ``delay`` of
+    ``fault``, if it has one, and then run on beside their successors."""
     if os.getppid() == injector.stand_in:  # otherwise it has been disowned before
         _notice(injector).write_text(str(injector.index_of(fault)))
         os.kill(injector.stand_in, signal.SIGKILL)
 
 
 def _notice(injector: Injector) -> Path:
-    """Each life has a meeting point of its own, also if a new submission counts the lives anew."""
+    """Return the file that marks this life as disowned. The port keeps it unique across submissions."""
     life = "-".join(os.environ.get(name, "") for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "MASTER_PORT"))
     return injector.folder / "lives" / f"disowned-{life}"
 

@@ -1,1 +1,1 @@
-"""Files of recorded failures: tables of spreadsheets, accounts of Slurm, events of Kubernetes."""
+"""Reads logs of real failures: spreadsheet tables, Slurm accounting, Kubernetes events and kernel logs."""

@@ -66,7 +66,8 @@ def _in_leap_year(text: str, line: int) -> datetime:
 
 
 def _with_years(moments: dict[int, datetime]) -> dict[int, datetime]:
-    """Let the log begin after its longest pause. That gives the shortest period, and so the highest rate."""
+    """Give years to dates that lack them, so that the log begins after its longest pause. That gives the
+    shortest period, and so the highest failure rate."""
     ordered = sorted(moments.values())
     year = datetime(LEAP_YEAR + 1, 1, 1) - datetime(LEAP_YEAR, 1, 1)
     pauses = [((moment - ordered[n - 1]) % year, moment) for n, moment in enumerate(ordered)]

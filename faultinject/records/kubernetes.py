@@ -1,4 +1,4 @@
-"""Events of Kubernetes that tell of a lost node: ``kubectl get events -A -o json``, or its table."""
+"""Reads node failures from Kubernetes events: ``kubectl get events -A -o json``, or its table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cuts the pauses out of a failure log that no cluster has: one mistyped year would hide its failure rate."""
+"""Cuts implausibly long pauses out of a failure log, since one mistyped year would hide its failure rate."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class CauseCount(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """How a log was read.
+    """Reports how a failure log was read: its format, its columns, and what became of its rows.
 
     kind:      the format: "table", "sacct", "Kubernetes events" or "kernel log"
     columns:   for a table, the columns that were used in each role
@@ -245,7 +245,7 @@ def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[HostFailure]:
 
 
 def _paired(rows: list[HostFailure], hints: Hints) -> Paired:
-    """Rows that carry their own end or repair time are whole failures, and are not paired."""
+    """Join the start and end rows of failures, unless the rows carry their own end or repair time."""
     if not rows or (not hints.ends and hints.columns.state == ()):
         return Paired(rows)
     if not hints.ends and any(row.repair_seconds is not None for row in rows):
@@ -332,7 +332,7 @@ def _cause_counts(counts: Counter[str], readings: dict[str, Reading]) -> list[Ca
 
 
 def _used_columns(log: _Log, pairs: Paired) -> dict[str, list[str]]:
-    """Of the columns that might have marked the ends, keep only the one that did."""
+    """Return a table's columns by role. Of those that could mark a failure's end, list the one that did."""
     if log.kind != "table":
         return {}
     state = (

@@ -34,9 +34,9 @@ class HostFailure:
 
 @dataclass(frozen=True, slots=True)
 class Paired:
-    """The failures of a log, and the number of its rows that were ``ends``.
+    """Holds the failures of a log after pairing, and in ``ends`` the number of rows that ended one.
 
-    state:  the index in ``Failure.states`` of the cell that marked the ends; past them, the cause did
+    state:  the index in ``HostFailure.states`` of the cell that marked the ends; past them, the cause did
     """
 
     failures: list[HostFailure]
@@ -70,7 +70,7 @@ def _cell(row: HostFailure, state: int) -> str:
 
 
 def _pair(rows: Sequence[HostFailure], state: int, is_end: Callable[[str], bool]) -> Paired:
-    """An end closes its host's oldest open failure of the same cause, or else all of the host's open ones."""
+    """Pair start and end rows. An end closes its host's oldest open failure of that cause, or else all."""
     failures: list[HostFailure] = []
     open_by_host: dict[str, dict[str, list[int]]] = {}
     ends = 0

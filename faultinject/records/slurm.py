@@ -1,4 +1,4 @@
-"""What Slurm's ``sacct`` says of jobs that ended: as a table in any of its forms, or as JSON."""
+"""Reads failed jobs from the output of Slurm's ``sacct``, as a table in any of its forms or as JSON."""
 
 from __future__ import annotations
 

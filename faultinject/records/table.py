@@ -1,4 +1,4 @@
-"""Tables as spreadsheets and programs save them: columns are found by their names, wherever they begin."""
+"""Reads tables from CSV, aligned text and JSON, and finds their header even below other lines."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ class Table(NamedTuple):
 
 
 def text_of(path: Path) -> str:
-    """A file's text, in whichever encoding and with whichever ends of lines and spaces it was saved. Raises
-    ScheduleError."""
+    """Return a file's text, unpacked and decoded, with line ends and spaces normalised. Raises ScheduleError
+    if it cannot be read as text."""
     text = _decoded(_bytes_of(path), path).replace("\xa0", " ").replace("\u202f", " ")
     text = re.sub(r"\x1b\[[\d;]*m", "", text) if "\x1b" in text else text  # colours of a terminal
     return text if "\n" in text else text.replace("\r", "\n")
@@ -80,7 +80,7 @@ def _decoded(raw: bytes, path: Path) -> str:
 
 
 def plain(name: str) -> str:
-    """The name of a column without letter case, marks and units: "Time (ms)" and "time_ms" are "time"."""
+    """Normalise a column's name by dropping case, punctuation and units: "Time (ms)" becomes "time"."""
     name = re.sub(r"[(\[（【].*", "", name.strip().lower())
     words = re.sub(r"[^\w]+|_+", " ", name).split()
     while len(words) > 1 and words[-1] in _UNIT_WORDS:
@@ -178,7 +178,7 @@ def _aligned(text: str, spans: Sequence[tuple[int, int]], underline: int) -> Ite
 
 
 def _cut(line: str, spans: Sequence[tuple[int, int]]) -> list[str]:
-    """The fields of a line whose columns lie under ``spans``."""
+    """Split a line of an aligned table into cells. ``spans`` are the character ranges of its columns."""
     edges = [spans[0][0], *(low + 1 for (_, low), _ in pairwise(spans)), max(len(line), spans[-1][1])]
     return [line[a:b].strip() for a, b in pairwise(edges)]
 

@@ -1,4 +1,4 @@
-"""Times as files have them: one column is read as a whole, since a single cell does not say its unit.
+"""Parses a log's column of times. It reads the column as a whole, since one cell does not show its unit.
 
 Dates in most spellings, numbers since 1970 in seconds to nanoseconds, and days as spreadsheets count them.
 A column that could mean two things is refused: only the person who wrote it knows.
@@ -170,7 +170,7 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
 
 
 def _amount(text: str, line: int) -> float | datetime | None:
-    """A number, or one with its unit; None for anything else. Raises ScheduleError."""
+    """Parse a number, or with a unit a time since 1970. Return None for other text. Raises ScheduleError."""
     try:
         return _number(text)
     except ValueError as error:
@@ -185,15 +185,15 @@ def _amount(text: str, line: int) -> float | datetime | None:
 
 
 def _thousands(texts: Sequence[str]) -> str:
-    """The mark between thousands, where numbers of a column show which of comma and point it is."""
+    """Return the thousands separator, "," or ".", that a column's numbers reveal, or "" if they do not."""
     if any(re.fullmatch(r"-?\d{1,3}(,\d{3})+\.\d+|-?\d{1,3}(,\d{3}){2,}", text) for text in texts):
         return ","
     return "." if any(re.fullmatch(r"-?\d{1,3}(\.\d{3})+,\d+", text) for text in texts) else ""
 
 
 def _number(text: str) -> float:
-    """A number, also with a comma for the point, or with spaces between thousands. Raises ValueError, whose
-    text begins with "!" where the cell is a number that cannot be used."""
+    """Parse a number that may have a decimal comma, or spaces between thousands. Raises ValueError, whose
+    text begins with "!" if the cell is a number but cannot be used."""
     text = re.sub(r"(?<=\d)[ '’](?=\d{3}\b)", "", text)
     if re.fullmatch(r"-?[1-9]\d{0,2},\d{3}", text):
         raise ValueError("!could be thousands or a fraction; write it without a comma")
@@ -209,7 +209,7 @@ def _number(text: str) -> float:
 
 
 def _spelt(text: str) -> datetime | _Moment:
-    """A date in another spelling than ISO 8601. Raises ValueError."""
+    """Parse a date and time that is not in ISO 8601 form. Raises ValueError."""
     text = _WEEKDAY.sub("", text)
     clock = _CLOCK.search(text)
     seconds = 0.0
@@ -241,7 +241,7 @@ def _of_day(clock: re.Match[str]) -> float:
 
 @lru_cache(maxsize=65_536)
 def _day(text: str) -> date | tuple[int, int, int]:
-    """The day, or (year, first, second) where day and month may stand in either order. Raises ValueError."""
+    """Parse a date. Return (year, first, second) if day and month could be swapped. Raises ValueError."""
     if match := _YEAR_FIRST.fullmatch(text):
         return date(*map(int, match.groups()))
     if match := _YEAR_LAST.fullmatch(text):

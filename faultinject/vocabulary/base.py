@@ -18,7 +18,7 @@ PLACES = ("rank", "host", "rack", "replica", "building")  # targets that are pro
 
 
 class Phase(enum.StrEnum):
-    """Where in a step (design 3.3), or on its way back into the job (3.5), a replica is."""
+    """Names the phases of a step (design 3.3) and of a catch-up (3.5) at which a fault can strike."""
 
     PLAN = "plan"  # the plan of the round goes down the tree
     FORWARD = "forward"
@@ -59,5 +59,5 @@ class Fault(
     cause: str = ""
 
     def target(self) -> Target:
-        """Whom it hits."""
+        """Return what this fault hits, as the name and value of its target field."""
         return Target.of({name: getattr(self, name, None) for name in NAMES})
