@@ -44,7 +44,11 @@ def build(folder: Path, opt_level: str = "3") -> None:
         options = [f"--config-file={config}", f"--cache-dir={temporary}/mypy"]
         files = [name.replace(".", "/") + ".py" for name in CORE]
         extensions = mypycify(
-            [*options, *files], opt_level=opt_level, target_dir=f"{temporary}/c", group_name=LIBRARY
+            [*options, *files],
+            opt_level=opt_level,
+            debug_level="0",  # which shortens the build
+            target_dir=f"{temporary}/c",
+            group_name=LIBRARY,
         )
         for extension in extensions:  # a fused multiply-add would round differently from Python
             extension.extra_compile_args.append("-ffp-contract=off")
