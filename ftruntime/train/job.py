@@ -129,14 +129,35 @@ class Job:
         audit: bool = False,
         metrics: Sequence[str] = (),
     ) -> None:
-        common = {name: value for name, value in locals().items() if name in Arguments.__annotations__}
         with final_refusals():
             if optimizer is None:
-                common["optimizer"] = NoOptimizer(common, apply)
-            common["model"] = Shards(shards, duplicates, model)
+                optimizer = NoOptimizer(apply, lr, batch, config or {})
+            model = Shards(shards, duplicates, model)
         self._data_rank = data_rank
         self._make_trainee = partial(ShardTrainee, apply, refresh)
-        self._begin(Arguments(**common))
+        given = Arguments(
+            model=model,
+            optimizer=optimizer,
+            data=data,
+            accumulation=accumulation,
+            batch=batch,
+            lr=lr,
+            scheduler=scheduler,
+            max_norm=max_norm,
+            state=state,
+            values_bytes=values_bytes,
+            buffers=buffers,
+            before_update=before_update,
+            after_update=after_update,
+            save_every=save_every,
+            save_last=save_last,
+            job=job,
+            config=config,
+            warm_up=warm_up,
+            audit=audit,
+            metrics=metrics,
+        )
+        self._begin(given)
 
     def _inspect(self, given: Arguments) -> Inspected:
         """Inspect what is trained. All ranks of the replica call it together."""

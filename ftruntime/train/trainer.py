@@ -107,7 +107,37 @@ class Trainer(Job):
         metrics: Sequence[str] = (),
         losses: Mapping[str, TrainedBy] | None = None,
     ) -> None:
-        self._begin(Arguments(**{name: value for name, value in locals().items() if name != "self"}))
+        given = Arguments(
+            model=model,
+            optimizer=optimizer,
+            source=source,
+            data=data,
+            epochs=epochs,
+            max_damaged=max_damaged,
+            accumulation=accumulation,
+            samples_per_step=samples_per_step,
+            batch=batch,
+            lr=lr,
+            scheduler=scheduler,
+            max_norm=max_norm,
+            state=state,
+            others=others,
+            values_bytes=values_bytes,
+            buffers=buffers,
+            before_update=before_update,
+            after_update=after_update,
+            save_every=save_every,
+            save_last=save_last,
+            mesh=mesh,
+            job=job,
+            config=config,
+            warm_up=warm_up,
+            offload=offload,
+            audit=audit,
+            metrics=metrics,
+            losses=losses,
+        )
+        self._begin(given)
 
     def _inspect(self, given: Arguments) -> Inspected:
         model = one_module(given.model)

@@ -57,14 +57,14 @@ class ShardTrainee(TorchTrainee):
 class NoOptimizer(optim.Optimizer):
     """Stands in for the optimizer of a job whose ``apply`` does all the work.
 
-    Raises ConfigError if the job's ``arguments`` need an optimizer.
+    Raises ConfigError if these arguments of the job need an optimizer.
     """
 
-    def __init__(self, arguments: Mapping[str, Any], apply: UpdateHook | None) -> None:
+    def __init__(self, apply: UpdateHook | None, lr: object, batch: str, config: Mapping[str, Any]) -> None:
         if apply is None:
             raise ConfigError("the job has neither an optimizer nor apply=: give it one of them")
-        scales = arguments["batch"] == "elastic" and (arguments["config"] or {}).get("lr_scaling") != "none"
-        if arguments["lr"] is not None or scales:
+        scales = batch == "elastic" and config.get("lr_scaling") != "none"
+        if lr is not None or scales:
             raise ConfigError(
                 "lr= and batch='elastic' set the rate of an optimizer, and the job has none: keep the batch "
                 "constant, and choose the rate in apply="
