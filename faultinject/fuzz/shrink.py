@@ -39,8 +39,7 @@ SIMPLER: dict[str, tuple[Any, ...]] = {
 
 
 def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Case:
-    """Return the smallest variant of ``case`` for which ``fails`` is true, calling it ``tries`` times at
-    most.
+    """Return the smallest variant of ``case`` that still ``fails``, after at most ``tries`` attempts.
 
     Every case asked about is valid and promised to survive, as ``case`` is.
     """

@@ -15,7 +15,7 @@ Start: TypeAlias = Literal[
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Everything within these bounds is explored, in every order.
+    """Limits an exploration, which tries every order of events for this job and this budget of faults.
 
     start:         from where on every order is tried, see ``starts.py``
     rounds:        rounds that may open after the one of the start; a state beyond is checked, not expanded
@@ -82,11 +82,11 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return int(self.start in ("ending", "unsaved"))
 
     def shrunk(self) -> ShrunkLayout:
-        """The shrunk layout. Its positions share processes, so the explored orders include all real ones."""
+        """Return a shrunk replica's layout. Its positions share processes, which covers all real orders."""
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:
-        """The smallest job of this shape: one-chunk buckets, no scalars, a minimal ``rollback_grace``."""
+        """Return the smallest job of this shape: one-chunk buckets, no scalars, a short rollback grace."""
         return check(
             JobConfig(
                 replicas=self.replicas,

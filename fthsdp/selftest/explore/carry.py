@@ -1,4 +1,4 @@
-"""The state transition of each move. ``Job.moves`` lists the moves.
+"""Computes the next state of an explored job for each kind of move. ``ExploredJob.moves`` lists the moves.
 
 A crash is modelled in more detail than in ``World.crash``. Messages of the dead process may still arrive
 until the receiver sees the reset or the replica restarts, and its lease may end at any time (at once if the
@@ -144,7 +144,7 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """The node that ``to`` denotes for sender ``i``. Within a replica, it is in the sender's seat."""
+        """Return the node that sender ``i`` reaches at address ``to``. A zombie reaches its own old ranks."""
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:
@@ -218,8 +218,8 @@ class Carrier(UnderWay):
         return self._expire(row, new, r, life, free)
 
     def _forget(self, row: Row, new: list[int], heads: int, free: bool) -> Wrong:
-        """The store comes back without its last ``heads`` heads; 0: without anything. What was on its way
-        from it is lost with the connections."""
+        """Restart the store without its last ``heads`` heads, or empty if that is 0. Answers and watch events
+        in flight are lost with the connections."""
         new[self.budget + LOSSES] -= 1
         left = new[self.budget + LOSSES] > 0
         new[self.register], lost = self.registers.forget(row[self.register], heads, left)
@@ -228,7 +228,7 @@ class Carrier(UnderWay):
         return ()
 
     def _confirm(self, row: Row, new: list[int], seat: Seat, free: bool) -> Wrong:
-        """The operator confirms to the leader in ``seat`` a rebuild without the missing replicas."""
+        """Let the operator tell the leader in ``seat`` to rebuild the head without the missing replicas."""
         new[self.confirmed] = 1
         return self._step(new, seat * self.width, ("confirm",))
 
@@ -296,7 +296,7 @@ class Carrier(UnderWay):
         return wrong
 
     def _succeed(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:
-        """The launcher presumes ``r`` dead and restarts it, while the old process keeps running."""
+        """Restart replica ``r`` while its old processes run on, as a launcher does that presumes it dead."""
         new[self.budget + ZOMBIES] -= 1
         left = r + self.replicas
         moved = dict(zip(self.ranks(r), self.ranks(left), strict=True))
@@ -314,7 +314,7 @@ class Carrier(UnderWay):
         return self._start(new, r)
 
     def _die(self, new: list[int], seat: Seat) -> None:
-        """All processes in ``seat`` are gone; their neighbours may learn of it later."""
+        """Remove all processes in ``seat``, and queue connection resets for their neighbours."""
         member = self.nodes.table[new[seat * self.width]].member
         if not self.left_behind(seat * self.width):
             self._break_off(new, seat)

@@ -57,7 +57,7 @@ HELP = {
 
 
 def _bounds_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """One option for each field of ``Bounds``."""
+    """Decorate a click command with one option for each field of ``Bounds``."""
     standard = Bounds()
     for name in reversed(Bounds.__struct_fields__):
         value = getattr(standard, name)
@@ -124,7 +124,7 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
 
 
 def _search(bounds: Bounds) -> Search:
-    """Raises UserError if the job cannot reach the requested start state."""
+    """Create the search for ``bounds``. Raises UserError if the job cannot reach their start state."""
     try:
         return Search(bounds)
     except NoWay:

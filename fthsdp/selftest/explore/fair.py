@@ -21,7 +21,7 @@ LOOKS = ("poll", "renew")
 
 
 class Fair:
-    """Chooses one move after another. ``held`` selects moves that are withheld."""
+    """Chooses moves in a fair order without faults. It never chooses one for which ``held`` is true."""
 
     def __init__(self, job: ExploredJob, held: Callable[[Move], bool] = lambda move: False) -> None:
         self._job, self._held = job, held
@@ -30,7 +30,7 @@ class Fair:
         self._looks = self._seen = 0
 
     def next(self, row: Row) -> Move | None:
-        """What happens next, or None if the job is at rest for good."""
+        """Return the next move in state ``row``, or None if the job will never move again."""
         self._turn += 1
         if row[self._job.register] != self._seen:
             self._seen, self._looks = row[self._job.register], 0
@@ -83,7 +83,7 @@ class Fair:
         return looks[self._looks % len(looks)]
 
     def _say(self, row: Row) -> Move | None:
-        """If no member has seen the head that the store lost, the operator must confirm the rebuild."""
+        """Return the operator's confirmation of a rebuild if the store is stuck without its head, or None."""
         head = self._job.registers.table[row[self._job.register]].head
         if row[self._job.confirmed] or (head is not None and head.status is not Status.LOST):
             return None

@@ -9,13 +9,15 @@ from .world_device import WorldDevice
 
 
 def stands(device: WorldDevice) -> str:
-    """A description of the device's state."""
+    """Describe for a message which state the device holds, or is still changing to."""
     changing = any(isinstance(p, e.Applied) for p in device.pending)
     return f"{'is only on its way to' if changing else 'is at'} {device.state}"
 
 
 def dishonest(put: s.Put, device: WorldDevice, alone: bool) -> list[str]:
-    """A record says what is held now, and as of which round every earlier outcome was carried out.
+    """Return a message for each way in which the record in ``put`` misstates the device's state.
+
+    A record must say what is held now, and as of which round every earlier outcome was carried out.
 
     alone: this rank is all of the replica; with more, the others may be behind this one
     """

@@ -17,7 +17,7 @@ from .under_way import UnderWay
 
 
 class Invariants:
-    """Over rows of ``job``."""
+    """Checks states of the explored ``job``. Each public method returns a message for each violation."""
 
     def __init__(self, job: UnderWay) -> None:
         self._job = job
@@ -26,7 +26,7 @@ class Invariants:
         self._whole: dict[tuple[int, int], bool] = {}
 
     def state(self, row: Row) -> tuple[str, ...]:
-        """Agreement: whatever a device holds was at some time the end of the chain."""
+        """Check that every device holds a state that was committed at some time."""
         job = self._job
         store = row[job.register], row[job.cut], row[job.lost]
         wrong: tuple[str, ...] = ()
@@ -45,8 +45,7 @@ class Invariants:
         return (f"{node.at} holds {node.device.state}, which was never committed",)
 
     def at_rest(self, row: Row) -> tuple[str, ...]:
-        """With nothing in flight, the watch has delivered every change: leaders' views must match the
-        store."""
+        """Check that every leader's view matches the store, as it must once nothing is in flight."""
         job, wrong = self._job, tuple[str, ...]()
         if job.bounds.losses:
             return ()
@@ -76,7 +75,7 @@ class Invariants:
     # -- a commit ------------------------------------------------------------------------------------
 
     def committed(self, row: Row) -> tuple[str, ...]:
-        """The open round is being committed: the committer and its right neighbour have all of it.
+        """Check at a commit that two contributors, or a sole one, have the round's whole sum.
 
         So one crash after a commit never loses it (design 3.3, rule 3). Dead members are exempt.
         """
@@ -116,7 +115,7 @@ class Invariants:
     # -- a replica that lacks a GPU ------------------------------------------------------------------
 
     def shares(self, row: Row, register: int) -> tuple[str, ...]:
-        """The open plan's divisor equals its sample count, and each member's share fits its GPUs."""
+        """Check that the open plan divides by its sample count, and that each share fits its GPUs."""
         job, head = self._job, self._job.registers.table[register].head
         if head is None:
             return ()
@@ -132,8 +131,7 @@ class Invariants:
         return tuple(wrong)
 
     def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """The member in ``seat`` exits to grow. Unless another fault occurred, others must train without
-        it."""
+        """Check that the others train on when the member in ``seat`` exits to grow, unless a fault struck."""
         job, head = self._job, self._job.head(row)
         member = job.nodes.table[row[seat * job.width]].member
         if head is None or job.struck(row):
@@ -143,7 +141,7 @@ class Invariants:
         return ()
 
     def ends(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """The member in ``seat`` ends well. Unless it has been replaced, its state ends the chain."""
+        """Check that a member which exits at the job's end holds the last state, unless it was replaced."""
         job, head = self._job, self._job.head(row)
         node = job.nodes.table[row[seat * job.width]]
         assert node.member is not None
@@ -154,7 +152,7 @@ class Invariants:
     # -- a rollback ----------------------------------------------------------------------------------
 
     def cut(self, row: Row, lineages: tuple[Lineage, ...]) -> tuple[str, ...]:
-        """Durability: ``lineages`` are being cut off, so no live member has them or can have them.
+        """Check that no live member holds, or can reach, one of the ``lineages`` that a rollback discards.
 
         A step committed by two or more contributors must also survive a single crash.
         """
@@ -180,8 +178,8 @@ class Invariants:
     # -- a store that lost its head ------------------------------------------------------------------
 
     def rebuilt(self, row: Row, register: int) -> tuple[str, ...]:
-        """The rebuilt head keeps every committed state that a live process holds. Superseded processes do not
-        count: their successors represent the replica."""
+        """Check that a rebuilt head keeps every committed state that a live process holds. Superseded
+        processes do not count: their successors represent the replica."""
         job = self._job
         head, lost = job.registers.table[register].head, job.queues.items[row[job.lost]]
         assert head is not None
@@ -194,7 +192,7 @@ class Invariants:
         )
 
     def _holds(self, row: Row, member: MemberId, lineage: Lineage) -> bool:
-        """Every rank has ``lineage``, or all that is needed to come to it from where it is."""
+        """Whether every rank of ``member`` holds ``lineage``, or has the sums that lead to it in one step."""
         job, seat = self._job, self._job.seat(row, member)
         assert seat is not None, "it lives"
         for i in job.ranks(seat):
@@ -207,6 +205,6 @@ class Invariants:
 
 
 def _sum(plan: Plan) -> tuple[object, ...]:
-    """What each finished chunk of the round must be: every contribution, once, from the base."""
+    """Return the symbolic sum that each chunk of the round must have: one term for each contributor."""
     pairs = zip(plan.contributors, plan.ranges, strict=True)
     return tuple(sorted((m.replica, plan.base.lineage, r) for m, r in pairs))

@@ -38,7 +38,7 @@ AS_LONG_AS_THE_STORE = frozenset({"request", "answer", "watch", "reset", "orphan
 
 
 class Duration(enum.IntEnum):
-    """How long things take, in order, where ``Bounds.pace`` is ``quickest-first``."""
+    """Orders kinds of events from the quickest to the slowest, for the pace ``quickest-first``."""
 
     INSIDE_A_REPLICA = 1
     BETWEEN_REPLICAS = 2
@@ -50,12 +50,12 @@ class Duration(enum.IntEnum):
 
 
 class ExploredJob(Carrier):
-    """See ``moves``."""
+    """Models a job for exploration: encodes its state as a row of integers, and lists the possible moves."""
 
     # -- from a world ----------------------------------------------------------------------------
 
     def row(self, world: World) -> Row:
-        """The row of ``world``, with the whole budget."""
+        """Encode the state of ``world`` as a row, with the whole budget of faults unspent."""
         row = [0] * self.length
         for i, at in enumerate(self.places):
             if at in world.ranks and not self.left_behind(i):
@@ -73,7 +73,7 @@ class ExploredJob(Carrier):
         return tuple(row)
 
     def refill(self, row: Row) -> Row:
-        """``row`` with the whole budget again."""
+        """Return ``row`` with its budget of faults restored to the bounds."""
         return (*row[: self.budget], *self._budget(), *row[self.cut :])
 
     def _budget(self) -> list[int]:
@@ -108,7 +108,7 @@ class ExploredJob(Carrier):
     # -- what may happen -------------------------------------------------------------------------
 
     def moves(self, row: Row) -> tuple[list[Move], bool]:
-        """Everything that may happen next, and whether the job is at rest: only time can pass.
+        """Return every move that is possible in ``row``, and whether the job is idle until a timer fires.
 
         message (from, to), device (rank), timer (rank, name, tag), reset (rank)
         request, lose, answer, watch, orphan, crash (seat), restart, succeed (replica)
@@ -139,18 +139,19 @@ class ExploredJob(Carrier):
         return (found if self.bounds.pace == "any" else self._quickest_first(row, found, at_rest)), at_rest
 
     def repairs(self, row: Row) -> list[Move]:
-        """A GPU that is back before the restart is an ordinary crash."""
+        """Return the move that repairs the lost GPU, once its replica has restarted. An earlier repair would
+        make the loss an ordinary crash."""
         last = self.replicas - 1
         return [("repair", last)] if row[self.gpu_lost] and row[last * self.width] else []
 
     def _quickest_first(self, row: Row, moves: list[Move], at_rest: bool) -> list[Move]:
-        """The faults among ``moves``, and of the others those that take least time."""
+        """Keep of ``moves`` the faults, and of the other moves only those of the quickest kind."""
         lengths = [self._duration(row, move, at_rest) for move in moves]
         least = min(filter(None, lengths), default=None)
         return [move for move, length in zip(moves, lengths, strict=True) if length in (None, least)]
 
     def _duration(self, row: Row, move: Move, at_rest: bool) -> Duration | None:
-        """None for what may happen at any moment."""
+        """Return the class of duration of ``move``, or None if it may happen at any moment."""
         match move:
             case ("message", int(i), int(j)):
                 inside = i // self.width == j // self.width
@@ -179,7 +180,7 @@ class ExploredJob(Carrier):
         return [m for m in self.registers.table[row[self.register]].leases if self.seat(row, m) is None]
 
     def leases(self, row: Row) -> list[Move]:
-        """Leases that may end, and those that may be taken again."""
+        """Return the moves in which a lease ends, or in which a live member takes its lease again."""
         leases = self.registers.table[row[self.register]].leases
         found: list[Move] = [("expire", m.replica, m.incarnation) for m in self.lapsed(row)]
         for seat in range(self.seats):
@@ -228,7 +229,8 @@ class ExploredJob(Carrier):
         return found
 
     def _may_shrink(self, row: Row) -> bool:
-        """The first GPU is lost before its replica has applied a step: later steps repeat that one."""
+        """Whether the last replica may lose a GPU now. At the pace ``quickest-first``, the first loss must
+        come before it has applied a step, since later steps only repeat that one."""
         leader, first = (
             row[(self.replicas - 1) * self.width],
             row[self.budget + SHRINKS] == self.bounds.shrinks,

@@ -1,4 +1,4 @@
-"""Canonical keys of protocol objects: equal keys mean that nothing later can tell the two apart.
+"""Computes canonical keys of protocol objects. Two objects with equal keys behave alike from then on.
 
 A key is the msgpack encoding of all of an object's slots. A protocol object's behaviour depends on nothing
 else, and a new slot is included automatically. ``Rank.simplify`` has already removed obsolete state. These
@@ -35,7 +35,7 @@ def key(thing: object) -> bytes:
 
 
 def plain(x: Any) -> Any:
-    """``x`` as something that msgpack writes: objects become lists of what they hold."""
+    """Convert ``x`` to data that msgpack can encode. An object becomes its class name and its slots."""
     kind = type(x)
     if kind in ATOMS:
         return x

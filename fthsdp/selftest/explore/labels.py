@@ -1,4 +1,4 @@
-"""Moves in words: what a counterexample is printed as."""
+"""Describes moves in words, for printing the path to a violation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SHOWN = ("round", "seq", "count", "index", "yes", "complete", "verdict", "step",
 
 
 def label(job: ExploredJob, row: Row, move: Move) -> str:
-    """What ``move`` means in ``row``, in one line."""
+    """Describe in one line what ``move`` does in the state ``row``."""
     nodes, places = job.nodes, job.places
     match move:
         case ("message", int(i), int(j)):
@@ -51,7 +51,7 @@ def _about_store(job: ExploredJob, row: Row, kind: str, r: int) -> str:
 
 
 def gist(thing: object) -> str:
-    """A message, event, request, answer or change in short."""
+    """Summarise a message, event, request, answer or change of the store in a few words."""
     name = type(thing).__name__
     match thing:
         case s.CasDone():

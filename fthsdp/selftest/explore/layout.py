@@ -19,13 +19,12 @@ CRASHES, RESTARTS, LOST, TIMERS, CLOSES, LAPSES, PARTITIONS, ZOMBIES, LOSSES, SH
 
 
 class Layout:
-    """Slots of a row, in this order: the node of each rank (0: dead); the link between each ordered pair; per
-    seat, its leader's requests, answers and pending watch events, and requests of dead incarnations that the
-    store may still execute; the content of the store; per rank, pending connection resets; starts per
-    replica; the remaining fault budget; committed lineages that are no longer on the chain; those that the
-    store lost; members that died; partitioned pairs of replicas; whether the operator has confirmed a
-    rebuild; whether the last replica lacks a GPU; members that have ended well.
-    """
+    """Says where each part of a job's state lies in a row: the node of each rank (0: dead); the link between
+    each ordered pair; per seat, its leader's requests, answers and pending watch events, and requests of dead
+    incarnations that the store may still execute; the content of the store; per rank, pending connection
+    resets; starts per replica; the remaining fault budget; committed lineages that are no longer on the
+    chain; those that the store lost; members that died; partitioned pairs of replicas; whether the operator
+    has confirmed a rebuild; whether the last replica lacks a GPU; members that have ended well."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.replicas, self.width = bounds.replicas, bounds.ranks
@@ -53,11 +52,11 @@ class Layout:
         self.length = self.ended + 1
 
     def ranks(self, seat: Seat) -> range:
-        """The nodes of ``seat``; its leader's is the first."""
+        """Return the indices in a row of the ranks in ``seat``, the leader first."""
         return range(seat * self.width, (seat + 1) * self.width)
 
     def seats_of(self, replica: Replica) -> range:
-        """The replica's own seat, and that of its zombie."""
+        """Return the seats of ``replica``: that of its current processes, and perhaps one for a zombie."""
         return range(replica, self.seats, self.replicas)
 
     def left_behind(self, i: int) -> bool:

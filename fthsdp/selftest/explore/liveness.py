@@ -1,4 +1,4 @@
-"""From a state, a fair continuation (``fair.py``) must come to a commit by all replicas, or end the job.
+"""Checks that from a state, a fair run without faults reaches a commit by all replicas, or ends the job.
 
 A job that comes to rest for good, or runs on without such a commit, is stuck.
 """
@@ -14,7 +14,7 @@ LIMIT = 2000  # moves of one continuation
 
 
 class Liveness:
-    """``continued`` counts the states that were followed to a commit by all, or to a state that was."""
+    """Checks that states can make progress. ``continued`` counts the states that have passed the check."""
 
     def __init__(self, job: ExploredJob) -> None:
         self._job = job
@@ -22,7 +22,7 @@ class Liveness:
         self.continued = 0
 
     def check(self, row: Row) -> tuple[str, tuple[Move, ...]]:
-        """("", ()) if ``row`` is live, else what is wrong, and the moves that lead there."""
+        """Return why the job is stuck or wrong after ``row``, and the moves that show it, or ("", ())."""
         job, fair = self._job, Fair(self._job)
         if job.bounds.blind >= job.replicas:
             return "", ()

@@ -81,7 +81,7 @@ class Node:
 
 
 class EventOutcome(NamedTuple):
-    """``node`` 0: the process ended itself. ``wrong``: what this step violates."""
+    """Holds what a rank did on one event: its next ``node`` (0 if it exited), its output and violations."""
 
     node: int
     sends: tuple[tuple[Address, int], ...]
@@ -91,7 +91,7 @@ class EventOutcome(NamedTuple):
 
 
 class Nodes:
-    """All nodes that were ever reached, and every step between them."""
+    """Numbers every state of a single rank that was reached, and caches the transitions between them."""
 
     def __init__(self, config: JobConfig, blind: int = 0, until: Step = 0) -> None:
         self.config = config
@@ -132,7 +132,7 @@ class Nodes:
         return found
 
     def start(self, at: Address, life: int, layout: ShrunkLayout | None = None) -> EventOutcome:
-        """A launcher starts the process at ``at`` for the ``life``-th time (0: the first)."""
+        """Return the outcome of starting the process at ``at`` for the ``life``-th time, counted from 0."""
         found = self._started.get((at, life, layout))
         if found is None:
             world = World(self.config)
@@ -220,7 +220,7 @@ def _seen(rank: Rank) -> Round:
 
 
 def _promises(put: s.Put, rank: Rank) -> Round:
-    """The recovering round in which this record is a promise, or 0."""
+    """Return the recovering round in which this record promises its state for a rollback, or 0."""
     head = rank.leader.session.client.head if rank.leader is not None else None
     if head is None or head.status is not Status.RECOVERING or put.record.as_of < head.round:
         return 0
@@ -228,7 +228,7 @@ def _promises(put: s.Put, rank: Rank) -> Round:
 
 
 def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
-    """A registered leader announces each rollback as soon as it sees it."""
+    """Return a violation if a registered leader has just seen a rollback and did not announce it."""
     if before.rank.leader is None or rank.leader is None:
         return []
     sessions = (before.rank.leader.session, rank.leader.session)
@@ -241,7 +241,7 @@ def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
 
 
 def _promise_broken(before: Node, rank: Rank, device: WorldDevice) -> list[str]:
-    """A promise holds until a head of a higher round was read (design 3.2)."""
+    """Return a violation if the rank left its promised state before it read a later round (design 3.2)."""
     kept = device.state == before.device.state or not before.promised or _seen(rank) > before.promised
     if kept:
         return []

@@ -21,9 +21,12 @@ FIRST = (1, 1)  # the order of a job's first head
 
 
 class Served(NamedTuple):
-    """``changes``: watch events for every leader. ``cut``: lineages that a rollback removed from the chain;
-    ``trimmed``: those dropped to limit its length. A store without a head gets a new one: ``founded`` from
-    nothing, or ``rebuilt`` from the members' records."""
+    """Holds the result of one request to the store: its next content, its answer, and any violations.
+
+    changes:           watch events for every leader
+    cut, trimmed:      lineages that a rollback removed from the chain, and those dropped to limit its length
+    founded, rebuilt:  a store without a head got one from nothing, or from the members' records
+    """
 
     register: int
     answer: int
@@ -37,7 +40,7 @@ class Served(NamedTuple):
 
 
 class Registers:
-    """All contents of the store that were ever reached, and every request served between them."""
+    """Numbers every content of the store that was reached, and caches the result of each request on it."""
 
     def __init__(self, config: JobConfig, nodes: Nodes) -> None:
         self.config, self._nodes = config, nodes
@@ -48,7 +51,7 @@ class Registers:
         self._looks: dict[tuple[int, int, bool], bool] = {}
 
     def first(self, register: Register, older: int) -> int:
-        """The number of a copy that can come back without its last ``older`` heads."""
+        """Return the number of a copy of ``register`` that can later lose up to ``older`` of its heads."""
         register = register.clone()
         register.backups = deque(list(register.backups)[-older:] if older else (), maxlen=older)
         return self.number(register)
@@ -65,14 +68,13 @@ class Registers:
     # -- a store that loses its content ------------------------------------------------------------
 
     def memory(self, number: int) -> int:
-        """The most heads by which the store can revert."""
+        """Return how many of its newest heads the store content ``number`` can lose."""
         return len(self.table[number].backups)
 
     def forget(self, number: int, heads: int, again: bool) -> tuple[int, tuple[Lineage, ...]]:
-        """The store comes back without its last ``heads`` heads (0: without any), and which commits it
-        forgot.
+        """Make the store lose its last ``heads`` heads, or everything if that is 0.
 
-        again: that may happen once more
+        Return the number of its new content, and the commits that it lost. ``again`` allows another loss.
         """
         register = self.table[number].clone()
         before = () if register.head is None else register.head.chain[1:]
@@ -102,7 +104,7 @@ class Registers:
         return found
 
     def serve(self, register: int, replica: Replica, request: int) -> Served:
-        """The store carries out ``request`` of the leader of ``replica``."""
+        """Return the result of executing a leader's ``request`` on the store content ``register``."""
         found = self._served.get((register, replica, request))
         if found is None:
             world = self._world(register, replica)
@@ -113,7 +115,7 @@ class Registers:
         return found
 
     def expire(self, register: int, member: MemberId) -> Served:
-        """The lease of ``member`` ends."""
+        """Return the result of ending the lease of ``member`` in the store content ``register``."""
         found = self._expired.get((register, member))
         if found is None:
             world = self._world(register, 0)
@@ -150,7 +152,7 @@ class Registers:
     # -- what may become of a head ---------------------------------------------------------------
 
     def _judge(self, before: Head, after: Head) -> list[str]:
-        """Why ``after`` may not follow ``before``."""
+        """Return a message for each rule that is broken when the head ``after`` follows ``before``."""
         wrong = []
         if after.order != (before.epoch, before.version + 1):
             wrong.append(f"head {before.order} was followed by {after.order}")
@@ -165,7 +167,7 @@ class Registers:
         return wrong
 
     def _judge_plan(self, before: Head, after: Head) -> list[str]:
-        """The plan starts from the end of the chain, and its ledger is the sum of what was committed."""
+        """Check that the new plan builds on the chain's end, with the ledger of all committed samples."""
         base, wrong = after.plan.base, []
         if (base.step, base.lineage) != (after.end.step, after.end.lineage):
             wrong.append(f"round {after.round} is based on {base}, the chain ends with {after.end}")
@@ -196,7 +198,7 @@ def _unchanged(before: Head, after: Head) -> list[str]:
 
 
 def _committed(before: Head, after: Head) -> list[str]:
-    """One commit a step: of the open round, by one of its contributors, as its plan says."""
+    """Check that a new commit is of the open round, by one of its contributors, and follows its plan."""
     plan, commit, wrong = before.plan, after.end, []
     if before.status is not Status.RUNNING or plan.kind is not Kind.TRAIN:
         wrong.append(f"round {before.round} was committed while {before.status.name}, {plan.kind.name}")
@@ -214,8 +216,8 @@ def _committed(before: Head, after: Head) -> list[str]:
 
 
 def _cut(before: Head, after: Head) -> list[str]:
-    """A rollback leaves a prefix of the chain, by way of ``recovering``, is on record, and does not pass a
-    checkpoint."""
+    """Check that a rollback follows a recovering head, is recorded, keeps a prefix of the chain, and does not
+    go back past the newest checkpoint."""
     record, wrong = after.rollback, []
     if before.chain[: len(after.chain)] != after.chain:
         wrong.append(f"a chain that ends with {before.end} was followed by one that ends with {after.end}")

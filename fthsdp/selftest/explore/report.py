@@ -10,7 +10,7 @@ LINES = 240  # of a path that are printed: its start and its end
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """``path``: what happened, in order, one line each, from the start to the violation."""
+    """Holds a violated invariant, and in ``path`` one line for each move that led to it from the start."""
 
     invariant: str
     path: tuple[str, ...]

@@ -24,7 +24,7 @@ Progress: TypeAlias = Callable[[int, int, int], None]
 
 
 class Search:
-    """One exploration. ``run`` it once."""
+    """Searches the states of one small job for a violation. Call ``run`` or ``walk``, and only once."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.began = time.perf_counter()
@@ -125,7 +125,7 @@ class Search:
         return 0 if head is None else head.round
 
     def _enter(self, row: Row, source: int, move: Move) -> int:
-        """The number of a new state, or 0 for one that is known (and for the start)."""
+        """Record that ``move`` led to ``row``. Return its number, or 0 if it is known or is the start."""
         name = hashlib.blake2b(array("I", row).tobytes(), digest_size=16).digest()
         number = self._found.setdefault(name, len(self._found))
         if number < len(self._from):
@@ -147,7 +147,7 @@ class Search:
         self.violation = Violation(invariant, tuple(self._tell((*reversed(path), *then), len(path))))
 
     def _tell(self, moves: tuple[Move, ...], explored: int) -> list[str]:
-        """The path in words; what follows ``explored`` moves is a continuation without faults."""
+        """Describe each move in a line. Those after the first ``explored`` are a fault-free continuation."""
         row, lines = self.start, []
         for i, move in enumerate(moves):
             lines.append(label(self.job, row, move))
@@ -174,7 +174,7 @@ def walk(bounds: Bounds, walks: int, seed: int, progress: Progress | None = None
 
 
 def report_of(search: Search, complete: bool) -> Report:
-    """What ``search`` has found so far, also of one that was interrupted."""
+    """Return a report of what ``search`` has found so far, even if it was interrupted."""
     return Report(
         bounds=search.bounds,
         states=search.states,

@@ -135,7 +135,7 @@ def _play(
 
 
 def _return(world: World, replica: Replica, everybody: Collection[Replica]) -> None:
-    """``replica`` dies in the round, the others learn of it, and it comes back as a catcher of the next."""
+    """Crash ``replica``, let the others go on without it, and restart it until it is catching up."""
     life, others = world.member(replica), [r for r in everybody if r != replica]
     assert life is not None
     world.crash(replica)
@@ -146,7 +146,7 @@ def _return(world: World, replica: Replica, everybody: Collection[Replica]) -> N
 
 
 def _cut(world: World, everybody: range) -> None:
-    """Replica 0 commits a step that the others roll back without it."""
+    """Let replica 0 commit a step alone and lose its lease, and let the others roll that step back."""
     world.start(0)
     _run(world, lambda: world.devices[0, 0].state[0] == 1 and _trains(world, [0]))
     life, others = world.member(0), everybody[1:]
@@ -158,7 +158,7 @@ def _cut(world: World, everybody: range) -> None:
 
 
 def _lose_all(world: World, everybody: range) -> None:
-    """All replicas die once the head lists a checkpoint that is older than the newest step."""
+    """Train until the head lists a checkpoint older than the newest step, then restart all replicas."""
 
     def beyond_a_checkpoint() -> bool:
         head = world.head

@@ -10,14 +10,14 @@ T = TypeVar("T")
 
 
 class Table(Generic[T]):
-    """Numbers from 1 for things that are never modified; 0 stands for "none"."""
+    """Interns immutable objects as numbers from 1. The number 0 stands for no object."""
 
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}
         self.things: list[T | None] = [None]
 
     def number(self, thing: T, name: bytes | None = None) -> int:
-        """The number of ``thing``, or of the first one with the same key."""
+        """Return the number of ``thing``, adding it if its key is new. ``name`` overrides the key."""
         name = key(thing) if name is None else name
         found = self._numbers.get(name)
         if found is None:
@@ -35,7 +35,7 @@ class Table(Generic[T]):
 
 
 class Queues:
-    """Numbers for tuples of hashable items, 0 being the empty one; push and pop are looked up."""
+    """Interns queues, which are tuples, as numbers, with 0 for the empty one. Pushes and pops are cached."""
 
     def __init__(self) -> None:
         self._numbers: dict[tuple[Any, ...], int] = {(): 0}
@@ -57,7 +57,7 @@ class Queues:
         return found
 
     def rest(self, queue: int) -> int:
-        """The queue without its first item."""
+        """Return the number of ``queue`` without its first item."""
         found = self._rest.get(queue)
         if found is None:
             found = self._rest[queue] = self.number(self.items[queue][1:])

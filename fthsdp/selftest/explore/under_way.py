@@ -1,4 +1,4 @@
-"""What is under way in a job: what may happen next without a fault and without time."""
+"""Reads an explored job's state, and finds the moves that need neither a fault nor the passing of time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Move: TypeAlias = tuple[object, ...]
 
 
 class UnderWay(Layout):
-    """Reads rows: ``nodes``, ``registers`` and ``queues`` say what their numbers mean."""
+    """Decodes the rows of a job's states, through the tables ``nodes``, ``registers`` and ``queues``."""
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -29,7 +29,7 @@ class UnderWay(Layout):
         self._loses = bounds.losses > 0
 
     def _moves_of_queues(self) -> list[tuple[int, Move]]:
-        """(slot, what may happen if it is not empty)."""
+        """Return for each queue its slot in a row, and the move that delivers its first item."""
         n, found = self.size, list[tuple[int, Move]]()
         for i in range(n):
             found += [(self.link(i, j), ("message", i, j)) for j in range(n)]
@@ -65,14 +65,14 @@ class UnderWay(Layout):
         return left != [b.crashes, b.timers, b.lapses, b.partitions, b.zombies, b.losses]
 
     def lost_calls(self, row: Row, seat: Seat) -> list[int]:
-        """Calls to the store that no answer will come to."""
+        """Return the calls of the leader in ``seat`` to the store that will never be answered."""
         calls = self.nodes.calls[row[seat * self.width]]
         items = self.queues.items
         under_way = {c for c, _ in (*items[row[self.requests + seat]], *items[row[self.answers + seat]])}
         return [c for c in calls if c not in under_way]
 
     def progress(self, row: Row) -> list[Move]:
-        """What needs no fault and no passing of time."""
+        """Return the moves that need no fault and no timeout, such as delivering a message."""
         found = [move for slot, move in self._queue_moves if row[slot]]
         pending, calls = self.nodes.pending, self.nodes.calls
         for i in range(self.size):
@@ -86,7 +86,8 @@ class UnderWay(Layout):
         return found
 
     def _looks(self, row: Row, at_rest: bool) -> list[Move]:
-        """Polls of a store that lost data, which no watch reports. They repeat while it has no head."""
+        """Return the moves that poll a store which lost data, as no watch reports that. They repeat for as
+        long as it has no head."""
         found = list[Move]()
         for seat in range(self.seats):
             number = row[seat * self.width]

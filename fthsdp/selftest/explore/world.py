@@ -45,7 +45,7 @@ class Action(NamedTuple):
 
 
 class World:
-    """``ranks`` holds live ranks only; ``notes`` is the protocol's log, in order.
+    """Holds a whole job's state without time. ``ranks`` has the live ranks, ``notes`` the protocol's log.
 
     links:      messages under way, per (from, to)
     requests, answers, watches:  between each leader and the store, in order
@@ -93,13 +93,13 @@ class World:
         return self.register.head
 
     def cut_off(self) -> frozenset[Lineage]:
-        """What was committed and is not on the chain any more."""
+        """Return the lineages that were once committed and are no longer on the chain."""
         return self.committed - {commit.lineage for commit in (self.head.chain if self.head else ())}
 
     # -- lives ---------------------------------------------------------------------------------
 
     def start(self, replica: Replica, layout: ShrunkLayout | None = None) -> None:
-        """A launcher starts the processes of ``replica``."""
+        """Start all processes of ``replica``, as its launcher would."""
         life = self.lives.get(replica, 0)
         self.lives[replica] = life + 1
         self.requests[replica], self.answers[replica], self.watches[replica] = (), (), ()
@@ -113,7 +113,7 @@ class World:
             self.tell((replica, position), e.Started(self.until))
 
     def crash(self, replica: Replica, seen: bool = True) -> None:
-        """All processes of ``replica`` are gone. ``seen``: its launcher expires the lease at once."""
+        """Kill all processes of ``replica``. With ``seen``, its launcher ends their lease at once."""
         life = self.member(replica)
         for at in [a for a in self.ranks if a[0] == replica]:
             del self.ranks[at], self.devices[at], self.timers[at]
@@ -125,7 +125,7 @@ class World:
             self.expire(life)
 
     def _finish(self, at: Address, step: Step) -> None:
-        """A process exits successfully. Its messages still arrive, and its store requests are executed."""
+        """End the process at ``at`` normally. Its messages still arrive, and its store requests still run."""
         self.over = (*self.over, (at, step))
         del self.ranks[at], self.devices[at], self.timers[at]
         if at[1] == 0:
@@ -142,12 +142,12 @@ class World:
         return rank.leader.session.me
 
     def expire(self, member: MemberId) -> None:
-        """The lease of ``member`` ends."""
+        """End the lease of ``member``, and queue that change for all watchers."""
         self.register.expire(member)
         self._publish()
 
     def lost(self, replica: Replica, incarnation: int, reason: str = "connection reset") -> None:
-        """Every living rank of equal position learns that ``replica`` is gone."""
+        """Tell every live rank of the other replicas that this incarnation of ``replica`` is gone."""
         for at in [a for a in self.ranks if a[0] != replica]:
             self.tell(at, e.PeerLost(replica, incarnation, reason))
 
@@ -189,7 +189,7 @@ class World:
             self.fire(at, action.name, action.tag)
 
     def fire(self, at: Address, name: str, tag: int) -> None:
-        """A timer fires."""
+        """Fire the timer (``name``, ``tag``) of the rank at ``at``."""
         self.timers[at] = tuple(t for t in self.timers[at] if t != (name, tag))
         self.tell(at, e.TimerFired(name, tag))
 
@@ -209,7 +209,7 @@ class World:
         self.tell(to, e.Received(source, message))
 
     def lose_answer(self, replica: Replica) -> None:
-        """The store carries the next request of ``replica`` out, and the answer is lost."""
+        """Execute the next store request of ``replica``, and drop its answer."""
         self._serve(replica)
         self.answers[replica] = self.answers[replica][:-1]
 

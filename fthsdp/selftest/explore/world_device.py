@@ -40,7 +40,7 @@ class RoundBuffer:
 
 
 class WorldDevice:
-    """``state`` is (step, lineage) as the device has it; ``wrong`` collects violated sums.
+    """Imitates a GPU with symbolic sums. ``state`` is its (step, lineage); ``wrong`` lists violations.
 
     flipped:    some bit of the state is not what its lineage says
     overflows:  the next gradient is not finite
@@ -82,7 +82,7 @@ class WorldDevice:
     # -- commands ------------------------------------------------------------------------------
 
     def launch(self, effect: f.Launch) -> None:
-        """Gradients of the task's samples on the present state, one bucket after the other."""
+        """Compute the symbolic gradient of the task's samples, and queue an event for each bucket."""
         self._open(effect.plan, effect.task)
         share = (self._replica, self.state[1], effect.task.ranges)
         if effect.reuse and share != self.gradient:
@@ -113,14 +113,14 @@ class WorldDevice:
         return self._config.ftar.shape(task.members)
 
     def arrived(self, round: Round, seq: int, data: object) -> None:
-        """The wire wrote a receive slot: what was there is gone, whether or not it was taken."""
+        """Put a received chunk into its slot, overwriting the previous one even if that was not consumed."""
         buffer = self.buffers.get(round)
         if buffer is not None:
             assert isinstance(data, tuple)
             buffer.taken[seq % self._config.ftar.slots] = data
 
     def post(self, effect: f.Post) -> Sum | None:
-        """Consume and produce as FTAR asks; returns what goes to the right neighbour, if anything."""
+        """Do one step of the ring all-reduce, and return the chunk for the right neighbour, or None."""
         buffer = self.buffers[effect.round]
         if effect.give >= 0 and not effect.filled:
             buffer.slots[effect.give] = self._produce(buffer, effect.take)
@@ -147,7 +147,7 @@ class WorldDevice:
         self.buffers[round].reduced.append(data)
 
     def apply(self, effect: f.Apply) -> None:
-        """Move on, if what was reduced is exactly what the plan asked for."""
+        """Advance the state by one step, and note in ``wrong`` if the sums or the base are not the plan's."""
         plan, buffer = effect.plan, self.buffers[effect.plan.round]
         expected = tuple(
             sorted(
@@ -175,7 +175,7 @@ class WorldDevice:
         return buffer is not None and len(buffer.reduced) == self._shape(buffer.task).finished_total
 
     def stage(self, target: tuple[Step, Lineage], data: object) -> None:
-        """A range of ``target`` arrived; ``data`` says of which state it really is."""
+        """Stage a fetched range of the state ``target``. ``data`` names the state that it really is from."""
         if data != target:
             self.wrong += (f"staged a range of {data} as one of {target}",)
         self.staged = target

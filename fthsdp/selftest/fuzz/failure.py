@@ -31,7 +31,7 @@ UNTOLD = ("computed", "reused", "applied", "dropped")  # omitted: every rank log
 
 
 def smaller(case: Case, labels: tuple[str, ...], tries: int = TRIES) -> Case:
-    """``case``, or the smallest found that fails alike: with one of ``labels``."""
+    """Shrink ``case`` to the smallest variant found that still fails with one of ``labels``."""
     if labels == (SLOW,):
         return case  # each try would take as long
     wanted = frozenset(labels)
@@ -64,13 +64,13 @@ def replay_command(folder: Path) -> str:
 
 
 def emulate_command(folder: Path) -> str:
-    """The same run, which leaves a run directory."""
+    """Return the ``fthsdp emulate`` command that repeats the case in ``folder`` and keeps its log."""
     config, schedule = (shlex.quote(str(folder / name)) for name in (SETTINGS, SCHEDULE))
     return f"fthsdp emulate --config {config} --faults {schedule}"
 
 
 def story(found: Ran, case: Case) -> Iterator[str]:
-    """What happened in a run of ``case``, and what is wrong with it, line by line."""
+    """Yield lines that describe ``case``, what was wrong in its run, and the events that led there."""
     shape = case.shape
     ranks = f"{shape.replicas} replicas x {shape.ranks_per_replica} ranks"
     yield f"{ranks}, at least {shape.min_replicas} replicas to train"
@@ -90,7 +90,7 @@ def _wrong(verdict: Verdict) -> Iterator[str]:
 
 
 def _violations(found: Ran) -> Iterator[Violation]:
-    """The first of each invariant."""
+    """Yield the first violation of each invariant that the run violated."""
     if found.result is not None:
         for each in found.result.invariants.values():
             yield from each.violations[:1]

@@ -28,7 +28,7 @@ def replay(file: Path) -> int:
 
 
 def read_case(file: Path) -> Case:
-    """Raises UserError."""
+    """Read and validate a saved fuzzing case. Raises UserError if it is unreadable or invalid."""
     try:
         with file.open("rb") as opened:
             content = opened.read(MOST_BYTES)

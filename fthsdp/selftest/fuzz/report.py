@@ -21,7 +21,7 @@ LINE_SECONDS, LIVE_SECONDS = 5.0, 0.25  # wall time between updates, without and
 
 
 class CampaignProgress:
-    """Progress on standard error: a live line on a terminal, else a line now and then. A context."""
+    """Shows progress on standard error inside a ``with`` block: live on a terminal, else now and then."""
 
     def __init__(self, goal: str, quiet: bool = False, stream: TextIO | None = None) -> None:
         self._goal, self._quiet, self._stream = goal, quiet, sys.stderr if stream is None else stream

@@ -79,7 +79,7 @@ class Names:
 
 
 def settings_of(case: Case) -> RunSettings:
-    """Raises ConfigError for a job that cannot run."""
+    """Return the emulator's settings for ``case``. Raises ConfigError for a job that cannot run."""
     return convert(case.job)
 
 
@@ -128,7 +128,7 @@ def _carry_out(
 
 
 def _labels(result: Result) -> tuple[str, ...]:
-    """The labels for the checker's failures."""
+    """Return short labels for the checker's failures, such as the names of the violated invariants."""
     names = [name for name, found in result.invariants.items() if found.violated]
     never = [f"{line.split(':')[0]} never checked" for line in result.failures if "never checked" in line]
     return (*names, *never) or (("checker",) if result.failures else ())

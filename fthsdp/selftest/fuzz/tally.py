@@ -14,7 +14,7 @@ WHOLE = 3_000  # from this many schedules on, a campaign must reach every point 
 
 
 class Tally:
-    """``failures``: every verdict with something wrong, in order."""
+    """Adds up the verdicts of a fuzzing campaign. ``failures`` keeps those that failed, in order."""
 
     def __init__(self) -> None:
         self.schedules = 0
@@ -28,7 +28,7 @@ class Tally:
         self.failures: list[Verdict] = []
 
     def add(self, verdict: Verdict) -> None:
-        """The next verdict."""
+        """Add the counts of one case to the totals, and keep its verdict if it failed."""
         self.schedules += 1
         self.virtual_seconds += verdict.virtual_seconds
         self.checked.update(verdict.checked)
@@ -47,7 +47,7 @@ class Tally:
 
     @property
     def not_drawn(self) -> list[str]:
-        """Kinds of faults that never took effect, likewise."""
+        """Kinds of faults that never took effect, where the campaign was long enough to draw them all."""
         return [kind for kind in KINDS if not self.faults[kind]] if self.schedules >= WHOLE else []
 
     @property

@@ -1,4 +1,4 @@
-"""What must hold in a ``World``, looked at after every action: the safety half of the museum's verdict."""
+"""Checks the safety of a ``World`` after every action, while a schedule of the museum is replayed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Violation(NamedTuple):
 
 
 class Watcher:
-    """Collects violations in ``found``, each once. ``plans``: the plan that led to each committed lineage."""
+    """Checks a world as it changes. ``found`` has each violation once, and ``plans`` each commit's plan."""
 
     def __init__(self) -> None:
         self.found: list[Violation] = []
@@ -46,14 +46,14 @@ class Watcher:
         self._tried: list[set[MemberId]] = []  # who was to train, in each plan since the last commit
 
     def forgot(self, newest: Head | None, stands: Head | None) -> None:
-        """The store has lost its head ``newest`` and shows ``stands``: that is of the past, until it is
-        rebuilt."""
+        """Note that the store has lost its head ``newest``, and shows ``stands`` until it is rebuilt. The
+        rebuilt head is checked against ``newest``."""
         if self._newest is None:
             self._newest = newest
         self._head = stands
 
     def look(self, world: World) -> None:
-        """Call it after every action: a head that nobody looked at is not checked."""
+        """Check ``world`` for new violations. Call this after every action, or a head may go unchecked."""
         if world.head is not self._head:
             before, self._head = self._head, world.head
             if world.head is not None:
@@ -66,7 +66,7 @@ class Watcher:
                 self._judge_records(world, replica, asked)
 
     def _judge_records(self, world: World, replica: Replica, asked: Asked) -> None:
-        """Of records that were just written: each says what its replica holds."""
+        """Check that each record which ``replica`` has just asked to write is true of its device."""
         before, self._asked[replica] = self._asked.get(replica, ()), asked
         alone = world.config.ranks_per_replica == 1
         for call in asked:
@@ -80,8 +80,8 @@ class Watcher:
             self.found.append(violation)
 
     def _changed(self, world: World, before: Head | None, after: Head) -> None:
-        """A store that lost its head goes on where that was, once it is rebuilt; before, it is to stand
-        still."""
+        """Check a change of the head. A store that lost its head must end no round until it is rebuilt, and
+        must then continue from the lost head."""
         if self._newest is not None and (before is None or after.epoch > before.epoch):
             before, self._newest = self._newest, None
         elif before is not None and before.status is Status.LOST and after.round > before.round:
@@ -105,14 +105,14 @@ class Watcher:
             self.report("two lineages", f"round {after.round} goes on from what is not the end of the chain")
 
     def _committer(self, world: World, before: Head, after: Head) -> None:
-        """Who commits has every bucket, reduced under that plan, at every rank."""
+        """Check that every rank of the committing replica has the whole sum of the round."""
         for at, device in world.devices.items():
             if world.member(at[0]) == after.by and not device.whole(before.round):
                 self.report("nothing reduced", f"round {before.round} was committed, rank {at} lacks buckets")
 
     def _quorums(self, world: World, after: Head) -> None:
-        """While a step is not committed, no two of its plans are without a replica in common, if those of the
-        earlier one are still there and could train: nothing would keep two such plans from taking turns."""
+        """Check that a new plan of a step shares a replica with each earlier one whose replicas could still
+        train it. Nothing would keep two disjoint plans from taking turns."""
         new, base = set(after.plan.contributors), after.plan.base
         if not new or after.status is not Status.RUNNING:
             return
@@ -127,7 +127,7 @@ class Watcher:
         self._tried.append(new)
 
     def _samples(self, head: Head, commit: Commit) -> None:
-        """Along the chain each stream's samples 0 .. cursor-1 were trained once each (design 3.6)."""
+        """Check that the chain trained each stream's samples once each, without gaps (design 3.6)."""
         trained, lineage = [], commit.lineage
         while lineage in self.plans:
             plan = self.plans[lineage]
@@ -142,7 +142,7 @@ class Watcher:
             cursors[r.stream] = r.start + r.count
 
     def _lost(self, world: World, gone: Commit, after: Head) -> None:
-        """A commit left the chain: on record, and only if nobody who is there holds it or took part in it."""
+        """Check that a recorded rollback discarded the commit ``gone``, and that no live replica has it."""
         rollback = after.rollback
         if rollback is None or rollback.round != after.round or rollback.to_step >= gone.step:
             self.report("two lineages", f"step {gone.step} changed, and no rollback is on record")
@@ -154,7 +154,7 @@ class Watcher:
 
 
 def _gone(before: Head, after: Head) -> list[Commit]:
-    """Commits that the chain had and has no more; those trimmed at its old end do not count."""
+    """Return the commits that the head ``after`` has discarded, apart from old ones that were trimmed."""
     stands = {c.step: c.lineage for c in after.chain}
     return [c for c in before.chain if c.step > after.end.step or stands.get(c.step, c.lineage) != c.lineage]
 
@@ -167,7 +167,7 @@ def _living(world: World, head: Head) -> list[Replica]:
 
 
 def _took_part(world: World, replica: Replica, commit: Commit) -> bool:
-    """A contributor that is not beyond the step has its buckets, or has applied it."""
+    """Whether ``replica`` contributed to ``commit`` and is not past it, so that it has its sums or state."""
     steps = [device.state[0] for at, device in world.devices.items() if at[0] == replica]
     return world.member(replica) in commit.contributors and min(steps) <= commit.step
 
@@ -189,7 +189,7 @@ def torn(world: World) -> list[Replica]:
 
 
 def level(world: World) -> bool:
-    """Every rank of every replica holds the end of the chain, and its leader knows."""
+    """Whether every rank of every replica holds the end of the chain, and every leader knows that."""
     head = world.head
     assert head is not None
     end = (head.end.step, head.end.lineage)

@@ -1,4 +1,4 @@
-"""The schedules of ``schedules/``: what a file says, and how it is replayed (README.md beside this file)."""
+"""Reads and replays the regression schedules in ``schedules/`` (see README.md beside this file)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SMALL: Final[dict[str, Any]] = {
 
 
 class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One file. ``job`` overrides ``SMALL``; ``violation`` is a kind of ``checks.Violation``."""
+    """Holds a schedule's file. ``job`` overrides ``SMALL``; ``violation`` is a ``Violation.kind``."""
 
     number: int
     title: str
@@ -62,7 +62,8 @@ def files() -> list[Path]:
 
 
 def replay(schedule: Schedule) -> list[Violation]:
-    """With every safeguard in place. Raises AssertionError where the schedule is not where it says."""
+    """Replay ``schedule`` on the unmodified protocol, and return its violations. Raises AssertionError if the
+    job is not in a state that the schedule expects."""
     player = Player(schedule.config)
     for line in schedule.lines:
         player.play(line)
@@ -71,7 +72,7 @@ def replay(schedule: Schedule) -> list[Violation]:
 
 
 def violations_without(schedule: Schedule, player: Player) -> list[Violation]:
-    """Of a schedule whose safeguard is out. Once it cannot go on as written, it has done what it can."""
+    """Replay ``schedule`` without its safeguard, as far as it can be followed, and return the violations."""
     try:
         with suppress(Elsewhere):
             for line in schedule.lines:

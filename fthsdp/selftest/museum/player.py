@@ -53,18 +53,18 @@ KINDS = {"store": "request", "answers": "answer", "watch": "watch", "device": "d
 
 
 def address(name: str) -> tuple[int, int]:
-    """``B.1`` is the rank 1 of replica 1; ``b.1`` that of its earlier life, which runs on."""
+    """Parse a rank's name: ``B.1`` is rank 1 of replica 1, and ``b.1`` the same rank of its zombie."""
     replica, _, position = name.partition(".")
     old = OLD if replica.islower() else 0
     return "ABCDEFGH".index(replica.upper()) + old, int(position or 0)
 
 
 class Elsewhere(AssertionError):
-    """The schedule is not where it says it is."""
+    """Raised when the job is not in the state that a step of the schedule expects."""
 
 
 class Player:
-    """``world`` after the steps so far, ``watcher`` with what it found."""
+    """Plays the steps of a schedule on ``world``, while ``watcher`` collects the violations."""
 
     def __init__(self, config: JobConfig) -> None:
         self.world, self.watcher = Stage(config), Watcher()
@@ -80,7 +80,7 @@ class Player:
         self._hung: set[Address] = set()
 
     def play(self, step: str) -> None:
-        """Raises Elsewhere where the step cannot be taken."""
+        """Execute one line of a schedule. Raises Elsewhere if the job's state does not allow it."""
         verb, *words = step.split()
         getattr(self, verb)(*words)
         self.watcher.look(self.world)
@@ -142,7 +142,7 @@ class Player:
         self.expire(name)
 
     def heal(self, name: str) -> None:
-        """It passes again; what was on its way to the store or from it is lost."""
+        """End the partition of a replica. Its requests and answers that were in flight are lost."""
         self._cut(name, self.release)
         replica = address(name)[0]
         for queues in (self.world.requests, self.world.answers, self.world.watches):
@@ -203,10 +203,15 @@ class Player:
             self.world.late(request)
 
     def expect(self, *words: str) -> None:
-        """``A holds N`` (the device), ``A recorded N`` (the record), ``end N`` (of the chain) steps; ``status
-        running``, ``recovering`` or ``lost``; ``plan A B`` (contributors) and ``catchers A B`` of the open
-        round; ``A knows all``: its leader is right about every record and lease; ``A says no`` to that
-        round."""
+        """Raise Elsewhere unless the statement in ``words`` is true of the job. The statements are:
+
+        A holds N, A recorded N:  the step of A's device, or of its record
+        end N:                    the step at which the chain ends
+        status S:                 the head is ``running``, ``recovering`` or ``lost``
+        plan A B, catchers A B:   the contributors, or the catchers, of the open round
+        A knows all:              A's leader is right about every record and lease
+        A says no:                A has voted no in the open round
+        """
         found = self._found(words)
         if found != words:
             raise Elsewhere(f"expected {' '.join(words)}, found {' '.join(found)}")
@@ -241,7 +246,7 @@ class Player:
     # -- what happens next ---------------------------------------------------------------------
 
     def _next(self, timers: bool) -> bool:
-        """The action that has waited longest for its turn, of those that come first. False: there is none."""
+        """Run the most urgent action, in a tie the longest waiting. Return False if there is none."""
         moves = [a for a in self.world.actions() if not self._stands(a) and (timers or a.kind != "timer")]
         if not moves:
             return False
@@ -254,7 +259,8 @@ class Player:
         return True
 
     def _rank(self, action: Action) -> int:
-        """A backward pass takes longer than anything but a time-out, or a lone replica would outrun taps."""
+        """Return the priority of ``action``, lowest first. A backward pass is slower than anything but a
+        timeout, or a lone replica would outrun its taps."""
         if action.kind == "timer":
             return 1 if action.name in LOOKS or not self._computing() else 2
         return 1 if self._is_compute(action) else 0
@@ -293,7 +299,7 @@ class Player:
     # -- the end -------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """A fair run without faults: all replicas come to train together again, or the job is stuck."""
+        """Run on fairly without faults, and report a violation unless all replicas train together again."""
         world = self.world
         self.release("all")
         world.parted.clear()

@@ -1,4 +1,4 @@
-"""A ``World`` in which all can go wrong that explored jobs have as moves, not only processes that die.
+"""Extends ``World`` with the other faults of an exploration: partitions, zombies and a store's data loss.
 
 A process that was succeeded and runs on, a *zombie*, stands under the number of its replica plus ``OLD``. To
 the store it is there; to other replicas it has no connection any more.
@@ -23,8 +23,7 @@ def named(at: Address) -> Address:
 
 
 class Stage(World):
-    """``parted``: pairs (from, to) of replicas between which nothing passes; who tries to send learns of
-    it."""
+    """A world with more faults. ``parted`` has the (from, to) pairs of replicas whose messages fail."""
 
     def __init__(self, config: JobConfig) -> None:
         super().__init__(config)
@@ -33,7 +32,7 @@ class Stage(World):
     # -- replicas that lose each other ---------------------------------------------------------------
 
     def part(self, one: Replica, other: Replica) -> None:
-        """All connections between the two are reset, and none can be made before ``join``."""
+        """Reset all connections between two replicas, and block new ones until ``join``."""
         for source, to in ((one, other), (other, one)):
             self.parted.add((source, to))
             for link in [k for k in self.links if (k[0][0], k[1][0]) == (source, to)]:
@@ -60,7 +59,7 @@ class Stage(World):
     # -- lives that overlap --------------------------------------------------------------------------
 
     def succeed(self, replica: Replica) -> None:
-        """The launcher of ``replica`` takes its processes for dead, which run on beside the new ones."""
+        """Restart ``replica`` while its old processes run on, as a launcher does that presumes it dead."""
         left = replica + OLD
 
         def moved(at: Address) -> Address:
@@ -82,21 +81,21 @@ class Stage(World):
             super()._send(source, (source[0], to[1]), message)
 
     def tell(self, at: Address, event: e.Event) -> None:
-        """As in the world; whoever hears from a zombie hears from its replica."""
+        """Give an event to the rank at ``at``. A zombie's message seems to come from its replica."""
         if isinstance(event, e.Received) and event.source[0] >= OLD:
             event = e.Received(named(event.source), event.message)
         super().tell(at, event)
 
     def lost(self, replica: Replica, incarnation: Incarnation, reason: str = "connection reset") -> None:
-        """Every living rank of another replica learns that this life of ``replica`` is gone."""
+        """Tell every live rank of the other replicas that this incarnation of ``replica`` is gone."""
         for at in [a for a in self.ranks if named(a)[0] != replica]:
             self.tell(at, e.PeerLost(replica, incarnation, reason))
 
     # -- a store that loses what it had --------------------------------------------------------------
 
     def forget(self, heads: int) -> None:
-        """The store comes back without its last ``heads`` heads; 0: without anything. What was on its way
-        from it is lost with the connections. Raises ValueError when there were not so many."""
+        """Restart the store without its last ``heads`` heads, or empty if that is 0. Answers and watch events
+        in flight are lost. Raises ValueError if there were not so many heads."""
         if heads:
             self.register.go_back(heads)
         else:
@@ -105,5 +104,5 @@ class Stage(World):
             queues.update(dict.fromkeys(queues, ()))
 
     def confirm(self, replica: Replica) -> None:
-        """The operator's word to a leader: the job may go on without the others' words."""
+        """Tell a leader, as an operator would, to rebuild the head without the missing replicas' records."""
         self.tell((replica, 0), e.Confirmed())

@@ -66,7 +66,7 @@ def hunt(
 
 
 def confront(witness: Witness, states: int) -> Hunted:
-    """Apply the witness's mutant, and run only the witness. Call it once per process, as ``hunt``."""
+    """Apply the witness's mutant, and run only the stored case that caught it. Call it once a process."""
     _apply(witness.mutant)
     found = Hunted(witness.mutant, 0)
     if witness.job is not None:

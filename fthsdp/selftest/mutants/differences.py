@@ -19,8 +19,8 @@ NOTES, COMPARES = "__passes__", "__compares__"  # names of the two probes in ins
 
 
 class Place(NamedTuple):
-    """A mutant first differs at statement ``within[at]``. If only that statement's field ``name`` differs,
-    ``other`` is the mutated expression. ``within`` None: it differs at import time."""
+    """Locates the statement ``within[at]`` at which a mutant first differs. If only its field ``name``
+    differs, ``other`` is the mutated expression. ``within`` is None if the mutant differs at import time."""
 
     within: list[ast.stmt] | None
     at: int = 0
@@ -57,8 +57,8 @@ def place_of(tree: ast.Module, edit: Edit) -> Place | None:
 
 
 def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool) -> Place | None:
-    """``body`` and ``bent`` are equal outside ``lines``. ``runs``: they are inside a function, so a probe can
-    be inserted."""
+    """Return where the statements ``body`` and their mutated form ``bent`` differ, within ``lines``. ``runs``
+    says that they are inside a function, so that a probe can be inserted."""
     first = sum((s.end_lineno or s.lineno) < lines.start for s in body)
     after = sum(s.lineno >= lines.stop for s in body)
     old, new = body[first : len(body) - after], bent[first : len(bent) - after]
@@ -72,7 +72,7 @@ def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool)
 
 
 def _inside(body: list[ast.stmt], index: int, bent: ast.stmt, lines: range, runs: bool) -> Place | None:
-    """The place within a statement that has exactly one mutated field."""
+    """Return where ``body[index]`` differs from its mutated form ``bent``, in exactly one field."""
     stands = body[index]
     name = _differ_in_one(stands, bent)
     old, new = getattr(stands, name), getattr(bent, name)
@@ -111,7 +111,7 @@ def _acts(statement: ast.stmt) -> bool:
 
 
 def _put_probes(found: Found) -> None:
-    """Instrument expressions first, because inserting statements shifts the indexes."""
+    """Insert a probe at each place in ``found``. Expressions come first, as new statements shift indexes."""
     for name, place in found:
         if place.within is not None and place.other is not None:
             statement = place.within[place.at]

@@ -14,8 +14,8 @@ from .table import Mutant
 
 
 class Passed(msgspec.Struct, frozen=True):
-    """``mutants``: those that affect schedule ``number``. ``labels``: its failures without any mutant, which
-    must be none."""
+    """Names the ``mutants`` that affect schedule ``number``. ``labels`` has its failures without any mutant,
+    and must be empty."""
 
     number: int
     mutants: frozenset[str]
@@ -23,7 +23,8 @@ class Passed(msgspec.Struct, frozen=True):
 
 
 def could_notice(chosen: Sequence[Mutant], seed: int, numbers: range) -> list[Passed]:
-    """Call it once per process: imported modules stay instrumented."""
+    """Run the schedules ``numbers``, and return which of the ``chosen`` mutants would affect each. Call it
+    once per process: imported modules stay instrumented."""
     sources, always = probed_sources(chosen)
     met = _put_in_place()
     bend(sources)
@@ -56,7 +57,7 @@ def _put_in_place() -> set[str]:
 
 
 def _differs(stands: Any, bent: Callable[[], Any]) -> bool:
-    """If either value is a bool, only truth values are compared."""
+    """Whether the mutated expression ``bent`` raises or differs from ``stands``. Bools compare by truth."""
     try:
         other = bent()
         truth = isinstance(stands, bool) or isinstance(other, bool)

@@ -9,20 +9,20 @@ from .table import Mutant
 
 
 def beside(mutant: Mutant, found: Sequence[Hunted]) -> str:
-    """Which mutant without any of the rule's guards was caught; "" if none was."""
+    """Return a note if the mutant that removes all guards of this one's rule was caught, or else ""."""
     caught = {hunted.name for hunted in found if hunted.labels}
     return f"guarded twice: caught as {mutant.together}" if mutant.together in caught else ""
 
 
 def survivors(table: Sequence[Mutant], found: Sequence[Hunted]) -> list[str]:
-    """Names of those that nothing caught, neither alone nor with the other guards of their rule."""
+    """Return the names of the mutants that were caught neither alone nor with all guards removed."""
     by_name = {mutant.name: mutant for mutant in table}
     return [h.name for h in found if not h.labels and not beside(by_name[h.name], found)]
 
 
 def page(table: Mapping[str, Mutant], found: Sequence[Hunted], command: str) -> str:
-    """Markdown, all of the mutants page: what caught each mutant, after how much, and how many
-    schedules would have. ``command`` made it."""
+    """Render the Markdown page of results: what caught each mutant, after how much search, and how many
+    schedules would have. ``command`` is quoted as the page's source."""
     rows = [_row(table[hunted.name], hunted, found) for hunted in found]
     caught = sum(bool(hunted.labels) for hunted in found)
     left = len(survivors(list(table.values()), found))

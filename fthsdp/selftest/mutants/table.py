@@ -42,7 +42,7 @@ class _Table(msgspec.Struct, frozen=True):
 
 
 def mutants(table: str = "table.toml") -> tuple[Mutant, ...]:
-    """All of them, in the order of ``table``."""
+    """Return all mutants that the file ``table`` defines, in its order."""
     text = resources.files(__package__).joinpath(table).read_bytes()
     return msgspec.toml.decode(text, type=_Table).mutant
 
@@ -53,7 +53,7 @@ def source_of(edit: Edit) -> str:
 
 
 def bent_sources(mutant: Mutant) -> dict[str, str]:
-    """Module -> mutated source. Raises StaleMutant unless each snippet occurs exactly once."""
+    """Return the mutated source by module. Raises StaleMutant unless each snippet occurs exactly once."""
     bent: dict[str, str] = {}
     for edit in mutant.edit:
         source = bent.get(edit.module) or source_of(edit)
