@@ -2,8 +2,9 @@
 others at most the stated stall.
 
 - Every life that ends has a reason of its own: one of its ranks crashed, a fault touched its replica
-  (or the whole job) while it lived, it was succeeded, or it grows. If the whole job stops, that is no one's
-  blast radius; else a life that left without a reason was taken down by another's fault.
+  (or the whole job) while it lived, it was succeeded, or it grows. If the job is over or stops as a whole,
+  that is no one's blast radius; else a life that left without a reason was taken down by another's
+  fault.
 - A crash has a fault as its reason, too: a rank that dies of the runtime itself is a fault of the runtime. It
   ends its replica's life: a replica does not run on with a rank missing.
 - A replica with a rank that hangs is ended within the stated time (``hangs.py``).
@@ -63,8 +64,10 @@ class BlastRadius(Invariant):
         if not self.world.explains_exit(life) and not (e[5] and life.key in self.world.growing):
             if e[5]:
                 self.fail(f"{life} restarts, but no fault was its own", e, members=(life.key,))
-            else:
+            elif not self.world.final:
                 self._unexplained.append(e)
+        if not (e[5] or self.world.lives):
+            self._unexplained.clear()  # the whole job has stopped, and any later life is a new launch's
 
     def on_crash(self, e: Entry) -> None:
         self.checked += 1

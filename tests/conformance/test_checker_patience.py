@@ -230,3 +230,31 @@ def test_a_silent_contributor_is_excused_if_others_gave_the_round_up_promptly():
     job.head(A, [A])
     job.step()
     assert _ended(job) == set()
+
+
+# -- lives that leave for good ---------------------------------------------------------------
+
+
+def _left(job, *lives):
+    for life in lives:
+        job.put("exit", *life, "finished", False)
+
+
+def test_a_life_that_leaves_without_a_reason_while_others_go_on_is_a_violation():
+    job = _began()
+    _left(job, C)
+    assert "blast_radius" in _ended(job)
+
+
+def test_lives_of_an_earlier_launch_are_not_blamed_when_a_later_launcher_is_killed():
+    job = _began()
+    _left(job, A, B, C)
+    job.start((0, 2), (1, 2), (2, 2))
+    assert "blast_radius" not in _ended(job)
+
+
+def test_a_launcher_may_be_killed_while_the_lives_of_a_finished_job_end():
+    job = _began()
+    job.put("final", *job.held[A][:2])
+    _left(job, C)
+    assert "blast_radius" not in _ended(job)
