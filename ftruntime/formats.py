@@ -1,7 +1,8 @@
 """Version numbers of stored formats, and messages that refuse a format that is too new.
 
 A file without a number has format 1, because the first release numbered few of its files. A change to a
-file's meaning needs a higher number, and lower numbers must stay readable. JSON has the number under a key.
+file's meaning needs a higher number, and lower numbers must stay readable. A new kind of entry in a journal
+needs none: every release refuses a kind that it does not know, by name. JSON has the number under a key.
 From format 2 on, a block log begins with ``header(number)``, which the first release reads as a block of
 impossible length.
 """
