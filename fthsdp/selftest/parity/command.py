@@ -14,7 +14,7 @@ from faultinject import Schedule, ScheduleError
 from fthsdp.cli import OK, WRONG, UserError
 from ftruntime.protocol.errors import ConfigError
 
-from .deaths import deaths
+from .deaths import check_deaths
 from .decisions import LEFT_OUT, first_difference
 
 NAMES = ("emulator", "workers", "processes")
@@ -79,10 +79,10 @@ def _read(path: Path, steps: int | None) -> tuple[Schedule, int]:
     except ScheduleError as error:
         raise UserError(str(error)) from None
     try:
-        _, dying = deaths(schedule)
+        check_deaths(schedule)
     except ScheduleError as error:
         raise UserError(f"{path}: {error}") from None
-    needed = 1 + max((death.step for death in dying), default=0)
+    needed = 1 + max((fault.step or 0 for fault in schedule.faults), default=0)
     if steps is not None and steps < needed:
         raise UserError(
             f"--steps {steps}: too few, for the last death is in step {needed - 1}; give {needed}"

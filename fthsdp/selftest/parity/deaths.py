@@ -1,4 +1,4 @@
-"""Validates that a schedule's decisions do not depend on timing, and extracts its deaths.
+"""Validates that a schedule's decisions do not depend on timing.
 
 In real time, an unpredictable number of steps pass during a restart. So a replica may only return if the job
 waits for it (fewer than ``min_replicas`` remain); otherwise it must stay away. A rank dies in the backward
@@ -8,28 +8,14 @@ has at most one death, because a second would race with the detection of the fir
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
-
-from faultinject import AnyFault, JobShape, Schedule, ScheduleError
+from faultinject import AnyFault, Schedule, ScheduleError
 from faultinject import vocabulary as v
 
 MOST_PROCESSES = 32  # that a schedule may start on one machine
 
 
-class Death(NamedTuple):
-    """The rank at ``position`` dies in the backward pass of ``step``, in life ``life`` of its replica.
-    ``life``: from 0; ``for_good``: the replica stays away."""
-
-    replica: int
-    position: int
-    life: int
-    step: int
-    for_good: bool
-
-
-def deaths(schedule: Schedule) -> tuple[JobShape, tuple[Death, ...]]:
-    """The job and the deaths of ``schedule``. Raises ScheduleError if the outcome depends on timing."""
+def check_deaths(schedule: Schedule) -> None:
+    """Raise ScheduleError if the outcome of ``schedule`` depends on timing."""
     shape = schedule.job
     if shape is None:
         raise ScheduleError('job: missing; write "job": {"replicas": 3, "ranks_per_replica": 2, ...}')
@@ -37,21 +23,18 @@ def deaths(schedule: Schedule) -> tuple[JobShape, tuple[Death, ...]]:
         raise ScheduleError(
             f"job: {shape.ranks} ranks are too many real processes; write {MOST_PROCESSES} or less"
         )
-    return shape, tuple(_deaths(schedule.faults, shape))
-
-
-def _deaths(faults: tuple[AnyFault, ...], shape: JobShape) -> Iterator[Death]:
-    alive, lives, before = shape.replicas, [0] * shape.replicas, -1
-    for index, fault in enumerate(faults):
+    lost: set[int] = set()
+    step = -1
+    for index, fault in enumerate(schedule.faults):
         place = f"faults[{index}]"
-        replica, step = _target(fault, place), _step(fault, before, place)
+        replica = _target(fault, place)
+        step = _step(fault, step, place)
         for_good = isinstance(fault, v.ReplicaLostForEver)
-        if lives[replica] < 0:
+        if replica in lost:
             raise ScheduleError(f"{place}: replica {replica} is lost already; choose another")
-        _check_rest(alive - 1, shape.min_replicas, for_good, place)
-        yield Death(replica, _position(fault), lives[replica], step, for_good)
-        alive, before = alive - for_good, step
-        lives[replica] = -1 if for_good else lives[replica] + 1
+        _check_rest(shape.replicas - len(lost) - 1, shape.min_replicas, for_good, place)
+        if for_good:
+            lost.add(replica)
 
 
 def _target(fault: AnyFault, place: str) -> int:
@@ -66,12 +49,6 @@ def _target(fault: AnyFault, place: str) -> int:
             "or replica_lost_for_ever"
         )
     return replica
-
-
-def _position(fault: AnyFault) -> int:
-    """The position that dies first; the launcher ends the rest of the replica."""
-    rank = getattr(fault, "rank", None)
-    return 0 if rank is None else int(rank[1])
 
 
 def _step(fault: AnyFault, before: int, place: str) -> int:

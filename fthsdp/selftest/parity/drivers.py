@@ -19,7 +19,6 @@ from emulator.runs.run import RunError, run
 from faultinject import Schedule
 from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 
-from .deaths import deaths
 from .decisions import decisions
 from .orders import ELEMENTS, Orders
 
@@ -60,12 +59,11 @@ def in_workers(schedule: Schedule, steps: int, folder: Path) -> Driven:
 
 def processes(schedule: Schedule, steps: int, folder: Path) -> Driven:
     """Each rank is a process of its own, its connections and its death are real, and so is time."""
-    _, dying = deaths(schedule)
     config = _real(_settings(schedule, steps).job_config())
     (folder / "journals").mkdir(parents=True)
     (folder / "journals" / CONFIG).write_bytes(msgspec.json.encode(config))
     orders = folder / "orders.json"
-    orders.write_bytes(msgspec.json.encode(Orders(config, steps, dying)))
+    orders.write_bytes(msgspec.json.encode(Orders(config, steps, msgspec.to_builtins(schedule.faults))))
     _launch(config, folder, orders)
     log = whole_log(folder)
     return _driven(log, steps, folder, _violated(check(log)))
@@ -73,7 +71,7 @@ def processes(schedule: Schedule, steps: int, folder: Path) -> Driven:
 
 def _settings(schedule: Schedule, steps: int, workers: int = 1) -> RunSettings:
     shape = schedule.job
-    assert shape is not None, "checked by deaths()"
+    assert shape is not None, "checked by check_deaths()"
     return RunSettings(
         replicas=shape.replicas, ranks_per_replica=shape.ranks_per_replica, min_replicas=shape.min_replicas,
         buildings=shape.buildings, steps=steps, workers=workers,

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from ftruntime.protocol.config import JobConfig
-
-from .deaths import Death
 
 ELEMENTS = 32  # float32 of a gradient bucket
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """The job, its last step, and the scheduled deaths."""
+    """The job, its last step, and the faults as the schedule has them."""
 
     config: JobConfig
     steps: int
-    deaths: tuple[Death, ...]
+    faults: tuple[dict[str, Any], ...]

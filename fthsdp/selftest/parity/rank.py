@@ -6,25 +6,24 @@ It trains a few numbers by gradient descent, and dies at the scheduled step.
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 
-from faultinject.live.driver import PointedDriver
+from faultinject.live.driver import StrikingDriver
+from faultinject.live.injector import Injector, Written
 from ftruntime.data import sample_ids
 from ftruntime.driver import FOR_GOOD, Settings
 from ftruntime.driver.journal import Journal
-from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.membership.environment import Environment, environment
+from ftruntime.train.membership.environment import environment
 
-from .deaths import Death
 from .orders import ELEMENTS, Orders
 
 # Duration of forward and backward: long enough for all to apply the previous round before a rank dies.
@@ -65,49 +64,30 @@ class Numbers:
         """There is nothing to warm."""
 
 
-class Mortal(PointedDriver):
-    """A driver that kills its process in the backward pass of the scheduled step."""
-
-    def __init__(self, settings: Settings, model: Numbers, deaths: Sequence[Death]) -> None:
-        super().__init__(settings, model)
-        me = (settings.replica, settings.position, settings.life)
-        self._death = next((death for death in deaths if death[:3] == me), None)
-
-    def reached(self, name: str) -> None:
-        """Die when the first gradient is ready but not yet sent."""
-        death = self._death
-        if death is None or name != "compute.bucket" or self.rank.member.step != death.step:
-            return
-        assert self.settings.journal is not None
-        journal = Journal(self.settings.journal.with_suffix(".fault.log"))
-        journal(["fault", time.monotonic(), {"kind": "crash", "rank": list(self.address)}])
-        journal.close()
-        if death.for_good:
-            os._exit(FOR_GOOD)  # the launcher does not restart the replica
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
-def _settings(me: Environment, config: JobConfig) -> Settings:
-    assert me.journals is not None, "ftruntime.launch names a folder"
-    journal = me.journals / f"{me.replica}-{me.position}-{me.life}.log"
-    return Settings(
-        config,
-        me.replica,
-        me.position,
-        me.life,
-        me.store,
-        me.token,
-        me.interface,
-        journal=journal,
-        audit=True,
-    )
+def _die(journal_path: Path, injector: Injector, fault: Written) -> None:
+    """Note the fault for the checker, and end this process."""
+    journal = Journal(journal_path.with_suffix(".fault.log"))
+    journal(["fault", time.monotonic(), {"kind": "crash", "rank": list(injector.address())}])
+    journal.close()
+    if fault.kind == "replica_lost_for_ever":
+        os._exit(FOR_GOOD)  # the launcher does not restart the replica
+    injector.crash()
 
 
 def main(file: Path) -> None:
     """Train to the end, or die."""
     orders = msgspec.json.decode(file.read_bytes(), type=Orders)
     model = Numbers(len(orders.config.ftar.buckets))
-    driver = Mortal(_settings(environment(), orders.config), model, orders.deaths)
+    me = environment()
+    assert me.journals is not None, "ftruntime.launch names a folder"
+    journal = me.journals / f"{me.replica}-{me.position}-{me.life}.log"
+    settings = Settings(
+        orders.config, me.replica, me.position, me.life, me.store, me.token, me.interface,
+        journal=journal, audit=True,
+    )  # fmt: skip
+    driver = StrikingDriver(settings, model)
+    effects = dict.fromkeys(("crash", "replica_lost_for_ever"), partial(_die, journal))
+    driver.arm(Injector(orders.faults, file.parent, lambda: driver.address, effects))
     driver.start(orders.steps)
     for work in driver.worker.works():
         time.sleep(FORWARD_S)
