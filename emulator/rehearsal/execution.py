@@ -7,15 +7,13 @@ import os
 import zlib
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice
 from typing import ClassVar
 
-import torch
 from msgspec.structs import asdict, replace
 
 from conformance.journals.run_log import Folding, write_folding
 from faultinject import kind_of
-from faultinject.live.effects import NETWORK_KINDS, steps
+from faultinject.live.effects import FLIPPED_BIT, NETWORK_KINDS, bytes_to_spoil, steps
 from faultinject.live.network import Network
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import OnHost
@@ -30,14 +28,12 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
-from .faults import STATE_KINDS
 from .folded_ranks import FoldedLeader
 from .miniature import CHUNK_BYTES, Miniature
 from .report import RealPart, Sizes, report
 from .settings import Rehearsal
 from .striking import RehearsedDriver, injector_of
 
-FLIPPED_BIT = 0x40  # of the second byte of a number
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
 
@@ -159,7 +155,8 @@ class RehearsedExecution(Execution):
         """Yield each work at the model's full size. Raises ConfigError if the first one shows that no step
         can end within the round's timeout."""
         for work in steps(self._injector, ordered):
-            self._corrupt_state()
+            for byte in bytes_to_spoil(self._injector, self.trainee):
+                self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
             flops = self.machine.flops
             if self._miniature is None or work.plan is None:
                 yield work
@@ -167,17 +164,6 @@ class RehearsedExecution(Execution):
                 yield self._miniature.full_size(work, self._driver.gradient_ready)
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
-
-    def _corrupt_state(self) -> None:
-        """Flip a bit of the first parameter, or of the optimizer's first tensor that is no counter."""
-        states = (state for one in self.trainee.optimizers.all for state in one.state.values())
-        moments = (each for state in states for each in state.values() if getattr(each, "ndim", 0))
-        for kind, tensors in zip(STATE_KINDS, (self.trainee.model.parameters(), moments), strict=True):
-            if self._injector.take(kind):
-                shards = (getattr(each, "_local_tensor", each).data for each in tensors)
-                for shard in islice((shard for shard in shards if shard.numel()), 1):
-                    byte = shard.view(-1).view(torch.uint8)[1]
-                    self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
 
     def _measure(self, step_s: float) -> None:
         self._measured = True

@@ -13,9 +13,7 @@ from faultinject.live.injector import DEVICE_ERRORS
 from faultinject.live.injector import struck_file as struck_file
 from ftruntime.protocol.errors import ConfigError
 
-# Only the checker knows what must follow from a flipped bit in the state, so the crash test has none.
-STATE_KINDS = ("corrupt_parameter", "corrupt_optimizer")
-KINDS = (*EFFECTS, *STATE_KINDS)
+KINDS = tuple(EFFECTS)
 RANDOM_KINDS = ("crash", "pause", *DEVICE_ERRORS)  # hangs are left out, since each takes a whole timeout
 RANK_KINDS = (*RANDOM_KINDS, "hang")  # each ends at most one life of each replica that it hits
 # The rank at which one of these begins must run the program, and so cannot be folded.

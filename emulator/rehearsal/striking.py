@@ -10,12 +10,12 @@ import msgspec
 
 from conformance.journals.run_log import FAULTS
 from faultinject.live.driver import StrikingDriver
-from faultinject.live.effects import EFFECTS, nothing_yet
+from faultinject.live.effects import EFFECTS
 from faultinject.live.injector import Injector, Written
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Address
 
-from .faults import RANK_KINDS, STATE_KINDS, victims
+from .faults import RANK_KINDS, victims
 from .report import append_line
 from .settings import Rehearsal
 
@@ -25,8 +25,7 @@ class RehearsalInjector(Injector):
 
     def __init__(self, rehearsal: Rehearsal, address: Address) -> None:
         faults = msgspec.to_builtins(rehearsal.faults)
-        effects = {**EFFECTS, **dict.fromkeys(STATE_KINDS, nothing_yet)}
-        super().__init__(faults, rehearsal.folder, lambda: address, effects, rehearsal.started_s)
+        super().__init__(faults, rehearsal.folder, lambda: address, EFFECTS, rehearsal.started_s)
         self.rehearsal = rehearsal
         self.on_doom: Callable[[], object] = lambda: None
         self._own = [

@@ -16,12 +16,12 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
 from ftruntime.protocol.store import Cas, CasDone, Put
-from ftruntime.wire import Frame
+from ftruntime.wire import Frame, Loop
 from ftruntime.wire.frames import HEADER
 
 from ..recognise import point_of_effect, point_of_event
 from ..shape import JobShape
-from .effects import slowdown
+from .effects import CLOCK_KINDS, slowdown
 from .injector import Injector
 from .network import STORE, DelayLines, Network, transfer_s
 
@@ -49,6 +49,32 @@ class PointedDriver(Driver):
             super()._carry_out([effect])
 
 
+class FaultyClock:
+    """Becomes the clock of ``loop``, from which the protocol takes its time and its timers."""
+
+    def __init__(self, injector: Injector, loop: Loop) -> None:
+        self._injector = injector
+        self._earlier_s = self._gained_s()  # a new life sees no jump that came before it
+        parts: Any = loop
+        select = parts._selector.select
+        parts.now = self.now
+        parts._selector.select = lambda timeout: select(timeout and timeout / self._rate())
+
+    def now(self) -> float:
+        return time.monotonic() + self._gained_s() - self._earlier_s
+
+    def _gained_s(self) -> float:
+        gained_s = 0.0
+        for kind in CLOCK_KINDS:
+            for _, fault, age_s in self._injector.struck(kind):
+                if fault.hits(self._injector.address()):
+                    gained_s += fault.jump or (fault.rate - 1) * min(age_s, fault.duration)
+        return gained_s
+
+    def _rate(self) -> float:
+        return math.prod(fault.rate for fault in self._injector.active("clock_skew"))
+
+
 class StrikingDriver(PointedDriver):
     """A driver that tells an ``Injector`` of its points, and delays or spoils messages as the faults say."""
 
@@ -58,6 +84,8 @@ class StrikingDriver(PointedDriver):
         shape = JobShape(replicas=self.config.replicas, ranks_per_replica=self.config.ranks_per_replica)
         self.network = Network(injector, shape)
         self._delayed = DelayLines(self.loop)
+        if any(fault.kind in CLOCK_KINDS for fault in injector.faults.values()):
+            FaultyClock(injector, self.loop)
         links: Any = self.links
         links.transfer = partial(self._transfer, links.transfer)
         self._handlers[f.StoreCall] = self._ask_store

@@ -1,7 +1,8 @@
 """What each kind of fault does to a real process.
 
 ``EFFECTS`` says what happens at the onset. Some kinds only leave their marker then, and act later: at the
-start of a process (``at_start``), before a step (``steps``), or on a rank's messages (``driver.py``).
+start of a process (``at_start``), before a step (``steps``), or on a rank's messages and
+its clock (``driver.py``).
 """
 
 from __future__ import annotations
@@ -30,8 +31,11 @@ LATER_KINDS: Final = (
     *"slow loader_stuck loader_slow loader_killed donor_lost donor_slow corrupt_range".split(),
     *"launcher_delay launcher_twice".split(),
 )
+CLOCK_KINDS: Final = ("clock_jump", "clock_skew")
+STATE_KINDS: Final = ("corrupt_parameter", "corrupt_optimizer")
 DISOWNING_KINDS: Final = ("zombie", "launcher_early", "launcher_twice")
 FLIPPED: Final = 1 + 2**-6  # 1.0 with one bit of its mantissa flipped, also in bfloat16
+FLIPPED_BIT: Final = 0x40  # of the second byte of a number in the state
 T = TypeVar("T")
 
 
@@ -77,7 +81,7 @@ def _scale_backward(factors: Iterator[float | None]) -> None:
 
 
 EFFECTS: Final[Effects] = {
-    **dict.fromkeys((*NETWORK_KINDS, *STORE_KINDS, *LATER_KINDS), nothing_yet),
+    **dict.fromkeys((*NETWORK_KINDS, *STORE_KINDS, *LATER_KINDS, *CLOCK_KINDS, *STATE_KINDS), nothing_yet),
     **dict.fromkeys(("hang", *DEVICE_ERRORS), lambda i, fault: i.doom_device(fault.kind, fault)),
     **dict.fromkeys(("nan_gradient", "inf_gradient", "corrupt_gradient"), spoil_gradient),
     "crash": lambda i, fault: i.crash(),
@@ -125,6 +129,21 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
         began_s = time.monotonic()
         yield work
         took_s = time.monotonic() - began_s
+
+
+def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
+    """Yield a view of the byte whose ``FLIPPED_BIT`` a fault flips now. It is in the first parameter, or in
+    the optimizer's first tensor that is no counter."""
+    import torch
+
+    states = (state for one in trainee.optimizers.all for state in one.state.values())
+    moments = (each for state in states for each in state.values() if getattr(each, "ndim", 0))
+    for kind, tensors in zip(STATE_KINDS, (trainee.model.parameters(), moments), strict=True):
+        if fault := i.take(kind, acts=False):
+            shards = (getattr(each, "_local_tensor", each).data for each in tensors)
+            for shard in itertools.islice((shard for shard in shards if shard.numel()), 1):
+                i.acted(fault)
+                yield shard.view(-1).view(torch.uint8)[1]
 
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:

@@ -54,6 +54,10 @@ class ForeignFiles(Fault, frozen=True, kw_only=True, tag="foreign_files"):
     """An operator puts an export and a backup beside the checkpoints. The job must leave them alone."""
 
 
+class KeysExpired(Fault, frozen=True, kw_only=True, tag="keys_expired"):
+    """The object store refuses the job's keys from now on, and their file gets new ones."""
+
+
 class CheckpointUnreadable(Fault, frozen=True, kw_only=True, tag="checkpoint_unreadable"):
     """Reads of checkpoints fail with an I/O error, at one replica or by default at all."""
 

@@ -85,6 +85,7 @@ JobFault: TypeAlias = (
     | j.SecondSubmission
     | j.SecondJob
     | j.ForeignFiles
+    | j.KeysExpired
     | j.CheckpointUnreadable
     | j.DiskSlow
     | j.Evaluation

@@ -60,7 +60,7 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
     "--patience",
     type=click.FloatRange(1),
     default=PATIENCE_S,
-    help="Seconds without a batch or an update after which the job counts as stalled.",
+    help="Seconds without an update or a save after which the job counts as stalled.",
 )
 @click.option("--mock-gpu", default="", metavar="MODEL[:N]", help="Run a CUDA script on mock GPUs.")
 @click.option(

@@ -9,8 +9,7 @@ The files, in the order in which a test passes through them (docs/crashtest.md):
     submission   starts the command, as a fork of a process that has imported torch where it can
     probe/       runs inside the job: writes ``records``, and injects faults at named points
     history      turns the records of a run into the steps that its final state contains
-    judge        compares those steps with the undisturbed job's, through ``compare``; ``restores`` compares
-                 restored states with their sources, and ``noise`` says what differs without any fault
+    judge        checks those steps, with the files that it lists; ``noise`` says what differs without a fault
 
 This file imports nothing, because every Python process of a tested job imports it.
 """

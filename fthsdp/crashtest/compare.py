@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from .averages import moving_averages
-from .findings import PARTS, Aspect, Difference, Finding, Leeway, describe, unmatched
-from .history import ZERO, Step, View, Whole
+from .findings import PARTS, Aspect, Difference, Finding, Held, Leeway, describe, unmatched
+from .history import ZERO, Step, View, Whole, samples_of
 from .restores import SUBJECTS
 
 SAME_ORDER: Final = 1e-5  # the relative tolerance where both runs add their numbers in one order
@@ -58,14 +58,17 @@ class Comparison:
         self._has_same_shares = True
         self._differed: set[Aspect] = set()
         self._reported: set[tuple[Aspect, str]] = set()
-        self.held: dict[Aspect, set[Step]] = defaultdict(set)
+        self.held: Held = defaultdict(set)
         self.measured: dict[tuple[str, str], dict[int, float]] = defaultdict(dict)
 
     def differences(self, steps: Sequence[Step]) -> list[Finding]:
         """Return all that differs, each thing at its first step, unless it follows from another."""
         findings = []
         for step in steps:
-            expected = self._expected[min(step.number, len(self._expected) - 1)]
+            if step.number >= len(self._expected):
+                continue
+            expected = self._expected[step.number]
+            # A kill may have cut off the record of a whole step, or of one of its ranks.
             if expected.number != step.number or not (step.view.is_complete and expected.view.is_complete):
                 continue
             if self._other_script and step.number == 0:
@@ -89,7 +92,8 @@ class Comparison:
             if drowned := {name for name in theirs if self._is_drowned(part, name)}:
                 theirs = {name: whole for name, whole in theirs.items() if name not in drowned}
                 mine = {name: whole for name, whole in mine.items() if name not in drowned}
-            if (theirs or mine) and (step.number or aspect is not Aspect.OPTIMIZER):
+            is_unborn = aspect is Aspect.OPTIMIZER and step.number == 0  # its state comes with the first step
+            if (theirs or mine) and not is_unborn:
                 outcomes.setdefault(aspect, []).extend(self._tensors_differ(part, step.number, theirs, mine))
         if averages := list(self._averages_differ(expected, step)):
             outcomes[Aspect.AVERAGES] = [each for each in averages if each]
@@ -104,11 +108,7 @@ class Comparison:
 
     def _loss_scale_differs(self, expected: Step, step: Step) -> list[Difference]:
         """Compare the gradients at the model's output, since clipping can make unequal ones equal."""
-        if (
-            self._other_script
-            or not self._has_same_shares
-            or sorted(step.batches) != sorted(expected.batches)
-        ):
+        if self._other_script or not self._has_same_shares or _who_trained(step) != _who_trained(expected):
             return []  # the loss may rightly be scaled at another place
         mine = math.hypot(*(batch.gradient for batch in step.trained))
         theirs = math.hypot(*(batch.gradient for batch in expected.trained))
@@ -121,6 +121,7 @@ class Comparison:
         return [Difference("the gradient of the loss", text, is_value=True)]
 
     def _tolerance_of(self, part: str, name: str) -> float:
+        """Return a tensor's tolerance at the present step. The name "" gives the usual one of its part."""
         noise = self._leeway.noise
         by_step = noise.get((part, name)) or noise.get((part, "")) or [0.0]
         return max(self._tolerance, by_step[min(self._steps_apart, len(by_step) - 1)])
@@ -135,14 +136,14 @@ class Comparison:
         mine = {self._translated(name): whole for name, whole in view.tensors(part).items()}
         if part in ("weights", "gradients") or (part == "optimizer" and not self._other_script):
             return theirs, mine
-        if self._other_script and part != "optimizer":
+        if self._other_script and part != "optimizer":  # two scripts may keep anything else as they like
             return {}, {}
         theirs = {name: whole for name, whole in theirs.items() if not self._leeway.skips(name)}
         if not self._has_same_shares and part != "optimizer":
             # Statistics and counts depend on how a constant batch was shared out.
             theirs = {name: each for name, each in theirs.items() if part == "other" and not any(each.shown)}
         if part in ("objects", "generators"):
-            return theirs, mine if theirs else {}
+            return theirs, (mine if theirs else {})  # ``unmatched`` may find one under another path
         both = [name for name in theirs if name in mine]
         return {name: theirs[name] for name in both}, {name: mine[name] for name in both}
 
@@ -173,6 +174,7 @@ class Comparison:
             return bool(outcomes.get(Aspect.WEIGHTS))
         if aspect is not Aspect.GRADIENTS:
             return False
+        # Other random numbers or buffers give other gradients. If --allow covers the cause, it covers these.
         inputs = (
             (each, name) for each in (Aspect.GENERATORS, Aspect.OTHER) for name, *_ in outcomes.get(each, ())
         )
@@ -193,6 +195,8 @@ class Comparison:
         return self._renamed.get(name) or key + of + self._renamed.get(param, param)
 
     def _note_noise(self, gradients: dict[str, Whole]) -> None:
+        """Note the parameters whose gradient is only rounding, as that of a bias before BatchNorm is. Adam
+        still moves them by whole steps, in directions that depend on the order of the sums."""
         total = math.hypot(*(whole.norm for whole in gradients.values()))
         if self._tolerance > SAME_ORDER:
             self._noisy |= {name for name, whole in gradients.items() if 0 < whole.norm < NOISE * total}
@@ -282,14 +286,18 @@ class Comparison:
         if others := mine - theirs:
             text += f", and {others.total()} others are: {whereabouts(others, self._expected, step.number)}"
         last = min(steps[-1].number + 1, len(self._expected))
-        trained = sum((each.samples for each in steps[-1].path() if each.number < last), Counter[int]())
-        wanted = sum((each.samples for each in self._expected[:last]), Counter[int]())
+        trained = samples_of(each for each in steps[-1].path() if each.number < last)
+        wanted = samples_of(self._expected[:last])
         if trained == wanted:
             return f"{text}. In all, the same samples are trained in another order"
         repeated = sum(count for row, count in (trained - wanted).items() if trained[row] > 1)
         skipped = wanted - trained
         where = f" ({whereabouts(skipped, self._expected, step.number)})" if skipped else ""
         return f"{text}. In all, {repeated} samples are repeated and {skipped.total()} skipped{where}"
+
+
+def _who_trained(step: Step) -> list[tuple[int, int, list[int]]]:
+    return sorted((batch.replica, batch.position, batch.rows) for batch in step.trained)
 
 
 def whereabouts(samples: Counter[int], steps: Sequence[Step], near: int) -> str:

@@ -21,14 +21,14 @@ from faultinject.live.injector import START
 
 from .history import History
 from .log import TestFault
-from .records import RESTORED, SAVED, SAVING, Operation, Reached, Record
+from .records import RESTORED, SAVED, SAVING, Operation, Reached, Record, Saved
 from .run import Run
 
 Case: TypeAlias = tuple[TestFault, ...]
 
 ALSO_EMULATED: Final = (
     *"drain disk_full checkpoint_damaged store_empty store_restored_old gpu_broken gpu_repaired".split(),
-    *"launcher_down replica_lost_for_ever scale_down scale_up".split(),
+    *"launcher_down replica_lost_for_ever scale_down scale_up config_changed".split(),
 )
 SUPPORTED: Final[dict[str, Any]] = {
     **{kind: KINDS[kind] for kind in (*EFFECTS, *ALSO_EMULATED)},
@@ -43,29 +43,31 @@ FOR_TRAINER: Final = (
     *"all_replicas_crash order evaluation store_restart pause drain live_page second_submission".split(),
     *"nan_gradient loader_stuck store_away store_empty store_lost_answer gpu_lost inf_gradient".split(),
     *"slow loader_slow loader_killed store_leader_change store_restored_old launcher_down".split(),
-    *"second_job foreign_files".split(),
+    *"second_job foreign_files clock_jump clock_skew".split(),
 )
 FOR_REPLICAS: Final = (
     *"zombie donor_lost bad_node message_delay partition link_flap corrupt_range launcher_early".split(),
     *"message_duplicate donor_slow bandwidth_loss launcher_delay gpu_broken".split(),
 )
-# These need short timeouts, nodes or shrinking, or leave a job that is rightly not whole or not exact.
+# These need short timeouts, nodes, shrinking or an object store, or leave a job that is rightly not whole or
+# not exact.
 ON_REQUEST: Final = (
     *"hang hang_at_start node_lost gpu_repaired corrupt_gradient replica_lost_for_ever scale_down".split(),
-    *"launcher_twice other_program".split(),
+    *"launcher_twice other_program config_changed corrupt_parameter corrupt_optimizer keys_expired".split(),
 )
 AT_A_RETURN: Final = ("donor_lost", "launcher_delay", "launcher_twice")  # of the replica that they name
 AT_A_DONOR: Final = ("donor_slow", "corrupt_range")
 MORE_TURNS: Final = ("job_killed", "order") * 3  # with a Trainer, these kinds have many variants
 # These need a job that is whole.
 ONLY_FIRST: Final = tuple(
-    "store_empty store_restored_old bad_node gpu_broken gpu_repaired order second_job".split()
+    "store_empty store_restored_old bad_node gpu_broken gpu_repaired order second_job config_changed".split()
 )
 FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
 ORDERS: Final = get_args(get_type_hints(v.Order)["order"])
 ANY_TIME: Final = (*FOR_ANY_JOB, "all_replicas_crash", "pause")  # the others strike where a step begins
 AFTERMATH: Final = 4  # steps in which a fault or an operator's action takes effect
 NEED_CHECKPOINTS: Final = ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable")
+AFTER_A_SAVE: Final = ("foreign_files", "second_job", "keys_expired")  # before one, they would meet nothing
 RETURN_POINTS: Final = ("fetch.ask", "install.begin")  # which a returning replica reaches
 FIRST_POINT: Final = "compute.launch"
 # Every step passes these points. Whether it passes others depends on timing, and a seed would draw others.
@@ -152,6 +154,8 @@ class Menu:
         saving = _common(runs, lambda each: isinstance(each, Reached) and each.point == SAVING and each.step)
         self._all_saves = sorted(step for step in saving if step <= last)
         self._saves = [step for step in self._all_saves if step < self._steps]
+        listed = (each.step for each in runs[0].records if isinstance(each, Saved))  # also in an object store
+        self._first_listed = self._saves[0] if self._saves else min(listed, default=0)
         operations = _common(runs, lambda each: isinstance(each, Operation) and (each.step, each.number))
         self._operations = sorted(each for each in operations if each[0] <= last)
         self._onsets = sorted(self._find_onsets(reached, _writers(runs[0])))
@@ -192,8 +196,8 @@ class Menu:
         """Return the cases that every test begins with, the most telling first.
 
         They kill the job between two saves, after the restore that follows, after the last update, and at
-        each file operation of one save and of the last. A Trainer also gets a torn checkpoint, and must
-        let a replica catch up.
+        each file operation of one save and of the last. A Trainer also gets a torn checkpoint, must
+        let a replica catch up, and goes through its other ``_recoveries``.
         """
         cases: list[Case] = []
         if "job_killed" in self.kinds and self._saves:
@@ -209,6 +213,7 @@ class Menu:
             if "job_killed" in self.kinds and self._saves:  # the checkpoint then follows uneven steps
                 late = v.JobKilled(**self._at(self._steps))
                 cases.append((v.Crash(rank=self._ranks[0], **self._at(2)), late))
+        cases += [case for case in self._recoveries() if all(kind_of(each) in self.kinds for each in case)]
         if "job_killed" not in self.kinds or not self._all_saves:
             return cases
         # A save that replaces or removes an older one has more that can go wrong.
@@ -218,6 +223,27 @@ class Menu:
         series = [*map(self._kills_in, [*steps, self._all_saves[-1], self._steps]), ending]
         cases += [case for turn in zip_longest(*series) for case in turn if case]
         return list(dict.fromkeys(cases))
+
+    def _recoveries(self) -> Iterator[Case]:
+        """Yield a case for each other way in which a Trainer recovers, so that none is left to chance."""
+        if self._trainer is None:
+            return
+        rank = self._ranks[-1]
+        early = self._at(2)
+        yield (v.NanGradient(rank=rank, **early),)
+        if self._saves:
+            saved = self._at(self._saves[0] + 3)
+            yield (v.JobKilled(folder="checkpoints_only", **saved),)  # the store is lost
+            yield (v.Notice(**saved),)
+            yield (v.Order(replica=0, order="go_back", **saved),)  # processes that live on restore
+        if self.shape.replicas > 1:
+            # The others try the step again with the gradient that they have, or must commit it even so.
+            for point in ("round.reduced", "vote.yes"):
+                yield (v.Crash(rank=rank, step=early["step"], point=point),)
+            yield (v.Evaluation(replica=rank[0], duration=1.5, **early),)  # a process that lives on fetches
+            yield (v.Zombie(replica=rank[0], delay=1.5, **early),)
+            donor = v.CorruptRange(rank=(0, rank[1]), **self._at(1))
+            yield donor, v.Crash(rank=rank, **early)
 
     def _kills_in(self, step: int) -> list[Case]:
         numbers = [number for each, number in self._operations if each == step]
@@ -245,6 +271,8 @@ class Menu:
         later = max(fault.step or 0 for fault in case) + (AFTERMATH if kind in ONLY_FIRST else 1)
         if draw.randrange(3) == 0 and later <= self._onsets[-1][0]:
             simple = [kind for kind in self.kinds if kind not in (*NEED_CHECKPOINTS, *ONLY_FIRST)]
+            if later + AFTERMATH >= self._steps:
+                simple = [kind for kind in simple if kind in ANY_TIME]
             case += self._event(draw, draw.choice(simple or ["crash"]), later)
         return case
 
@@ -262,8 +290,8 @@ class Menu:
             onsets = saving
         if kind not in ANY_TIME:  # it needs some more steps to act
             onsets = [onset for onset in onsets if onset[0] + AFTERMATH < self._steps] or onsets
-        if kind in ("foreign_files", "second_job") and self._saves:  # they need a checkpoint to lie beside
-            onsets = [onset for onset in onsets if onset[0] > self._saves[0] + 1] or onsets
+        if kind in AFTER_A_SAVE:
+            onsets = [onset for onset in onsets if onset[0] > self._first_listed + 1] or onsets
         step, point, rank = draw.choice(onsets)
         if kind == "bad_node" and draw.randrange(2):
             return (v.BadNode(rank=rank, point=START),)
@@ -317,6 +345,9 @@ class Menu:
             "order": {"replica": own, "order": ORDERS},
             "pause": {"rank": [rank], "duration": brief},
             "other_program": {"replica": own, "duration": [UNTIL_RESUBMITTED_S]},
+            "config_changed": {"replica": own, "duration": [UNTIL_RESUBMITTED_S]},
+            "clock_jump": {"rank": [rank], "jump": [-1.5, 100.0]},
+            "clock_skew": {"rank": [rank], "rate": [0.5, 2.0], "duration": [10.0]},
             "drain": {"replica": own, "duration": brief},
             "evaluation": {"replica": own, "duration": brief},
             "disk_full": {"rank": [rank], "duration": [UNTIL_RESUBMITTED_S, 0.5]},

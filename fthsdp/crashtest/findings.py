@@ -7,10 +7,11 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
-from .history import ZERO, Whole
+from .history import ZERO, Step, Whole
 
+UNDISTURBED: Final = "the undisturbed job"
 DESCRIBED: Final = 3  # differences of values that a finding describes; of tensors it describes one
 NAMED: Final = 20  # further ones that its text names
 
@@ -32,6 +33,8 @@ class Aspect(enum.StrEnum):
     REPLICAS = "replicas are equal"
     OPERATOR = "status and orders"
 
+
+Held: TypeAlias = dict[Aspect, set[Step]]  # the steps at which each aspect was compared and found equal
 
 # The fields of ``Update`` that hold tensors or values, with the aspect of each.
 PARTS: Final = {
@@ -86,7 +89,8 @@ class Leeway:
     paths: frozenset[str] | None = None
 
     def skips(self, name: str) -> bool:
-        is_unknown = self.paths is not None and " in " in name and name not in self.paths
+        """Return whether a value is left out, as is one of an object that the undisturbed job lacks."""
+        is_unknown = self.paths is not None and " in " in name and name not in self.paths  # as "KEY in PATH"
         return is_unknown or name in self.unsteady or name in self.idle
 
     def allows(self, aspect: Aspect, name: str) -> bool:

@@ -12,7 +12,7 @@ import struct
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import NamedTuple, TypeAlias
 
 from .records import SKETCH, Attempt, Batch, Computed, Configured, Range, Record, Summary, Update, Wrote
@@ -151,13 +151,24 @@ class Step:
     def batches(self) -> list[Rows]:
         return [batch.rows for batch in self.trained]
 
-    @property
+    @cached_property
     def samples(self) -> Counter[int]:
-        return Counter(row for rows in self.batches for row in rows)
+        """How often it trains each sample. All ranks of a tensor-parallel group record a microbatch, and it
+        counts once: a replica that shrinks has fewer of them."""
+        by_position: dict[int, Counter[tuple[int, ...]]] = defaultdict(Counter)
+        for batch in self.trained:
+            by_position[batch.position][(batch.replica, *batch.rows)] += 1
+        distinct = reduce(Counter.__or__, by_position.values(), Counter[tuple[int, ...]]())
+        return Counter(row for _, *rows in distinct.elements() for row in rows)
 
     @property
     def submission(self) -> int:
         return self.view.first.submission
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether its process has applied fewer updates than the job, and so has loaded a state."""
+        return self.number > self.view.first.index
 
     def path(self) -> list[Step]:
         """Return the steps that lead to this one, and this one."""
@@ -193,12 +204,13 @@ def history_of(records: Sequence[Record], undisturbed: History | None = None) ->
     latest: dict[int, Step] = {}
     for step in steps:
         update = step.view.first
-        if update.step < 0:
+        if update.step < 0:  # the job does not number its steps
             if update.start not in first_numbers:
                 limit = max(latest, default=-1) + 2  # an update may have been applied and not recorded
                 candidates = [*undisturbed.steps[: limit + 1], *latest.values()] if undisturbed else []
                 first_numbers[update.start] = _closest(step, candidates)
             step.number = first_numbers[update.start] + update.index
+        # Without lineages the parent is the latest step before it. A kill may have cut off the record of one.
         step.parent = (
             by_lineage.get(update.base) or latest.get(step.number - 1) or latest.get(step.number - 2)
         )
@@ -276,6 +288,11 @@ def _add_shares(step: Step, attempts: dict[int, list[Tried]], update: Update) ->
             step.trained.clear()
             step.addends.clear()
             return
+
+
+def samples_of(steps: Iterable[Step]) -> Counter[int]:
+    """Count how often ``steps`` train each sample."""
+    return Counter(row for step in steps for row in step.samples.elements())
 
 
 def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:

@@ -6,7 +6,7 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -37,6 +37,7 @@ class CrashTestJob:
     allow: tuple[str, ...] = ()
     folder: Path = field(default_factory=Path.cwd)
     launcher: Launcher | None = None  # stands in for fthsdp launch, to start nodes or a store with it
+    renew_keys: Callable[[], None] | None = None  # carries out keys_expired at that launcher's object store
 
     def __post_init__(self) -> None:
         if not self.command:

@@ -1,44 +1,51 @@
-"""Judges one run of a job against the undisturbed one. It reads only records, and no times."""
+"""Judges one run of a job against the undisturbed one. It reads only records, and no times.
+
+A step is held against the best yardstick that it has:
+
+1. A restored state must equal its source, and replicas each other, to the bit (``restores``).
+2. As long as the run trains the samples of the undisturbed job, it must equal that job (``compare``).
+3. Steps that are trained again after a restart must equal those that were lost.
+4. Any other step must still train each sample once (``samples``), at the rate of its schedule.
+
+Then the run as a whole must have lost nothing that was saved (``restarts``), and must end well.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-import errno
 import math
-import os
-import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise, takewhile
+from itertools import chain, takewhile
 from pathlib import Path
+from types import UnionType
 from typing import Final
 
 from faultinject import vocabulary as v
 from ftruntime.launch.ranks.error_output import ERROR_LINE
 from ftruntime.observe import short
 
-from . import compare, noise
+from . import compare, noise, restarts, samples
 from .averages import moving_averages
-from .checkpoints import exports, has_content, kind_of_file, saves, saves_optimizer
-from .compare import Comparison, scheduled_rate_differs, whereabouts
-from .findings import Aspect, Finding, Leeway
+from .checkpoints import exports, has_content, kind_of_file, saves_optimizer
+from .compare import Comparison, scheduled_rate_differs
+from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway
 from .history import History, Step, history_of
-from .records import AWAITED_STEPS, Ended, Read, Refused, Saved, Struck, Update, Wrote
+from .records import AWAITED_STEPS, Ended, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, replicas_differ
 from .run import Run
-from .samples import has_trained_all_epochs, ledger_faults, repeated_after_restart, repeats_samples
-from .sums import wrong_sum
+from .sums import wrong_sums
 
-UNDISTURBED: Final = "the undisturbed job"
 LOST: Final = "the steps that were lost"
-DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
 # A launched job must survive every other fault without a new submission.
 MAY_END_A_JOB: Final = (
     v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
     | v.ReplicaLostForEver | v.ScaleDown
 )  # fmt: skip
-SPOILS_A_STEP: Final = v.NanGradient | v.InfGradient | v.CorruptGradient  # its update is rightly another
+FLIPS_STATE: Final = v.CorruptParameter | v.CorruptOptimizer
+# After one of these, the updates are rightly others.
+SPOILS_A_STEP: Final = v.NanGradient | v.InfGradient | v.CorruptGradient | FLIPS_STATE
 
 
 @dataclass
@@ -98,9 +105,9 @@ class Judge:
         self._exports = exports(undisturbed.records, undisturbed.folder)
         steps = self.expected.steps
         self._averages = moving_averages(steps)
-        paths = (
-            name for step in steps for part in ("objects", "generators") for name in step.view.tensors(part)
-        )
+        paths: set[str] = set()
+        for step in steps:
+            paths.update(step.view.tensors("objects"), step.view.tensors("generators"))
         self.leeway = Leeway(
             allowed=tuple(allowed),
             unsteady=frozenset(noise.unshared(steps)),
@@ -110,7 +117,7 @@ class Judge:
 
     def learn_from(self, second: Run) -> None:
         """Allow what differs in a second undisturbed run, as long as it may be rounding."""
-        steps = self._same_plans(second, history_of(second.records), self.expected.steps)
+        steps = _same_plans(second, history_of(second.records), self.expected.steps)
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
         self._exports &= exports(second.records, second.folder)
@@ -132,177 +139,147 @@ class Judge:
     def judge(self, run: Run) -> Verdict:
         """Check everything that was observed. The findings that explain the others come first."""
         history = history_of(run.records, self.expected)
-        recovered = self._recovered_steps(run, history)
+        recovered = _recovered_steps(run, history)
         verdict = Verdict(
             steps_recovered=len(recovered),
             steps_redone=len(history.all_steps) - len(history.steps),
             steps_caught_up=sum(map(_was_caught_up, recovered)),
         )
-        held: dict[Aspect, set[Step]] = defaultdict(set)
-        findings = list(self._losses(run, history, verdict))
-        findings += _each_once(self._differences(run, history, held))
+        held: Held = defaultdict(set)
+        losses = list(restarts.losses(run, history, self.saves_optimizer))
+        told = list(restarts.output_and_orders(run, history)) if history.trainer else []
+        findings = [Finding(Aspect.LOSS, None, problem) for problem in losses if problem]
+        findings += _each_once(
+            chain(self._unequal_bits(run, history, held), self._differences(run, history, held))
+        )
         findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
-        checks = list(_output_and_orders(run, history)) if history.trainer else []
-        findings += [Finding(Aspect.OPERATOR, None, problem) for problem in checks if problem]
+        findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
         for finding in dict.fromkeys(findings):
-            (verdict.allowed if self.leeway.is_allowed(finding) else verdict.findings).append(finding)
+            if self.leeway.is_allowed(finding):
+                verdict.allowed.append(finding)
+            else:
+                verdict.findings.append(finding)
+        # Steps before the first fault are compared too, but they say nothing about a recovery.
         verdict.exercised.update({aspect: len(steps & set(recovered)) for aspect, steps in held.items()})
-        verdict.exercised[Aspect.OPERATOR] += checks.count("")
-        verdict.exercised[Aspect.END] += run.was_disturbed and any(each.struck for each in run.submissions)
+        verdict.exercised[Aspect.LOSS] = losses.count("")
+        verdict.exercised[Aspect.OPERATOR] = told.count("")
+        if run.has_acted() and any(each.struck for each in run.submissions):
+            verdict.exercised[Aspect.END] = 1
         return verdict
 
-    def _differences(self, run: Run, history: History, held: dict[Aspect, set[Step]]) -> Iterator[Finding]:
-        """Compare each step with all that it must equal, and add those that do to ``held``."""
-        restores = Restores(history, run.records, self.leeway)
+    # -- what must be equal to the bit -----------------------------------------------------------
+
+    def _unequal_bits(self, run: Run, history: History, held: Held) -> Iterator[Finding]:
+        """Compare restored states with their sources, and the replicas with each other.
+
+        After a fault has flipped a bit of a state, replicas rightly differ until the job notices, and one may
+        fetch the wrong state meanwhile. They must only be equal again in the last step.
+        """
+        flipped = _first_onset(run, FLIPS_STATE)
+        steps = [step for step in history.all_steps if step.place < flipped]
         if history.trainer is not None:
-            yield from restores.findings()
-        for step in history.all_steps:
+            yield from Restores(steps, run.records[:flipped], self.leeway, held).findings()
+        if flipped < len(run.records):
+            steps += history.steps[-1:]
+        for step in steps:
             if unequal := replicas_differ(step, self.leeway):
                 yield from unequal
                 if not all(map(self.leeway.is_allowed, unequal)):
                     break  # all else will differ from now on
             elif sum(view.is_complete for view in step.views.values()) > 1:
                 held[Aspect.REPLICAS].add(step)
-        comparable = self._same_plans(run, history, self.expected.steps)
-        compared: list[Restores | Comparison] = [restores]
-        for name, expected, steps in [
-            (UNDISTURBED, self.expected.steps, comparable),
-            *self._redone(run, history),
-        ]:
+
+    # -- what must be equal but for rounding -----------------------------------------------------
+
+    def _differences(self, run: Run, history: History, held: Held) -> Iterator[Finding]:
+        """Compare each step with all that it must equal, and add those that do to ``held``."""
+        comparable = _same_plans(run, history, self.expected.steps)
+        pairs = [(UNDISTURBED, self.expected.steps, comparable), *self._redone(run, history)]
+        for name, expected, steps in pairs:
             comparison = self._comparison(expected, name)
             yield from comparison.differences(steps)
-            compared.append(comparison)
-        for each in compared:
-            for aspect, equal in each.held.items():
+            for aspect, equal in comparison.held.items():
                 held[aspect] |= equal
         if history.trainer is not None:
-            yield from ledger_faults(run, history)
-            yield from _wrong_sums(history.all_steps, history.trainer.rounds_sums, held[Aspect.SUMS])
+            yield from samples.ledger_faults(run, history)
+            yield from wrong_sums(history.all_steps, history.trainer.rounds_sums, held[Aspect.SUMS])
         if others := history.steps[len(comparable) :]:
-            yield from self._broken_promises(run, history)
-            if history.trainer or not repeats_samples(self.expected):
-                held[Aspect.SAMPLES].update(step for step in others if step.batches)
-            yield from self._scheduled_rates(history, others, held[Aspect.RATES])
+            yield from self._broken_promises(run, history, others, held)
 
     def _comparison(self, expected: Sequence[Step], name: str) -> Comparison:
         tolerance = self.tolerance(self._may_reorder())
         return Comparison(expected, name, tolerance, leeway=self.leeway, averages=self._averages)
 
     def _redone(self, run: Run, history: History) -> Iterator[tuple[str, list[Step], list[Step]]]:
-        """Yield the lost steps of each restart that began from a state unlike the undisturbed job's, and the
-        steps that must repeat them."""
-        for before, first in _restarts(history):
+        """Yield the steps that a restart has lost, with the steps that must repeat them.
+
+        This gives a yardstick to a run that has rightly become unlike the undisturbed one.
+        """
+        for before, first in restarts.restarts(history):
             lost = before.path()
             if first not in history.steps or not 0 < first.number < len(lost):
                 continue
-            if lost[first.number].parent is first.parent and self._has_left_undisturbed(run, history, first):
-                steps = self._same_plans(run, history, lost, history.steps.index(first))
-                yield LOST, lost, steps
+            has_same_start = lost[first.number].parent is first.parent
+            if has_same_start and self._has_left_undisturbed(run, history, first):
+                yield LOST, lost, _same_plans(run, history, lost, history.steps.index(first))
 
     def _has_left_undisturbed(self, run: Run, history: History, step: Step) -> bool:
-        if self.leeway.noise:
+        """Return whether the state before ``step`` may differ from the undisturbed job's."""
+        if self.leeway.noise:  # every run rounds otherwise
             return True
-        if history.trainer is None:
-            return step.parent is not None and step.parent.number > step.parent.view.first.index
-        return step not in self._same_plans(run, history, self.expected.steps)
-
-    def _recovered_steps(self, run: Run, history: History) -> list[Step]:
-        """Return the steps that show a recovery: after a fault, or without a Trainer after a real restart."""
-        if history.trainer is not None or history.is_elastic:
-            first = _first_onset(run, set(range(len(run.faults))) - run.idle)
-            later = [step for step in history.steps if step.place > first]
-            earlier = {record.start for record in run.records[:first]}
-            return [step for step in later if history.trainer or step.views.keys() - earlier]
-        return [step for step in history.steps if step.number > step.view.first.index]
+        if history.trainer is None:  # an earlier restart may have lost something
+            return step.parent is not None and step.parent.is_resumed
+        return step not in _same_plans(run, history, self.expected.steps)
 
     def _may_reorder(self) -> bool:
         """Two numbers have one sum. With more, replicas and DistributedDataParallel's buckets decide."""
         trainer = self.expected.trainer
         return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
 
-    def _same_plans(self, run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
-        """Return the steps from ``first`` until an elastic job was rightly given other samples than in
-        ``others``."""
-        trainer = history.trainer
-        spoilt = _first_spoiling(run)
-        unspoilt = [step for step in history.steps[first:] if step.place < spoilt]
-        if trainer is None:
-            return [] if history.is_elastic else unspoilt
-        constant = trainer.constant_batch and not _has_skipped(run)
-
-        def same_plan(step: Step) -> bool:
-            if step.number >= len(others):
-                return False
-            expected = others[step.number].view.first
-            if trainer.seeds_by_lineage and step.view.first.draws and expected.base != step.view.first.base:
-                return False
-            return constant or expected.shares == step.view.first.shares
-
-        return list(takewhile(same_plan, unspoilt))
-
     # -- what an elastic job promises ----------------------------------------------------------
 
-    def _scheduled_rates(self, history: History, steps: Sequence[Step], held: set[Step]) -> Iterator[Finding]:
-        """A rate depends only on the step, unless a hook sets it. After an update it is still that of the
-        lost step that began with the same state."""
-        if history.trainer is None or "before" in history.trainer.hooks:
+    def _broken_promises(
+        self, run: Run, history: History, steps: Sequence[Step], held: Held
+    ) -> Iterator[Finding]:
+        """Check the samples and rates of ``steps``, which have no counterpart in the undisturbed job."""
+        observed = [step for step in steps if step.batches]
+        if history.trainer is None:
+            # Without a ledger, only content tells samples apart, so none may come twice anyway.
+            if not samples.repeats_samples(self.expected):
+                yield from samples.repeated_after_restart(history)
+                held[Aspect.SAMPLES].update(observed)
+            return
+        yield from samples.other_content(history, self.expected)
+        finished = not any(
+            each.submissions[-1].cut or why_unfinished(each) for each in (run, self.undisturbed)
+        )
+        if finished and not run.has_skipped:
+            yield from samples.other_epochs(history, self.expected)
+        held[Aspect.SAMPLES].update(observed)
+        yield from self._scheduled_rates(history, history.trainer.hooks, steps, held[Aspect.RATES])
+
+    def _scheduled_rates(
+        self, history: History, hooks: Sequence[str], steps: Sequence[Step], held: set[Step]
+    ) -> Iterator[Finding]:
+        """Compare the rate of each step with that of a step that must have had the same."""
+        if "before" in hooks:  # the script may set the rate from this step's own loss
             return
         for step in steps:
-            if history.trainer.hooks:
+            if hooks:  # it may have set it from the steps before, which a lost step has shared
+                name = LOST
                 others = [
                     each for each in history.all_steps if each.parent is step.parent and each is not step
                 ]
-            else:
+            else:  # it depends only on the number of the step
+                name = UNDISTURBED
                 others = self.expected.steps[step.number :]
             if others and others[0].number == step.number:
-                name = LOST if history.trainer.hooks else UNDISTURBED
                 text = scheduled_rate_differs(step, others[0], name)
                 if text:
                     yield Finding(Aspect.RATES, step.number, text, ("lr",))
                 elif text is not None:
                     held.add(step)
-
-    def _broken_promises(self, run: Run, history: History) -> Iterator[Finding]:
-        expected = sum((step.samples for step in self.expected.steps), Counter[int]())
-        if history.trainer is None:
-            yield from repeated_after_restart(history, self.expected)
-            return
-        shares = {ranges: rows for step in self.expected.steps for ranges, rows in step.shares.items()}
-        for step in history.steps:
-            for ranges, rows in step.shares.items():
-                random = history.trainer.seeds_by_lineage and step.view.first.draws
-                if not random and sorted(rows) != sorted(shares.get(ranges, rows)):
-                    found = whereabouts(Counter(r for batch in rows for r in batch), self.expected.steps, 0)
-                    text = f"the samples at {list(ranges[0])} of the ledger are not those of {UNDISTURBED}"
-                    yield Finding(Aspect.SAMPLES, step.number, f"{text}, but {found}")
-        trained = sum((step.samples for step in history.steps), Counter[int]())
-        observed = all(step.batches for step in (*history.steps, *self.expected.steps))
-        if observed and trained != expected and not _has_skipped(run) and self._ends_with_data(run, history):
-            counts = f"{(trained - expected).total()} more and {(expected - trained).total()} fewer"
-            yield Finding(Aspect.SAMPLES, None, f"its epochs have {counts} samples than {UNDISTURBED}'s")
-
-    def _ends_with_data(self, run: Run, history: History) -> bool:
-        """Return whether both runs trained all their epochs."""
-        finished = not any(
-            each.submissions[-1].cut or why_unfinished(each) for each in (run, self.undisturbed)
-        )
-        return finished and all(map(has_trained_all_epochs, (history, self.expected)))
-
-    # -- lost steps ----------------------------------------------------------------------------
-
-    def _losses(self, run: Run, history: History, verdict: Verdict) -> Iterator[Finding]:
-        """Check each restart and rollback against the checkpoints that were complete by then."""
-        for before, step in _restarts(history):
-            if history.trainer is not None:
-                needed, reason = _needed_step(run, before, step)
-            else:
-                needed, reason = _needed_by_plain_job(run, history, step, self.saves_optimizer)
-            if step.number < needed:
-                text = f"the job goes back from step {before.number + 1} to step {step.number}, {reason}"
-                yield Finding(Aspect.LOSS, None, text)
-            else:
-                verdict.exercised[Aspect.LOSS] += needed > 0
 
     # -- the end -------------------------------------------------------------------------------
 
@@ -319,7 +296,8 @@ class Judge:
         wanted = len(self.expected.steps)
         if run.submissions[-1].cut:
             return
-        if done != wanted and not has_trained_all_epochs(history):
+        # Steps without a replica train fewer samples, so a job that ends with its epochs may need more.
+        if done != wanted and not samples.has_trained_all_epochs(history):
             yield Finding(
                 Aspect.END, None, f"the job ends after {done} steps, and {UNDISTURBED} after {wanted}"
             )
@@ -335,17 +313,59 @@ class Judge:
                 yield Finding(Aspect.END, None, text)
 
 
-def _wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iterator[Finding]:
-    for step in steps:
-        if text := wrong_sum(step, is_rounded):
-            yield Finding(Aspect.SUMS, step.number, text)
-        elif text is not None:
-            held.add(step)
+def _recovered_steps(run: Run, history: History) -> list[Step]:
+    """Return the steps that show a recovery."""
+    if history.trainer is None and not history.is_elastic:
+        # A plain job that begins anew from step 0 has recovered nothing.
+        return [step for step in history.steps if step.is_resumed]
+    first = _first_onset(run, object)
+    later = [step for step in history.steps if step.place > first]
+    if history.trainer is not None:
+        return later
+    # With torchft, a step counts once a restarted process takes part in it.
+    earlier = {record.start for record in run.records[:first]}
+    return [step for step in later if step.views.keys() - earlier]
+
+
+def _same_plans(run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
+    """Return the steps from ``first`` on that must equal ``others``.
+
+    They end where a fault has spoilt a step, or where an elastic job was rightly given other samples.
+    """
+    trainer = history.trainer
+    spoilt = _first_onset(run, SPOILS_A_STEP)
+    unspoilt = [step for step in history.steps[first:] if step.place < spoilt]
+    if trainer is None:
+        return [] if history.is_elastic else unspoilt
+    has_fixed_batches = trainer.constant_batch and not run.has_skipped
+
+    def same_plan(step: Step) -> bool:
+        if step.number >= len(others):
+            return False
+        own = step.view.first
+        expected = others[step.number].view.first
+        # A lineage changes with every failed round, and such a job takes its seeds from it.
+        if trainer.seeds_by_lineage and own.draws and expected.base != own.base:
+            return False
+        return has_fixed_batches or expected.shares == own.shares
+
+    return list(takewhile(same_plan, unspoilt))
+
+
+def _first_onset(run: Run, kinds: type | UnionType) -> int:
+    """Return the place among the records at which a fault of these kinds first struck, or their end. A fault
+    that never acted does not count."""
+    for place, record in enumerate(run.records):
+        if isinstance(record, Struck) and record.fault not in run.idle:
+            if isinstance(run.faults[record.fault], kinds):
+                return place
+    return len(run.records)
 
 
 def replica_left_out(run: Run) -> str:
     """Return which replica has crashed and never returned, although the others have waited for it, or ""."""
     crashes = [record for record in run.records if isinstance(record, Struck)]
+    # Beside any other fault, a replica may have a good reason to stay away.
     if len(run.faults) != 1 or not isinstance(run.faults[0], v.Crash) or not crashes or run.submissions[1:]:
         return ""
     crash = crashes[0]
@@ -367,23 +387,9 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
         seen |= names
 
 
-def _first_spoiling(run: Run) -> int:
-    """Return the place among the records from which a fault has spoilt a gradient, or their end."""
-    spoiling = {index for index, fault in enumerate(run.faults) if isinstance(fault, SPOILS_A_STEP)}
-    return _first_onset(run, spoiling)
-
-
-def _first_onset(run: Run, faults: Collection[int]) -> int:
-    """Return the place among the records at which the first of these faults has struck, or their end."""
-    for place, record in enumerate(run.records):
-        if isinstance(record, Struck) and record.fault in faults:
-            return place
-    return len(run.records)
-
-
 def _not_finite(run: Run, history: History) -> Iterator[Finding]:
     """A gradient that is not finite must never reach the weights."""
-    spoilt = _first_spoiling(run)
+    spoilt = _first_onset(run, SPOILS_A_STEP)
     for step in (step for step in history.steps if step.place > spoilt):
         weights = step.view.tensors("weights")
         if names := tuple(name for name, each in weights.items() if not math.isfinite(sum(each.sketch))):
@@ -391,75 +397,3 @@ def _not_finite(run: Run, history: History) -> Iterator[Finding]:
                 Aspect.WEIGHTS, step.number, f"{names[0]} is not finite after a spoilt gradient", names
             )
             return
-
-
-def _has_skipped(run: Run) -> bool:
-    return any(each.skipped is not None for each in run.submissions)
-
-
-def _needed_step(run: Run, before: Step, step: Step) -> tuple[int, str]:
-    """Return the earliest step at which a Trainer may go on after ``before``, and the reason."""
-    between = run.submissions[before.submission : step.submission + 1]
-    faults = [fault for each in between for fault in each.struck]
-    targets = [
-        each.sent_back for each in run.submissions[: step.submission + 1] if each.sent_back is not None
-    ]
-    if targets:
-        return min(targets), f"although it was sent back only to step {min(targets)}"
-    asked = all(isinstance(fault, v.Notice | v.Order) for fault in faults)
-    if between[1:] and asked and between[0].status in (0, 1):
-        return before.number + 1, "although it was asked to stop and did not report unsaved steps"
-    saved = [record.step for record in run.records[: step.place] if isinstance(record, Saved)]
-    doubtful = min((each.doubtful for each in between if each.doubtful), default=0)
-    usable = [number for number in saved if not doubtful or number < doubtful]
-    if saved and not usable:
-        return 1, f"although it had a checkpoint of step {max(saved)}, which it could not read"
-    return max(usable, default=0), f"although it had a checkpoint of step {max(usable, default=0)}"
-
-
-def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer: bool) -> tuple[int, str]:
-    """Return the earliest step at which a job without a Trainer may go on at ``step``, and the reason.
-
-    It is that of the newest complete save of the files that the job has read, unless a fault has hit them.
-    """
-    complete = [save for save in saves(run.records[: step.place], with_optimizer) if save.finished_at]
-    numbers = {(each.view.first.start, each.view.first.index): each.number + 1 for each in history.all_steps}
-    newest = {kind_of_file(path): numbers.get(save.update, 0) for save in complete for path in save.paths}
-    reads = (each for each in run.records[: step.place] if isinstance(each, Read))
-    read = {kind_of_file(each.path) for each in reads if each.submission == step.submission} & newest.keys()
-    if not read or any(isinstance(fault, DISK_FAULTS) for fault in run.faults):
-        return int(
-            bool(complete)
-        ), "although it had saved a checkpoint. If it needs arguments to resume, give --resume"
-    needed = min(newest[kind] for kind in read)
-    return needed, f"although it had a checkpoint of step {needed}"
-
-
-def _output_and_orders(run: Run, history: History) -> Iterator[str]:
-    """Yield what is wrong, or "", for each thing that a Trainer's job must tell or was told to do."""
-    output = run.output.read_text(errors="replace")
-    for number, each in enumerate(run.submissions):
-        yield from each.checks
-        later = (step for _, step in _restarts(history) if step.submission >= number)
-        if each.sent_back is not None and len(run.faults) == 1 and not any(each.checks):
-            obeyed = any(step.number == each.sent_back for step in later)
-            yield "" if obeyed else f"the job does not go back to step {each.sent_back}, as it was told to"
-        if each.has(v.DiskFull) and each.status == 0:
-            yield "" if os.strerror(errno.ENOSPC) in output else "no line says that the disk is full"
-    for before, step in _restarts(history):
-        between = run.submissions[before.submission + 1 : step.submission + 1]
-        if step.number <= before.number and not any(each.new_store for each in between):
-            # The step after the last recorded one may have been committed too.
-            line = rf"step ({before.number + 1}|{before.number + 2})\b.* step {step.number}\b"
-            silent = (
-                f"no line says that the job goes back from step {before.number + 1} to step {step.number}"
-            )
-            yield "" if re.search(line, output) else silent
-
-
-def _restarts(history: History) -> Iterator[tuple[Step, Step]]:
-    """Yield the steps before and after each restart or rollback."""
-    for before, step in pairwise(history.all_steps):
-        same_process = step.view.first.start == before.view.first.start
-        if step.number <= before.number or not (same_process or step.submission == before.submission):
-            yield before, step

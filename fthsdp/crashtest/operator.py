@@ -38,6 +38,7 @@ LOOK_S: Final = 1.0  # between two looks at the status
 PATIENCE_S: Final = 40.0  # for a command, a replica, or the news that a job is dead
 URL: Final = "memory://crashtest/run"  # it names no host, so a launcher that accepts it reaches nothing
 OF_NODES: Final = v.BadNode | v.GpuBroken | v.NodeLost
+ACTIONS: Final = v.Order | v.LivePage | v.ScaleUp | v.SecondJob | v.ForeignFiles | v.KeysExpired
 BAD_INPUT: Final = 2
 ALIVE: Final = ("running", "stalled", "recovering")
 
@@ -55,7 +56,9 @@ class Operator:
         work: Path,
         start: Callable[[list[str], Path], Started],
         acted: Callable[[TestFault], object],
+        renew_keys: Callable[[], None] | None,
     ) -> None:
+        self._renew_keys = renew_keys
         self._acted = acted
         self._folder = folder
         self._work = work
@@ -80,7 +83,7 @@ class Operator:
 
     def react(self, fault: TestFault) -> None:
         """Begin the operator's part of a fault that has struck, if it has one."""
-        if isinstance(fault, v.Order | v.LivePage | v.ScaleUp | v.SecondJob | v.ForeignFiles | OF_NODES):
+        if isinstance(fault, ACTIONS | OF_NODES | v.ConfigChanged):
             (self._folder / HOLD).touch()
             self._tasks.append(threading.Thread(target=self._work_on, args=(fault,)))
             self._tasks[-1].start()
@@ -128,10 +131,12 @@ class Operator:
             try:
                 if isinstance(fault, OF_NODES):
                     self._see_to_node(fault.target().replica or 0)
+                elif isinstance(fault, v.ConfigChanged):
+                    self._correct_settings(fault.replica)
                 elif self._carry_out(fault):
                     self._acted(fault)
             finally:
-                (self._folder / HOLD).unlink()
+                (self._folder / HOLD).unlink(missing_ok=True)
 
     def _carry_out(self, fault: TestFault) -> bool:
         """Return whether it has acted. It cannot if the job ends first, for example."""
@@ -143,6 +148,11 @@ class Operator:
             return self._run_second_job()
         if isinstance(fault, v.ForeignFiles):
             return self._add_foreign_files()
+        if isinstance(fault, v.KeysExpired):
+            if self._renew_keys is None:
+                return False
+            self._renew_keys()
+            return not self._ended.is_set()
         if self._page is None:
             self._open_page()
         return bool(self._page_port)
@@ -253,8 +263,7 @@ class Operator:
         end = time.monotonic() + PATIENCE_S
         while not (self._has_returned(replica) or self._ended.wait(LOOK_S)) and time.monotonic() < end:
             status = self._status()
-            rows = status.get("replicas", [])
-            given_up = replica < len(rows) and rows[replica].get("given_up")
+            given_up = _is_given_up(status, replica)
             waits = any(line.startswith(f"replica {replica} ") for line in status.get("waits", ()))
             if status.get("spares") is not None and (given_up or waits):
                 self._check(not given_up, f"replica {replica} is given up because of one bad node")
@@ -264,6 +273,19 @@ class Operator:
                 self._tell("revive", "--replica", replica)
             if given_up:
                 return
+
+    def _correct_settings(self, replica: int) -> None:
+        """Wait until the job has refused the replica's other settings, and revive it with the right ones."""
+        (self._folder / REPAIRED).unlink(missing_ok=True)
+        end = time.monotonic() + PATIENCE_S
+        given_up = False
+        while not (given_up or self._ended.wait(LOOK_S)) and time.monotonic() < end:
+            given_up = _is_given_up(self._status(), replica)
+        (self._folder / REPAIRED).touch()
+        if given_up or self._is_only_fault():
+            self._check(given_up, f"replica {replica} is not refused, although it has other settings")
+        if given_up:
+            self._tell("revive", "--replica", replica)
 
     def _check_hosts(self, status: dict[str, Any]) -> None:
         """No host may be excluded unless a fault has broken it. A node's name has its process id."""
@@ -304,3 +326,8 @@ class Operator:
                 if line.startswith(b"data:") and is_right(json.loads(line[5:]).get("status", "running")):
                     return True
         return False
+
+
+def _is_given_up(status: dict[str, Any], replica: int) -> bool:
+    rows = status.get("replicas", [])
+    return replica < len(rows) and bool(rows[replica].get("given_up"))

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from typing import Final
 
-from .findings import PARTS, Aspect, Difference, Finding, Leeway, describe, has_equal_bits, unmatched
-from .history import History, Step, View
+from .findings import PARTS, Aspect, Difference, Finding, Held, Leeway, describe, has_equal_bits, unmatched
+from .history import Step, View
 from .records import Ended, Record
 
-SUBJECTS = {"weights": "parameter ", "gradients": "the gradient of "}
+SUBJECTS: Final = {"weights": "parameter ", "gradients": "the gradient of "}
 
 
 def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway) -> list[Difference]:
@@ -33,6 +34,7 @@ def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway
 def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
     """Return how the first two replicas differ that have applied ``step`` differently."""
     first, *others = [view for view in step.views.values() if view.is_complete] or [step.view]
+    # Each replica draws its own random numbers, and an optimizer creates its state in the first step.
     parts = [part for part in PARTS if part != "generators" and (step.number or part != "optimizer")]
     for view in others:
         other = f"replica {first.first.replica}"
@@ -53,19 +55,20 @@ def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
 class Restores:
     """Compares each state that a Trainer has restored or fetched with the one that an update had left.
 
-    held: for each aspect, the steps at which it was compared and equal
+    steps: all of the run, also those that were lost
+    held:  gets the steps at which each aspect was compared and equal
     """
 
-    def __init__(self, history: History, records: Sequence[Record], leeway: Leeway) -> None:
-        self._history = history
+    def __init__(self, steps: Sequence[Step], records: Sequence[Record], leeway: Leeway, held: Held) -> None:
+        self._steps = steps
         self._records = records
         self._leeway = leeway
-        self.held: dict[Aspect, set[Step]] = defaultdict(set)
+        self._held = held
 
     def findings(self) -> Iterator[Finding]:
         """Check the first update of each process after a load, and the state with which each loop ends."""
         reached: dict[str, str] = {}  # by start: the state that its last update has left
-        for step in self._history.all_steps:
+        for step in self._steps:
             for start, view in step.views.items():
                 if reached.get(start) != view.first.base:
                     earlier = [each for each in self._ending_at(step.number) if each.place < step.place]
@@ -82,18 +85,20 @@ class Restores:
             yield from self._compare(view, view.first.step, self._ending_at(view.first.step), None)
 
     def _ending_at(self, number: int) -> list[Step]:
-        steps = (step for step in self._history.all_steps if step.number == number - 1)
+        steps = (step for step in self._steps if step.number == number - 1)
         return [step for step in steps if step.view.is_complete and step.view.after.updates]
 
     def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
-        """A new store may name states anew. Any of the ``sources`` of that step can then be the right one."""
+        """Compare ``view`` with the state that one of ``sources`` has left. If it is equal, the step
+        ``counted`` has held; a loop's end has no step."""
         if not (view.is_complete and sources):
             return []
-        source = sources[-1]
+        # A new store may name states anew, so any source with these weights can be the right one.
+        fitting = [
+            each for each in sources if not unequal_bits("weights", view, each.view.after, "", self._leeway)
+        ]
+        source = (fitting or sources)[-1]
         found: dict[Aspect, list[Difference]] = {}
-        for source in reversed(sources):
-            if not unequal_bits("weights", view, source.view.after, "", self._leeway):
-                break
         for part, aspect in PARTS.items():
             if any(not self._leeway.skips(name) for name in source.view.after.tensors(part)):
                 other = f"the state that step {source.number} left"
@@ -105,5 +110,5 @@ class Restores:
         for aspect, differences in found.items():
             findings += self._leeway.findings(aspect, number, prefix, differences)
             if counted and not differences:
-                self.held[aspect].add(counted)
+                self._held[aspect].add(counted)
         return findings

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import UnionType
 from typing import Final
 
 from .log import TestFault
@@ -41,8 +42,8 @@ class Submission:
     skipped: int | None = None
     checks: list[str] = field(default_factory=list)
 
-    def has(self, kinds: object) -> bool:
-        return any(isinstance(fault, kinds) for fault in self.struck)  # type: ignore[arg-type]
+    def has(self, kinds: type | UnionType) -> bool:
+        return any(isinstance(fault, kinds) for fault in self.struck)
 
 
 @dataclass
@@ -62,9 +63,14 @@ class Run:
     def output(self) -> Path:
         return self.folder / OUTPUT
 
+    def has_acted(self, kinds: type | UnionType = object) -> bool:
+        return any(
+            isinstance(fault, kinds) for index, fault in enumerate(self.faults) if index not in self.idle
+        )
+
     @property
-    def was_disturbed(self) -> bool:
-        return len(self.idle) < len(self.faults)
+    def has_skipped(self) -> bool:
+        return any(each.skipped is not None for each in self.submissions)
 
     def discard(self) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from .compare import whereabouts
-from .findings import Aspect, Finding
-from .history import History, places
+from .findings import UNDISTURBED, Aspect, Finding
+from .history import History, places, samples_of
 from .records import Range
 from .run import Run
 
@@ -59,17 +59,38 @@ def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], s
     return ordered, in_force
 
 
+def other_content(history: History, expected: History) -> Iterator[Finding]:
+    """A share of the ledger must have the content that it had in the undisturbed job, if that trained it."""
+    assert history.trainer is not None
+    known = {ranges: batches for step in expected.steps for ranges, batches in step.shares.items()}
+    for step in history.steps:
+        if history.trainer.seeds_by_lineage and step.view.first.draws:
+            continue  # it may augment its samples with other random numbers
+        for ranges, batches in step.shares.items():
+            if ranges in known and set(map(tuple, batches)) != set(map(tuple, known[ranges])):
+                found = whereabouts(Counter(row for rows in batches for row in rows), expected.steps, 0)
+                text = f"the samples at {list(ranges[0])} of the ledger are not those of {UNDISTURBED}"
+                yield Finding(Aspect.SAMPLES, step.number, f"{text}, but {found}")
+
+
+def other_epochs(history: History, expected: History) -> Iterator[Finding]:
+    """Two runs that have trained all their epochs must have trained the same samples."""
+    for each in (history, expected):
+        if not (has_trained_all_epochs(each) and all(step.batches for step in each.steps)):
+            return
+    trained = samples_of(history.steps)
+    wanted = samples_of(expected.steps)
+    if trained != wanted:
+        counts = f"{(trained - wanted).total()} more and {(wanted - trained).total()} fewer"
+        yield Finding(Aspect.SAMPLES, None, f"its epochs have {counts} samples than {UNDISTURBED}'s")
+
+
 def repeats_samples(history: History) -> bool:
-    return max(sum((step.samples for step in history.steps), Counter[int]()).values(), default=0) > 1
+    return max(samples_of(history.steps).values(), default=0) > 1
 
 
-def repeated_after_restart(history: History, expected: History) -> Iterator[Finding]:
-    """A restarted process must not train what an earlier one has, if the undisturbed job repeats nothing.
-
-    This serves jobs without a ledger.
-    """
-    if repeats_samples(expected):
-        return
+def repeated_after_restart(history: History) -> Iterator[Finding]:
+    """A restarted process must not train what an earlier one has. This serves jobs without a ledger."""
     trained_by: dict[int, str] = {}
     repeated: dict[int, Counter[int]] = {}
     for step in history.steps:

@@ -42,7 +42,7 @@ from .checkpoints import (
 from .job import CrashTestJob, program_of, with_launch_options, words
 from .log import TestFault, read_records
 from .operator import Operator
-from .records import ENOUGH, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
+from .records import ENOUGH, HOLD, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
 from .run import Run, Submission
 from .scratch import mirror, mirror_home, writable_folders
 from .servers import Servers, Started
@@ -56,6 +56,7 @@ DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "G
 ACT_AT_ONSET: Final = (
     *"crash pause job_killed all_replicas_crash launcher_killed launcher_down notice evaluation".split(),
     *"drain scale_down replica_lost_for_ever node_lost store_restart store_empty store_restored_old".split(),
+    "clock_jump",
 )
 # A job that only draws batches, begins attempts or restarts its processes is not getting on.
 PROGRESS: Final = re.compile(rb"\n(Update|Reached|Struck|Operation|Wrote|Saved|Ended) ")
@@ -109,7 +110,9 @@ class Scheduler:
         self._waiting = dict(enumerate(self._run.faults))
         self._damage: Damage | Unmounted | None = None
         self._parent_job: Path | None = None
-        self._operator = Operator(folder, self._work, partial(self._start, variables={}), self._acted)
+        self._operator = Operator(
+            folder, self._work, partial(self._start, variables={}), self._acted, job.renew_keys
+        )
         self._second: tuple[TestFault, Started] | None = None  # a submission beside the present one
 
     def run(self) -> Run:
@@ -165,8 +168,8 @@ class Scheduler:
                     self._delete_parent_job()
                     kill_at = min(kill_at, time.monotonic() + self._carry_out(fault, started, stack))
                 if self._second is not None and self._second[1].wait(0):
-                    self._acted(self._second[0])  # it has had the time to meet the first
-                    self._second = None
+                    self._acted(self._second[0])  # it has ended beside the first
+                    self._forget_second()
                 if ended:
                     break
                 self._repair_if_noticed(time.monotonic() - began_s)
@@ -176,10 +179,15 @@ class Scheduler:
                     raise Stopped
                 if present.cut or present.stalled or time.monotonic() >= kill_at:
                     break
-        self._second = None
+        self._forget_second()
         present.status = started.status
         if self._launched and self._run.faults:
             self._operator.look_after_end()
+
+    def _forget_second(self) -> None:
+        if self._second is not None:
+            (self._run.folder / HOLD).unlink(missing_ok=True)
+        self._second = None
 
     def _newly_struck(self) -> list[TestFault]:
         indices = [index for index in self._waiting if struck_file(self._run.folder, index).exists()]
@@ -197,6 +205,7 @@ class Scheduler:
         elif isinstance(fault, v.AllReplicasCrash):
             started.kill_only({record.pid for record in read_records(self._run.folder)})
         elif isinstance(fault, v.SecondSubmission):
+            (self._run.folder / HOLD).touch()  # a launcher waits some seconds for a folder that is in use
             self._second = fault, self._start_job(stack)
         elif self._launched:
             self._operator.react(fault)

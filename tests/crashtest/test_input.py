@@ -29,7 +29,7 @@ from fthsdp.crashtest.submission import import_libraries
         (["--faults", "[", "--", "a.py"], "not JSON"),
         (["--faults", "none.json", "--", "a.py"], "no such file"),
         (["--faults", '[{"kind": "job_killed", "at": 3}]', "--", "a.py"], "a crash test has no times"),
-        (["--faults", '[{"kind": "clock_jump", "at": 3}]', "--", "a.py"], "give it to fthsdp emulate"),
+        (["--faults", '[{"kind": "corrupt_chunk", "at": 3}]', "--", "a.py"], "give it to fthsdp emulate"),
         (["--", "fthsdp", "launch", "--store", "127.0.0.1:1", "--", "a.py"], "--store reaches outside"),
         (["--", "fthsdp", "launch", "--replicas", "0", "--", "a.py"], "fthsdp launch: Invalid value"),
     ],

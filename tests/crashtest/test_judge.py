@@ -208,9 +208,20 @@ def test_trainer_is_given_every_variant_of_the_events_of_resuming(tmp_path):
     reached = [Reached(point=p, step=n, replica=r) for p in points for n in range(STEPS) for r in (0, 1)]
     menu = Menu([Run(tmp_path, (), [], reached)], history_of([TRAINER, *steps(range(STEPS))]))
     faults = [fault for case in menu.cases(500, 0) for fault in case]
-    assert {type(fault) for fault in faults} >= set(v.JOB_KINDS.values()) - {v.NodeLost}
+    assert {type(fault) for fault in faults} >= set(v.JOB_KINDS.values()) - {v.NodeLost, v.KeysExpired}
     assert {fault.folder for fault in faults if isinstance(fault, v.JobKilled)} == set(FOLDERS)
     assert {fault.order for fault in faults if isinstance(fault, v.Order)} == set(ORDERS)
+
+
+def test_microbatch_that_a_tensor_parallel_group_shares_counts_once():
+    def samples(*batches):
+        records = [
+            Batch(backward=n, call=n, module=0, rows=rows, position=at)
+            for n, (at, rows) in enumerate(batches)
+        ]
+        return history_of([*records, Update(index=0)]).steps[0].samples
+
+    assert samples((0, [1, 2]), (1, [1, 2])) == samples((0, [1, 2])) != samples((0, [1, 2]), (0, [1, 2]))
 
 
 def test_replicas_that_apply_different_rates_are_named(judged):
@@ -317,3 +328,16 @@ def test_sample_has_one_digest_in_any_batch():
     labels = torch.arange(4)
     rows = row_digests({"x": inputs, "y": labels, "count": torch.tensor(4)})
     assert len(set(rows)) == 4 and row_digests({"x": inputs[2:], "y": labels[2:]}) == rows[2:]
+
+
+@pytest.mark.parametrize(("mended_at", "holds"), [(6, True), (STEPS, False)])
+def test_after_a_flipped_bit_the_replicas_must_be_equal_again_at_the_end(tmp_path, mended_at, holds):
+    (tmp_path / "output.txt").touch()
+    spoilt = steps(range(3, mended_at))
+    for update in (each for each in spoilt if isinstance(each, Update) and each.replica == 1):
+        update.weights = {"w": summarise(-1.0)}
+    records = [TRAINER, *steps(range(3)), STRUCK, *spoilt, *steps(range(mended_at, STEPS))]
+    flip = v.CorruptParameter(rank=(1, 0), step=3, point="compute.launch")
+    judge = Judge(Run(tmp_path, (), [Submission()], [TRAINER, *steps(range(STEPS))]))
+    found = judge.judge(Run(tmp_path, (flip,), [Submission()], records)).findings
+    assert [(each.aspect, each.step) for each in found] == ([] if holds else [(Aspect.REPLICAS, STEPS - 1)])

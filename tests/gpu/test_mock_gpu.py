@@ -175,13 +175,13 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 --random-faults 1 -- a.py", "give --replicas"),
         ("h100:2 --replicas 2 --on-gpu-loss shrink -- a.py", "give it to fthsdp launch"),
         ("h100 --replicas 2 --folder . -- a.py", "not empty"),
-        ("h100 --replicas 2 --faults f.json -- a.py", "clock_jump needs fthsdp emulate"),
+        ("h100 --replicas 2 --faults f.json -- a.py", "corrupt_chunk needs fthsdp emulate"),
     ],
 )
 def test_bad_input_gives_a_one_line_error(arguments, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.py").touch()
-    jump = {"kind": "clock_jump", "rank": [0, 0], "at": 1, "jump": 1}
-    Path("f.json").write_text(json.dumps({"schema": 1, "faults": [jump]}))
+    flip = {"kind": "corrupt_chunk", "rank": [0, 0], "at": 1}
+    Path("f.json").write_text(json.dumps({"schema": 1, "faults": [flip]}))
     result = CliRunner().invoke(main, ["run", "--mock-gpu", *arguments.split()])
     assert result.exit_code == 2 and message in result.output and result.output.count("\n") == 1

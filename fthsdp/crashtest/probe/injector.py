@@ -23,6 +23,7 @@ HOLD_S: Final = 4.0  # for which one step waits for an operator
 GROWING_S: Final = 1.5  # for the launcher to notice a repaired GPU
 POLL_S: Final = 0.05
 SIGNAL_S: Final = 0.3  # for the scheduler to see a notice, so that a fast job does not outrun it
+OF_THE_OPERATOR: Final = ("order", "live_page", "scale_up", "second_job", "foreign_files", "keys_expired")
 SUBMISSION_S: Final = 1e8  # a new submission makes the markers of earlier faults older than this
 
 
@@ -175,13 +176,11 @@ EFFECTS: Final[Effects] = {
     **effects.EFFECTS,
     # The scheduler, the operator or the probe of files carries these out.
     **dict.fromkeys(("job_killed", "all_replicas_crash"), lambda i, fault: i.freeze(FREEZE_S)),
-    **dict.fromkeys(
-        ("notice", "second_submission", "order", "live_page", "scale_up", "second_job", "foreign_files"),
-        lambda i, f: time.sleep(SIGNAL_S),
-    ),
+    **dict.fromkeys(("notice", "second_submission", *OF_THE_OPERATOR), lambda i, fault: time.sleep(SIGNAL_S)),
     **dict.fromkeys(
         ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable", "evaluation"), nothing_yet
     ),
+    "config_changed": lambda i, fault: i.crash(),  # ``ObservedExecution`` gives the next life its settings
     "bad_node": break_host,
     "gpu_broken": break_host,
     "gpu_repaired": repair_gpus,

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final
 
 import psutil
 import torch
+from msgspec.structs import replace
 
 from faultinject.live import effects
 from faultinject.live.driver import StrikingDriver
@@ -24,7 +25,18 @@ from ftruntime.train.membership.standalone import launched
 from ftruntime.train.shrink import shrunk
 from ftruntime.train.trainer import Trainer
 
-from ..records import READ_FAILED, Attempt, Computed, Configured, Ended, Range, Saved, Summary, Update
+from ..records import (
+    READ_FAILED,
+    REPAIRED,
+    Attempt,
+    Computed,
+    Configured,
+    Ended,
+    Range,
+    Saved,
+    Summary,
+    Update,
+)
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
@@ -222,12 +234,18 @@ class ObservedExecution(Execution):
     _start_s = 0.0  # from this process's start to its first step
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
+        injector = ObservedDriver.probe.injector
+        if injector.active("config_changed") and not (injector.folder / REPAIRED).exists():
+            other = replace(settings.config, samples_per_step=settings.config.samples_per_step + 1)
+            settings = replace(settings, config=other)
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
         return self._driver
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         """Record each attempt before it begins."""
         for work in effects.steps(ObservedDriver.probe.injector, ordered):
+            for byte in effects.bytes_to_spoil(ObservedDriver.probe.injector, self.trainee):
+                byte.bitwise_xor_(effects.FLIPPED_BIT)
             plan = None if work.discarded else work.plan
             base = "" if plan is None else work.base
             ObservedDriver.probe.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
