@@ -238,8 +238,8 @@ class Menu:
             yield (v.Order(replica=0, order="go_back", **saved),)  # processes that live on restore
         if self.shape.replicas > 1:
             # The others try the step again with the gradient that they have, or must commit it even so.
-            for point in ("round.reduced", "vote.yes"):
-                yield (v.Crash(rank=rank, step=early["step"], point=point),)
+            for point in ("round.reduced", "leader.voted"):
+                yield (v.Crash(rank=(rank[0], 0), step=early["step"], point=point),)
             yield (v.Evaluation(replica=rank[0], duration=1.5, **early),)  # a process that lives on fetches
             yield (v.Zombie(replica=rank[0], delay=1.5, **early),)
             donor = v.CorruptRange(rank=(0, rank[1]), **self._at(1))

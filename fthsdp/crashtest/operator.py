@@ -29,7 +29,7 @@ from . import services
 from .checkpoints import recorded_checkpoints, step_of
 from .job import with_launch_options
 from .log import TestFault, read_records
-from .records import HOLD, REPAIRED, Configured, Struck
+from .records import HOLD, REPAIRED, Configured, Record, Struck, Update
 from .run import OUTPUT, Submission
 from .servers import Started
 
@@ -143,7 +143,7 @@ class Operator:
         if isinstance(fault, v.Order):
             return self._order(fault)
         if isinstance(fault, v.ScaleUp):
-            return self._tell("revive", "--replica", fault.replica)
+            return self._bring_back(fault.replica)
         if isinstance(fault, v.SecondJob):
             return self._run_second_job()
         if isinstance(fault, v.ForeignFiles):
@@ -261,7 +261,10 @@ class Operator:
         """Wait until the replica is back, and step in if the launcher has given it up or lacks a node."""
         (self._folder / REPAIRED).unlink(missing_ok=True)
         end = time.monotonic() + PATIENCE_S
-        while not (self._has_returned(replica) or self._ended.wait(LOOK_S)) and time.monotonic() < end:
+        while (
+            not (self._is_seen_again(replica, Configured) or self._ended.wait(LOOK_S))
+            and time.monotonic() < end
+        ):
             status = self._status()
             given_up = _is_given_up(status, replica)
             waits = any(line.startswith(f"replica {replica} ") for line in status.get("waits", ()))
@@ -274,18 +277,22 @@ class Operator:
             if given_up:
                 return
 
-    def _correct_settings(self, replica: int) -> None:
-        """Wait until the job has refused the replica's other settings, and revive it with the right ones."""
+    def _bring_back(self, replica: int) -> bool:
+        """Wait until the launcher has given the replica up, remove the cause, and revive it."""
         (self._folder / REPAIRED).unlink(missing_ok=True)
         end = time.monotonic() + PATIENCE_S
         given_up = False
         while not (given_up or self._ended.wait(LOOK_S)) and time.monotonic() < end:
             given_up = _is_given_up(self._status(), replica)
         (self._folder / REPAIRED).touch()
-        if given_up or self._is_only_fault():
-            self._check(given_up, f"replica {replica} is not refused, although it has other settings")
-        if given_up:
-            self._tell("revive", "--replica", replica)
+        return given_up and self._tell("revive", "--replica", replica)
+
+    def _correct_settings(self, replica: int) -> None:
+        """A replica with other settings must be refused for good, and is revived with the right ones."""
+        if self._bring_back(replica):
+            self._check(True, "")
+        elif self._is_seen_again(replica, Update) and len(self._present.struck) == 1:
+            self._check(False, f"replica {replica} trains, although it has other settings than the job")
 
     def _check_hosts(self, status: dict[str, Any]) -> None:
         """No host may be excluded unless a fault has broken it. A node's name has its process id."""
@@ -294,12 +301,12 @@ class Operator:
                 is_broken = services.bad_node_file(self._folder, host["node"].split("/")[1]).exists()
                 self._check(is_broken, f"the healthy host {host['host']} is excluded: {host['reason']}")
 
-    def _has_returned(self, replica: int) -> bool:
-        """Return whether a process of the replica has made its Trainer since the latest fault."""
+    def _is_seen_again(self, replica: int, kind: type[Record]) -> bool:
+        """Return whether the replica has written a record of this kind since the latest fault."""
         since = itertools.takewhile(
             lambda record: not isinstance(record, Struck), reversed(read_records(self._folder))
         )
-        return any(isinstance(record, Configured) and record.replica == replica for record in since)
+        return any(isinstance(record, kind) and record.replica == replica for record in since)
 
     # -- the live page -------------------------------------------------------------------------
 

@@ -19,9 +19,7 @@ LOG: Final = "records.jsonl"
 ENOUGH: Final = "enough"  # this file appears when the job has trained the steps that are tested
 READ_FAILED: Final = "read-failed"  # this one when a Trainer could not restore a checkpoint
 HOLD: Final = "hold"  # while this file exists an operator is at work, and the job's steps wait for that
-REPAIRED: Final = (
-    "repaired"  # this one appears when the operator has dealt with a bad node or with wrong settings
-)
+REPAIRED: Final = "repaired"  # this one appears when the operator has removed what keeps a replica away
 AWAITED_STEPS: Final = 8  # that a Trainer slows down while a replica is away
 SKETCH: Final = 8  # numbers in the sketch of a tensor
 HOME: Final = "home"  # the job's home folder, which looks like the user's

@@ -37,12 +37,16 @@ class Injector(injector.Injector):
         self._recorder = recorder
         self._reached: set[tuple[str, int]] = set()
 
+    @property
+    def is_repaired(self) -> bool:
+        return (self.folder / REPAIRED).exists()
+
     def start(self) -> None:
         """Inject the faults that are due when a rank is started. Raises the error of a bad node."""
         if "FTHSDP_REPLICA" not in os.environ:
             return
         effects.at_start(self)
-        if self._lasts("scale_down") and not self._lasts("scale_up"):
+        if self._lasts("scale_down") and not (self._lasts("scale_up") and self.is_repaired):
             os._exit(FOR_GOOD)
         if (symptom := self._symptom()) not in ("", "hang"):
             self.doom_device(symptom)
@@ -60,6 +64,8 @@ class Injector(injector.Injector):
         kind = self.faults[index].kind
         if kind == "evaluation" or (kind in (*NETWORK_KINDS, *STORE_KINDS) and not self.has_driver):
             return False
+        if kind == "config_changed" and os.environ.get("FTHSDP_REPLICAS", "1") == "1":
+            return False  # a job that has no other replica rightly goes on with the new settings
         return kind == "scale_up" or super().begins_here(index)  # its own replica does not run
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
@@ -116,7 +122,7 @@ class Injector(injector.Injector):
             symptom, until = self.bad_node_file().read_text().split()
         except (FileNotFoundError, ValueError):
             return ""
-        is_repaired = (self.folder / REPAIRED).exists() and self.node() is None
+        is_repaired = self.is_repaired and self.node() is None
         return "" if is_repaired or time.time() > float(until) else symptom
 
     def _lasts(self, kind: str) -> bool:
@@ -180,7 +186,7 @@ EFFECTS: Final[Effects] = {
     **dict.fromkeys(
         ("disk_full", "disk_slow", "checkpoint_damaged", "checkpoint_unreadable", "evaluation"), nothing_yet
     ),
-    "config_changed": lambda i, fault: i.crash(),  # ``ObservedExecution`` gives the next life its settings
+    "config_changed": lambda i, fault: i.crash(),  # ``TrainerProbe`` edits the next life's settings
     "bad_node": break_host,
     "gpu_broken": break_host,
     "gpu_repaired": repair_gpus,

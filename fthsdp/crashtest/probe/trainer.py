@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -10,7 +11,6 @@ from typing import Any, ClassVar, Final
 
 import psutil
 import torch
-from msgspec.structs import replace
 
 from faultinject.live import effects
 from faultinject.live.driver import StrikingDriver
@@ -27,7 +27,6 @@ from ftruntime.train.trainer import Trainer
 
 from ..records import (
     READ_FAILED,
-    REPAIRED,
     Attempt,
     Computed,
     Configured,
@@ -79,6 +78,8 @@ class TrainerProbe:
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
         if self._has_looped:
             raise ConfigError("the crash test cannot judge a script with several Trainers: test one phase")
+        if self.injector.active("config_changed") and not self.injector.is_repaired:
+            given = dataclasses.replace(given, max_norm=(given.max_norm or 0.0) + 1)
         self._training.managed = True
         self._given = given
         self._objects = _objects_of(given)
@@ -234,10 +235,6 @@ class ObservedExecution(Execution):
     _start_s = 0.0  # from this process's start to its first step
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
-        injector = ObservedDriver.probe.injector
-        if injector.active("config_changed") and not (injector.folder / REPAIRED).exists():
-            other = replace(settings.config, samples_per_step=settings.config.samples_per_step + 1)
-            settings = replace(settings, config=other)
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
         return self._driver
 
