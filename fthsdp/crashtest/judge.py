@@ -40,9 +40,14 @@ from .sums import wrong_sums
 LOST: Final = "the steps that were lost"
 # A launched job must survive every other fault without a new submission.
 MAY_END_A_JOB: Final = (
-    v.JobKilled | v.LauncherKilled | v.Notice | v.DiskFull | v.CheckpointUnreadable
-    | v.ReplicaLostForEver | v.ScaleDown
-)  # fmt: skip
+    v.JobKilled
+    | v.LauncherKilled
+    | v.Notice
+    | v.DiskFull
+    | v.CheckpointUnreadable
+    | v.ReplicaLostForEver
+    | v.ScaleDown
+)
 FLIPS_STATE: Final = v.CorruptParameter | v.CorruptOptimizer
 # After one of these, the updates are rightly others.
 SPOILS_A_STEP: Final = v.NanGradient | v.InfGradient | v.CorruptGradient | FLIPS_STATE

@@ -17,6 +17,7 @@ from .records import HOME, LIBRARY_CACHES
 COPIED_BYTES: Final = 1 << 20  # larger files are linked, and copied when the job writes to them
 ENTRIES: Final = 2000  # beyond so many, whole folders are linked, and copied when the job writes to them
 CACHE_ENTRIES: Final = 200  # the same for the user's folder of caches
+CACHE_VARIABLES: Final = ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")
 
 # Landlock, the sandbox that Linux has for unprivileged processes. The calls have these numbers everywhere.
 CREATE_RULESET: Final = 444
@@ -89,6 +90,9 @@ def mirror_home(run: Path) -> dict[str, str]:
         with contextlib.suppress(OSError):
             (_user_caches() / name).mkdir(mode=0o700, parents=True, exist_ok=True)
             (caches / name).symlink_to(_user_caches() / name)
+    for folder in filter(None, map(os.environ.get, CACHE_VARIABLES)):
+        with contextlib.suppress(OSError):  # the job could not create it, because its parent is not writable
+            Path(folder).mkdir(parents=True, exist_ok=True)
     _fill(caches, _user_caches(), CACHE_ENTRIES, copied_bytes=0)
     return {"HOME": str(home), "XDG_CACHE_HOME": str(caches)}
 
@@ -96,7 +100,7 @@ def mirror_home(run: Path) -> dict[str, str]:
 def writable_folders(run: Path, project: Path) -> tuple[str, ...]:
     """Return where a job may write: its run's folder, devices, and the caches of libraries that do not
     contain the user's ``project``."""
-    caches = [os.environ.get(name) for name in ("HF_HOME", "TORCH_HOME", "TRITON_CACHE_DIR")]
+    caches = [os.environ.get(name) for name in CACHE_VARIABLES]
     caches += [str(_user_caches() / name) for name in LIBRARY_CACHES]
     real = [os.path.realpath(cache) for cache in caches if cache]
     return (

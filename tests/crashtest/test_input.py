@@ -10,7 +10,7 @@ from faultinject import ScheduleError, loads
 from fthsdp.cli import main
 from fthsdp.crashtest.checkpoints import Save
 from fthsdp.crashtest.job import CrashTestJob
-from fthsdp.crashtest.scratch import COPIED_BYTES, mirror, writable_folders
+from fthsdp.crashtest.scratch import COPIED_BYTES, mirror, mirror_home, writable_folders
 from fthsdp.crashtest.submission import import_libraries
 
 
@@ -71,6 +71,12 @@ def test_cache_that_contains_the_project_is_not_writable(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path))
     assert str(tmp_path) in writable_folders(tmp_path / "run", tmp_path.parent / "elsewhere")
     assert str(tmp_path) not in writable_folders(tmp_path / "run", tmp_path / "project")
+
+
+def test_cache_that_a_variable_names_is_created_for_the_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "not" / "yet"))
+    mirror_home(tmp_path / "run")
+    assert (tmp_path / "not" / "yet").is_dir()
 
 
 def test_package_of_a_tested_module_is_not_run_outside_the_sandbox(tmp_path):

@@ -82,9 +82,16 @@ def main(file: Path) -> None:
     assert me.journals is not None, "ftruntime.launch names a folder"
     journal = me.journals / f"{me.replica}-{me.position}-{me.life}.log"
     settings = Settings(
-        orders.config, me.replica, me.position, me.life, me.store, me.token, me.interface,
-        journal=journal, audit=True,
-    )  # fmt: skip
+        orders.config,
+        me.replica,
+        me.position,
+        me.life,
+        me.store,
+        me.token,
+        me.interface,
+        journal=journal,
+        audit=True,
+    )
     driver = StrikingDriver(settings, model)
     effects = dict.fromkeys(("crash", "replica_lost_for_ever"), partial(_die, journal))
     driver.arm(Injector(orders.faults, file.parent, lambda: driver.address, effects))
