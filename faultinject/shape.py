@@ -6,6 +6,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from ftruntime.placement import lay_out
+
 from .errors import ScheduleError, shown
 
 Rank: TypeAlias = tuple[int, int]  # (replica, position in it)
@@ -20,7 +22,7 @@ BUILDINGS = 12  # that replicas lie in, each whole in one of them, if the job ha
 
 class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """``replicas`` replicas of ``ranks_per_replica`` ranks, on hosts of 8, two to a rack, in position order.
-    Replica r lies in building ``r mod buildings``.
+    The launcher's rule deals the replicas to the ``buildings``, in turn.
 
     ``min_replicas`` is the number without which the job does not train; the budget of a
     recoverable schedule is what lies above it. Raises ScheduleError for sizes that no job has.
@@ -64,11 +66,11 @@ class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def building_of(self, replica: int) -> int:
         """The building in which a replica lies."""
-        return replica % self.buildings
+        return lay_out(self.replicas, self.buildings)[replica]
 
     def replicas_of_building(self, building: int) -> tuple[int, ...]:
         """The replicas that lie in a building."""
-        return tuple(range(building, self.replicas, self.buildings))
+        return tuple(r for r, own in enumerate(lay_out(self.replicas, self.buildings)) if own == building)
 
     def rank_at(self, index: int) -> Rank:
         """The rank with this index when all ranks of the job are counted, replica by replica."""

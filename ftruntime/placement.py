@@ -11,6 +11,7 @@ the empty place, so such hosts form no domain of their own. The rules, the stron
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -40,11 +41,34 @@ def place_replica(seats: Sequence[Host | None], free: Sequence[Host]) -> list[Ho
     result: list[Host | None] = []
     near: Place = ()
     for earlier in seats:
-        host = chosen.get(earlier.name) if earlier else None
-        host = host or _take_nearest(spares, earlier.place if earlier else near, taken)
-        near = host.place if host else near
+        if earlier is None:  # it is filled from near the seat before it
+            host = _take_nearest(spares, near, taken)
+        else:
+            host = chosen.get(earlier.name) or _take_nearest(spares, earlier.place, taken)
+        if host is not None:
+            near = host.place
         result.append(host)
     return result
+
+
+@functools.lru_cache(maxsize=64)
+def lay_out(replicas: int, buildings: int) -> tuple[int, ...]:
+    """Return the building of each replica of a new job, in buildings of equal size that have room for all."""
+    taken = [0] * min(replicas, buildings)
+    result = []
+    for _ in range(replicas):
+        # Only the differences in free room decide, so one host stands for the room for a whole replica.
+        most = max(taken)
+        free = [
+            Host(f"{building}/{room}", (str(building),))
+            for building, count in enumerate(taken)
+            for room in range(most - count + 1)
+        ]
+        (host,) = place_replica([None], free)
+        assert host is not None
+        result.append(int(host.place[0]))
+        taken[result[-1]] += 1
+    return tuple(result)
 
 
 def is_scattered(hosts: Iterable[Host | None]) -> bool:

@@ -1,6 +1,6 @@
 """The network model: the placement of ranks, and the arrival time of each message.
 
-Place. Replica r lies in building ``r mod buildings``, whole; its ranks fill hosts, racks
+Place. Each replica lies in one building, which the launcher's rule chooses; its ranks fill hosts, racks
 and zones in order of position, after those of earlier replicas of the same building.
 
 Time. Latency and bandwidth follow from the nearest thing that two ranks share: rack, zone, building,
@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from ftruntime.placement import lay_out
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.ids import Address, Position, Replica
 
@@ -30,20 +31,30 @@ HOST: Final = -1  # size of a message about a fetch
 
 
 class Topology:
-    """The placement of ranks. Pure arithmetic on addresses; nothing is stored for each rank."""
+    """The placement of ranks. Pure arithmetic on addresses; nothing is stored for each rank.
+
+    first_building:  the replicas in the first building; the others are laid out alike
+    """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
         self.replicas, self.ranks, self.config = replicas, ranks_per_replica, config
         self._rack = config.ranks_per_host * config.hosts_per_rack
         self._zone = self._rack * config.racks_per_zone
+        self._buildings = list(lay_out(replicas, config.buildings))
+        self._first_slots: list[int] = []
+        filled: dict[int, int] = {}
+        for building in self._buildings:
+            self._first_slots.append(filled.get(building, 0))
+            filled[building] = self._first_slots[-1] + ranks_per_replica
+        self.first_building = [replica for replica in range(replicas) if self._buildings[replica] == 0]
 
     def building(self, replica: Replica) -> int:
-        return replica % self.config.buildings
+        return self._buildings[replica]
 
     def slot(self, address: Address) -> int:
         """Number of a rank in its building; neighbours in number are neighbours in space."""
         replica, position = address
-        return replica // self.config.buildings * self.ranks + position
+        return self._first_slots[replica] + position
 
     def tier(self, a: Address, b: Address) -> Tier:
         if self.building(a[0]) != self.building(b[0]):
@@ -56,7 +67,7 @@ class Topology:
     def across(self, position: Position) -> tuple[Tier, ...]:
         """How far ranks of ``position`` are from each other, for each pair of replicas in the first building;
         other buildings are laid out alike. Where this is equal, rings have equal links."""
-        first = range(0, self.replicas, self.config.buildings)
+        first = self.first_building
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 
 

@@ -17,7 +17,6 @@ repair does not stop the other GPUs of the host.
 from __future__ import annotations
 
 import math
-from bisect import bisect_right, insort
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import groupby
@@ -29,6 +28,7 @@ from ftruntime.protocol.ids import Replica
 from ftruntime.protocol.shrink import ShrunkLayout
 
 from ..config.settings import RunSettings
+from .spare_hosts import SpareHosts
 
 WHOLE: Final = ShrunkLayout((), 1.0)
 
@@ -40,8 +40,8 @@ class GpuPool:
         self._settings, self._config = settings, settings.job_config()
         self._gpus = settings.gpus_per_replica
         self._broken: list[dict[int, float]] = [{} for _ in range(settings.replicas)]  # GPU -> its repair
-        self._spares = settings.spare_hosts or 0  # that stand by
-        self._returning: list[float] = []  # when each replaced host becomes a spare, ascending
+        seats = math.ceil(self._gpus / RANKS_PER_HOST)
+        self.spares = SpareHosts(settings.replicas, seats, settings.buildings, settings.spare_hosts or 0)
         self._shrunk = lru_cache(maxsize=2 * settings.replicas)(self._without)
         self._least_gain = break_even_gain(settings) if settings.grow_gain is None else settings.grow_gain
 
@@ -56,12 +56,10 @@ class GpuPool:
     def allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
         """As ``layout``, and the replica takes the spares, unless it could not start even with them."""
         layout = self.layout(replica, now)
-        if layout is None or not self._spares:
+        if layout is None or not self.spares.count(now):
             return layout
         replaced = self._replaceable(replica, now)
-        self._spares -= len(replaced)
-        for repaired_at in replaced.values():
-            insort(self._returning, repaired_at)
+        self.spares.place(replica, replaced)
         broken = self._broken[replica].items()
         self._broken[replica] = {gpu: at for gpu, at in broken if gpu // RANKS_PER_HOST not in replaced}
         return layout
@@ -87,13 +85,11 @@ class GpuPool:
 
     def _replaceable(self, replica: Replica, now: float) -> dict[int, float]:
         """The broken hosts for which there are spares, with the end of their repairs; the latest first."""
-        returned = bisect_right(self._returning, now)
-        self._spares += returned
-        del self._returning[:returned]
+        spares = self.spares.count(now)
         broken = self._broken[replica] = {gpu: at for gpu, at in self._broken[replica].items() if at > now}
         hosts: dict[int, float] = {}
         for gpu in sorted(broken, key=broken.__getitem__, reverse=True):
-            if len(hosts) == self._spares:
+            if len(hosts) == spares:
                 break
             hosts.setdefault(gpu // RANKS_PER_HOST, broken[gpu])
         return hosts

@@ -52,7 +52,7 @@ def classes(colours: Sequence[int], fan_out: int) -> list[int]:
 def link_colours(topology: Topology, fan_out: int) -> list[int]:
     """Colours by the links of a position: to its parent, and to its like in replicas of one building.
     Position 0 has its own: the leader is there."""
-    firsts = range(0, topology.replicas, topology.config.buildings)  # other buildings are laid out alike
+    firsts = topology.first_building  # other buildings are laid out alike
     names: dict[object, int] = {}
     colours = []
     for position in range(topology.ranks):

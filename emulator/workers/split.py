@@ -60,8 +60,7 @@ class Split(NamedTuple):
 
 def _latency(network: Network, a: Position, b: Position) -> float:
     """The least latency over all replicas. Buildings are laid out alike, so the first suffices."""
-    topology = network.topology
-    firsts = range(0, topology.replicas, topology.config.buildings)
+    firsts = network.topology.first_building
     return ROUNDED * min(network.link((replica, a), (replica, b))[0] for replica in firsts)
 
 

@@ -128,7 +128,10 @@ class Model:
     """The replicas of ``job`` under the policy of ``settings``, from one failure or repair to the next."""
 
     def __init__(self, job: PlannedJob, settings: RunSettings) -> None:
-        self._shape, self._config, self._pool = job.shape, settings.job_config(), GpuPool(settings)
+        self._shape = job.shape
+        self._config = settings.job_config()
+        # Where a spare stands changes nothing here, and choosing among buildings would take most of the time.
+        self._pool = GpuPool(msgspec.structs.replace(settings, buildings=1))
         join_steps = JOIN_STEPS + (ZEROS_STEPS if job.runtime.catch_up == "zeros" else 0.0)
         join_s = join_steps * job.model.step_seconds
         self._restart_s = away_seconds(job) + join_s

@@ -6,7 +6,6 @@ all replicas and the downtime of one; both losses grow with the failure rate.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -19,6 +18,7 @@ from .compare import System
 from .job import MONTH_HOURS, PlannedJob, changed
 from .seed import AWAY, stalled_share
 from .sizes import checkpoint_bytes
+from .spanning import spanning_share
 from .spread import Spread
 
 SIZES = 3  # numbers of replicas that are shown to each side of the job's own
@@ -61,6 +61,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     paid_gpus:    the GPUs in the cost: the job's, and those of its spare hosts
     storage_tb:   the checkpoints that are kept at a time
     maintenance:  its cost, in a sentence; ``building``: the effect of losing one
+    spanning:     how many replicas have a spare from another building, in a sentence; "" with one building
     """
 
     days: float
@@ -72,6 +73,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     building: str
     paid_gpus: int = 0
     storage_tb: float = 0.0
+    spanning: str = ""
 
 
 def plan(
@@ -97,6 +99,7 @@ def plan(
         building=_building(job),
         paid_gpus=_paid_gpus(job),
         storage_tb=_storage_tb(job),
+        spanning=_spanning(job),
     )
 
 
@@ -175,12 +178,21 @@ def _maintenance(job: PlannedJob) -> str:
 
 
 def _building(job: PlannedJob) -> str:
-    buildings = min(job.cluster.buildings, job.layout.replicas)
-    if buildings == 1:
+    if job.shape.buildings_used == 1:
         return "all replicas lie in one building: without it nothing trains until it is back"
     replicas = job.layout.replicas
-    left = replicas - math.ceil(replicas / buildings)
+    left = replicas - len(job.shape.replicas_of_building(0))  # no building has more
     if left < job.min_replicas:
         needs = f"layout.min_replicas asks for {job.min_replicas}"
         return f"{left} of {replicas} replicas are left, and {needs}: nothing trains until it is back"
     return f"{left} of {replicas} replicas train on, with {left / replicas:.0%} of the GPUs"
+
+
+def _spanning(job: PlannedJob) -> str:
+    if job.shape.buildings_used == 1:
+        return ""
+    share = spanning_share(job)
+    if share is None:
+        return "it was not examined how often a spare must come from another building"
+    line = f"with {spares_held(job):,} spare hosts, {share:.0%} of the replicas span buildings on average"
+    return f"{line}; that their steps are slower is not counted" if share else line

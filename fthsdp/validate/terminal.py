@@ -200,6 +200,7 @@ def questions(found: Answer) -> list[str]:
         f"spare hosts needed: {plan.spare_hosts:,}",
         f"maintenance: {plan.maintenance}",
         f"loss of a building: {plan.building}",
+        *([f"placement: {plan.spanning}"] if plan.spanning else []),
     ]
 
 
