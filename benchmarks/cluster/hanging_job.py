@@ -104,6 +104,9 @@ def main(layout: str, hangs: list[str]) -> None:
     life = int(os.environ["FTHSDP_LIFE"])
     kind, _, culprit = hangs[life].partition(":") if life < len(hangs) else ("", "", "")
     Path(f"host-{life}-{os.environ['RANK']}").write_text(os.environ["HANGING_HOST"])
+    is_culprit = culprit in (os.environ["RANK"], "all")
+    if is_culprit and kind.startswith("start-"):
+        IN_THE_BODY[kind.removeprefix("start-")]()
     torch.manual_seed(0)
     mesh = replica_mesh(**MESHES[layout])
     model, schedule = build(mesh)
@@ -112,7 +115,9 @@ def main(layout: str, hangs: list[str]) -> None:
     options = {"mesh": mesh, "save_last": False, "config": {"timeouts": TIMEOUTS}}
     job = Trainer(parts, optimizer, DataLoader(Samples(), 4), **options)
     for step in job.steps(until=HEALTHY_STEPS + 4):
-        if step.number >= HEALTHY_STEPS and culprit in (str(dist.get_rank()), "all"):
+        if is_culprit and kind == "warm-up":
+            armed = "forward"
+        elif is_culprit and step.number >= HEALTHY_STEPS:
             armed = kind
         time.sleep(STEP_S)
         for rows in step:

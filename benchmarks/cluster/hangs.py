@@ -33,6 +33,13 @@ HANGS = {
     "fsdp+pp": ["loader:1", "forward:2", "backward:0", "skip:3", "lock:3", "sigstop:2"],
     "pp": ["loader:0", "forward:2", "backward:1", "gil:3"],
 }
+# Each has a job of its own, because a missed deadline for joining doubles the next one.
+BEFORE_JOINING = {
+    "fsdp": ["start-lock:2", "start-sigstop:0", "warm-up:all"],
+    "fsdp+tp": ["warm-up:1"],
+    "fsdp+pp": ["warm-up:3"],
+    "pp": ["start-gil:1"],
+}
 
 
 class Hang(NamedTuple):
@@ -114,9 +121,11 @@ def main() -> None:
     options = parser.parse_args()
     rows = ["| layout | hang | rank | host blamed | evidence |", "|---|---|---|---|---|"]
     verdicts: Counter[str] = Counter()
-    for layout in options.layouts:
+    jobs = [(layout, HANGS[layout]) for layout in options.layouts]
+    jobs += [(layout, [hang]) for layout in options.layouts for hang in BEFORE_JOINING[layout]]
+    for layout, hangs in jobs:
         with tempfile.TemporaryDirectory() as folder:
-            for hang in run(layout, HANGS[layout], Path(folder)):
+            for hang in run(layout, hangs, Path(folder)):
                 rows.append(f"| {layout} | {hang.kind} | {hang.rank} | {hang.verdict} | {evidence(hang)} |")
                 print(rows[-1], flush=True)
                 if hang.host or hang.blamed:

@@ -31,6 +31,7 @@ from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, say
 from ftruntime.observe.observer import NOTICES
 from ftruntime.observe.start_phases import failed_at
+from ftruntime.observe.start_watch import start_watch
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -53,6 +54,7 @@ from .handlers.driver_parts import DriverParts, Handlers
 from .handlers.event_journal import EventJournal
 from .handlers.external_sums import ExternalSums, SumCallbacks
 from .handlers.rounds import Rounds
+from .handlers.slow_rank_reports import SlowRankReports
 from .handlers.state_transfers import StateTransfers
 from .handlers.store_requests import Access, StoreRequests
 from .handlers.wait_reports import WaitReports, own_address
@@ -148,6 +150,7 @@ class Driver:
         if self._observer is not None:
             self._observer.update = lambda: getattr(trainee, "last_update", None)
         self._is_warm = False
+        self._has_joined = threading.Event()
         self._until: Step = 0
         self._notice_s = notice_seconds()
         self._notice: Notice | None = None
@@ -210,6 +213,7 @@ class Driver:
         self._waits = WaitReports(
             parts, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect])
         )
+        SlowRankReports(parts, self._waits.holdups, self.watchdog, lambda note: self._carry_out([note]))
         self._soon = parts.soon
         own: Handlers = {
             f.Send: self.send,
@@ -235,6 +239,7 @@ class Driver:
         self._until = until
         if self._notice_s:
             self._notice = Notice(self.loop, self._on_notice)
+        start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         self._thread.start()
 
@@ -436,6 +441,7 @@ class Driver:
     def warm_up(self, effect: f.WarmUp) -> None:
         """Record and save the initial state, and queue the throw-away step. A rank does this first after it
         has registered."""
+        self._has_joined.set()
         self.journal.initial()
         if self.checkpoint_writer.keeps and not self.settings.stateless:
             self.checkpoint_writer.save("initial", lambda reason: None)

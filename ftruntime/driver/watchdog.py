@@ -7,10 +7,7 @@ process that was suspended has not hung.
 
 from __future__ import annotations
 
-import linecache
-import os
 import sys
-import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Mapping
@@ -18,11 +15,10 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final, NamedTuple
 
+from ftruntime.observe.activity import communicates, place_of
+
 TICK_S: Final = 1.0
 Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
-LIBRARIES: Final = ("torch", "ftruntime", "fthsdp")  # these may also be installed in place
-LIBRARY_FOLDERS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-COMMUNICATION: Final = ("torch.distributed.distributed_c10d", "torch.distributed._functional_collectives")
 
 
 class BusyThread(NamedTuple):
@@ -42,26 +38,6 @@ class BusyThread(NamedTuple):
         return f"its {self.name} thread has been busy for {self.seconds:.0f} s{where}"
 
 
-def _place(frame: FrameType) -> str:
-    """Name the line of ``frame``, and the script's line that has led there if the former is in a library."""
-
-    def line(frame: FrameType) -> str:
-        return f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
-
-    for caller, _ in traceback.walk_stack(frame):
-        package = caller.f_globals.get("__name__", "").partition(".")[0]
-        if package not in LIBRARIES and not caller.f_code.co_filename.startswith((*LIBRARY_FOLDERS, "<")):
-            return line(frame) if caller is frame else f"{line(frame)} from {line(caller)}"
-    return line(frame)
-
-
-def _communicates(frame: FrameType) -> bool:
-    """gloo records no messages between two ranks, so only the line shows a wait for one. Python's own
-    ``wait`` methods have a frame, so an innermost line that calls one is in a library such as torch."""
-    in_torch = frame.f_globals.get("__name__") in COMMUNICATION
-    return in_torch or ".wait(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
-
-
 @dataclass
 class _Probe:
     name: str
@@ -78,7 +54,7 @@ class _Probe:
         frame = sys._current_frames().get(self.thread)
         if frame is None:
             return BusyThread(self.name, self.waited_s)
-        return BusyThread(self.name, self.waited_s, _place(frame), _communicates(frame))
+        return BusyThread(self.name, self.waited_s, place_of(frame), communicates(frame))
 
 
 class Watchdog:
@@ -115,6 +91,10 @@ class Watchdog:
         """Describe the thread that has been busy longest, if any is."""
         probe = self._slowest()
         return probe.describe() if probe.waited_s else None
+
+    def frame(self, name: str) -> FrameType | None:
+        """Return the innermost frame of the thread ``name``, once that has answered."""
+        return sys._current_frames().get(next(probe.thread for probe in self._probes if probe.name == name))
 
     def _slowest(self) -> _Probe:
         return max(self._probes, key=lambda probe: probe.waited_s)

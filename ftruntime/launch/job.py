@@ -16,7 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
+from ftruntime.checkpoints.deadline import request
+from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import log_bytes, notice_seconds
@@ -124,6 +125,7 @@ class LaunchedJob:
         options = self._options
         folder = options.folder
         pool = self._pool
+        ranks = pool or self._ranks
         journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
         return Launcher(
             self._loop,
@@ -138,11 +140,12 @@ class LaunchedJob:
             journal=journal,
             changed=self._changed,
             tries=options.tries,
-            error=(pool or self._ranks).last_error,
+            error=ranks.last_error,
             hosts=pool or self._machine,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
-            failure=(pool or self._ranks).take_failure,
+            failure=ranks.take_failure,
             prepare=self._prepare,
+            start_note=ranks.take_start_note,
         )
 
     def _open_folder(self) -> str:
@@ -153,7 +156,7 @@ class LaunchedJob:
         self._claim = Claim(folder)
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
-            self._checkpoints = choose_checkpoints(folder, options.checkpoints)
+            self._checkpoints = _reach_checkpoints(options)
             if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
                 forget_lost_store(folder, self._checkpoints)
             (folder / "journals").mkdir(exist_ok=True)
@@ -268,7 +271,7 @@ class LaunchedJob:
 
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
         missing = self._launcher.missing(replica)
-        if all(before in missing for before in range(position)):
+        if all(before in missing for before in range(position)):  # each life gets a new TCPStore
             if replica in self._meetings:
                 self._meetings.pop(replica).close()
             self._meetings[replica] = MeetingPoint(self._loop, self._address)
@@ -297,18 +300,22 @@ class LaunchedJob:
 
     def _absent(self) -> list[Replica]:
         """Return the replicas for which the others must not wait at the job's start, rollback or end."""
-        pool = self._pool if self._options.min_replicas else None
-        return self._given_up() + ([] if pool is None else sorted(pool.without_hosts))
+        absent = self._given_up()
+        if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
+            absent += sorted(self._pool.without_hosts)
+        return absent
 
     def _changed(self, replica: Replica) -> None:
         launcher = self._launcher
-        state = self._launcher.state(replica)
-        why = f", {launcher.reason(replica)}" if state in (ProcessState.RESTING, ProcessState.AWAY) else ""
-        why = why.partition(": ConfigError: ")[0]  # the rank's own line has just been forwarded
-        if state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
-            why = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
-        if not (launcher.noticed and state is ProcessState.RESTING):
-            say(f"replica {replica}, life {launcher.life(replica)}: {state.value}{why}")
+        state = launcher.state(replica)
+        details = ""
+        if state in (ProcessState.RESTING, ProcessState.AWAY):
+            # A rank's refusal has just been forwarded in its own line.
+            details = ", " + launcher.reason(replica).partition(": ConfigError: ")[0]
+        elif state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
+            details = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
+        if not (launcher.noticed and state is ProcessState.RESTING):  # it will not be restarted
+            say(f"replica {replica}, life {launcher.life(replica)}: {state.value}{details}")
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
         if self._states() <= set(FINAL) or (launcher.noticed and not launcher.busy):
@@ -387,6 +394,18 @@ class LaunchedJob:
             return str(look(Connect(self._spec.store, self._options.job, self._token))["unsaved"])
         except (Unreachable, KeyError):  # or the store has no head
             return ""
+
+
+def _reach_checkpoints(options: Options) -> Path:
+    """Choose and try the place of the checkpoints. An object store has deadlines, and a mount has none."""
+    choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command)
+    place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
+    if is_url(place):
+        return choose()
+    try:
+        return request(choose)
+    except TimeoutError as error:
+        raise ConfigError(f"checkpoints cannot be kept in {place}: {error}; check its mount") from None
 
 
 def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:

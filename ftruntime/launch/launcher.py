@@ -21,19 +21,22 @@ from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import Failure, Report, say
+from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import HOSTS, LEFT, spares_report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Position, Replica
 from ftruntime.protocol.leader import GROWS
 from ftruntime.protocol.steering import proceed
+from ftruntime.stalled_disk import sooner_or_later, unless_stalled
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
+from .inquest import Inquest
 from .orders.leader_requests import tell_leader
 from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
-from .rules.blame import Charge, RankEnd, charge, describe_exit
-from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
+from .rules.blame import describe_exit
+from .rules.gpu_loss import GpuLoss
 from .rules.join_deadline import JoinDeadlines
 from .rules.supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
 from .rules.supervisor import FINAL as FINAL
@@ -55,11 +58,11 @@ class _Replica:
     def __init__(self, number: Replica, life: int, supervisor: Supervisor) -> None:
         self.number = number
         self.life = life
+        self.counted = life  # the number of its lives on disk
         self.status = supervisor[number]
         self.processes: dict[Position, Process] = {}
         self.running: set[Position] = set()
         self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
-        self.records: dict[Position, FailureRecord | None] = {}  # each can be taken only once
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
         self.is_optional = False  # it waits for hosts that the job can do without
@@ -86,8 +89,8 @@ class Launcher:
     error:    returns the last error that the process at (replica, position) printed, or ""
     hosts:    where the processes run; by default on this machine
     gpu_loss: lets replicas shrink; without it, a replica always starts with all ranks
-    failure:  returns the record that the process at (replica, position) left of its failure, if any
     prepare:  calls its argument when ``spawn`` can be used
+    failure, start_note:  return what the process at (replica, position) has left (``blame.RankEnd``)
     """
 
     def __init__(
@@ -110,6 +113,7 @@ class Launcher:
         gpu_loss: GpuLoss | None = None,
         failure: Callable[[Replica, Position], FailureRecord | None] = lambda replica, position: None,
         prepare: Callable[[Callable[[], object]], object] = lambda then: then(),
+        start_note: Callable[[Replica, Position], Activity | None] = lambda replica, position: None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop = loop
@@ -118,9 +122,8 @@ class Launcher:
         self._folder = folder
         self._journal = journal
         self._changed = changed
-        self._error = error
-        self._failure = failure
         self._hosts = hosts or ThisMachine(loop)
+        self._inquest = Inquest(self._hosts, gpu_loss, error, failure, start_note)
         self._hang_s = hang_seconds()
         self._deadlines = JoinDeadlines(self._hang_s)
         self._gpu_loss = gpu_loss
@@ -190,7 +193,14 @@ class Launcher:
 
     def _count(self, replica: _Replica) -> None:
         """Record the life on disk before it begins, so that no two lives get one number."""
-        durable(self._folder / f"replica-{replica.number}.lives", str(replica.life + 1).encode())
+        lives = replica.life + 1
+
+        def write() -> None:
+            durable(self._folder / f"replica-{replica.number}.lives", str(lives).encode())
+            replica.counted = lives  # also if it comes late, or a disk that is always slow would start nobody
+
+        if replica.counted != lives:
+            unless_stalled(write)
 
     def _start_all(self) -> None:
         for replica in self._replicas.values():
@@ -206,25 +216,42 @@ class Launcher:
         if replica.is_optional and any(other.state is ProcessState.DONE for other in self._replicas.values()):
             self._wait_for_hosts(replica)  # it must not run the script again on the hosts of a finished one
             return
-        loss = self._gpu_loss
-        first = replica.status.started_s is None
-        missing = loss.missing(number, first, self._supervisor.shrink_refusal(number)) if loss else ()
-        replica.waiting = self._hosts.reserve(number, missing, loss.lost if loss else frozenset())
+        missing: tuple[Position, ...] = ()
+        lost = frozenset[str]()
+        if (loss := self._gpu_loss) is not None:
+            is_first = replica.status.started_s is None
+            missing = loss.missing(number, is_first, self._supervisor.shrink_refusal(number))
+            lost = loss.lost
+        replica.waiting = self._hosts.reserve(number, missing, lost)
+        problem = None
+        try:
+            if not replica.waiting:
+                self._count(replica)
+        except TimeoutError as stall:  # no failure of the replica, which would be given up after a few
+            replica.waiting = f"waits for {self._folder}: {stall}"
+        except OSError as error:
+            problem = error
         if replica.waiting:
             self._wait_for_hosts(replica)
-            return
+        else:
+            self._begin_life(replica, missing, problem)
+
+    def _begin_life(self, replica: _Replica, missing: tuple[Position, ...], problem: OSError | None) -> None:
+        """Start the processes on the hosts that have just been reserved, unless there is a ``problem``."""
+        number = replica.number
         self._supervisor.started(number, self._loop.now(), missing)
         self._deadlines.started(number)
         replica.is_optional = False
         try:
-            self._count(replica)
-            for position in sorted(set(range(self._ranks)) - set(missing)):
+            for position in [] if problem else sorted(set(range(self._ranks)) - set(missing)):
                 self._watch(replica, position, self._spawn(number, position, replica.life))
         except OSError as error:
-            self._fail(replica, LifeEnd(f"it cannot be started: {error}", Ended.UNSTARTED))
-            self._ended(replica)
-        else:
+            problem = error
+        if problem is None:
             self._state_changed(replica)
+        else:
+            self._fail(replica, LifeEnd(f"it cannot be started: {problem}", Ended.UNSTARTED))
+            self._ended(replica)
 
     def _wait_for_hosts(self, replica: _Replica) -> None:
         self._supervisor.placed(replica.number)
@@ -233,6 +260,7 @@ class Launcher:
             self._note_failure(replica, verdict)
             self._state_changed(replica)
             return
+        # With --replicas MIN:MAX it is said once that a replica has no hosts, and otherwise again and again.
         is_optional = sum(not other.waiting for other in self._replicas.values()) >= self.min_replicas
         if replica.is_optional != is_optional or (not is_optional and self._loop.now() >= replica.warn_at):
             replica.is_optional = is_optional
@@ -306,74 +334,45 @@ class Launcher:
         if life != replica.life or replica.state not in ALIVE:
             return
         replica.running.discard(position)
-        failed = replica.processes[position].poll()
-        first = failed and replica.state is ProcessState.RUNNING
-        if first and replica.running and self._gpu_loss and not self._lost_gpu(replica, position):
-            self._loop.after(VERDICT_S, partial(self._verdict_is_due, replica, life))
-        elif first or not replica.running:
+        status = replica.processes[position].poll()
+        if not replica.running:
             self._ended(replica)
+        elif status and replica.state is ProcessState.RUNNING:
+            if self._gpu_loss is None or self._inquest.has_lost_gpu(replica.number, position, status):
+                self._ended(replica)
+            else:  # it may only have lost a peer, whose exit will show that its GPU is lost
+                self._loop.after(VERDICT_S, partial(self._verdict_is_due, replica, life))
 
     def _verdict_is_due(self, replica: _Replica, life: int) -> None:
         if (replica.life, replica.state) == (life, ProcessState.RUNNING):
             self._ended(replica)
-
-    def _lost_gpu(self, replica: _Replica, position: Position) -> bool:
-        return is_gpu_loss(replica.processes[position].poll() or 0, self._error(replica.number, position))
 
     def _ended(self, replica: _Replica) -> None:
         """Act on the exit statuses. A rank that ended well waits for the others."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
             replica.failed = failed
-            self._fail(replica, self._diagnose(replica, failed))
+            self._fail(replica, self._diagnose(replica))
         if all(process.poll() is not None for process in replica.processes.values()):
             self._leave(replica)
 
-    def _diagnose(self, replica: _Replica, failed: dict[Position, int]) -> LifeEnd:
-        """Log the crashes among the ranks that ``failed``, and describe the most telling failure."""
+    def _diagnose(self, replica: _Replica) -> LifeEnd:
+        """Log the crashes among the ranks that have failed, and describe the most telling failure."""
         number = replica.number
         incarnation = self.incarnation(number)
-        for position, status in failed.items():
+        for position, status in replica.failed.items():
             if status not in (AGAIN, FOR_GOOD):
                 self._log("crash", number, incarnation, position, describe_exit(status))
-        lost = self._record_lost_gpus(replica, failed)
-        position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)  # a crash first
-        error = self._error(number, position)
-        reason = f"rank {position} {describe_exit(status)}" + (f": {error}" if error else "")
-        if replica.status.growing and not lost and AGAIN in failed.values():
-            reason = GROWS
-        record = replica.records[position] = self._failure(number, position)
-        by_script = status > 0 and status not in (AGAIN, FOR_GOOD)
-        if record is None and by_script and self.head is not None and (incarnation or self.head.finished):
-            record = FailureRecord(self.head.end.step, f"exit status {status}", reason)
-            reason += f" (at step {record.step})"
-        return LifeEnd(
-            reason,
-            Ended.LEFT if status == AGAIN else Ended.ERROR if status > 0 else Ended.KILLED,
-            for_good=FOR_GOOD in failed.values(),
-            record=record,
-            lost_gpu=bool(lost),
-            node=self._hosts.node_of(number, position),
-            gpu_error=is_gpu_error(error),
-        )
-
-    def _record_lost_gpus(self, replica: _Replica, failed: dict[Position, int]) -> dict[Position, int]:
-        """Record which of the ranks that ``failed`` have lost their GPU, and return those.
-
-        After a notice none counts as lost, because a scheduler then kills healthy ranks.
-        """
-        if self._gpu_loss is None or self.noticed:
-            return {}
-        lost = {position: status for position, status in failed.items() if self._lost_gpu(replica, position)}
-        for position, status in lost.items():
-            self._gpu_loss.lose(
-                replica.number, position, self._error(replica.number, position) or describe_exit(status)
-            )
-        return lost
+        # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
+        lost = {} if self.noticed else self._inquest.record_lost_gpus(number, replica.failed)
+        end = self._inquest.life_end(number, replica.failed, lost, self.head, joined=bool(incarnation))
+        if replica.status.growing and not lost and AGAIN in replica.failed.values():
+            return end._replace(reason=GROWS)
+        return end
 
     def _fail(self, replica: _Replica, end: LifeEnd) -> None:
         """End the present life by killing what is left of it. ``_leave`` follows when all of it is gone."""
-        for number in self._replicas:
+        for number in self._replicas:  # the verdict also depends on whether the others have joined
             if self.incarnation(number):
                 self._supervisor.registered(number)
         replica.failed_at = time.time()
@@ -403,12 +402,13 @@ class Launcher:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
         verdict = self._supervisor.gone(number)
+        # A leave that was announced, as after a notice or to grow, is no failure.
         has_left = replica.leaves and set(replica.failed.values()) == {AGAIN}
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict = self._charge(replica, verdict)
         restarts = verdict.state is ProcessState.RESTING
         self._deadlines.ended(number)
-        self._hosts.sweep(number, lambda: None)
+        self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
         incarnation = self.incarnation(number)
         if incarnation:
             self._calls += 1
@@ -419,7 +419,6 @@ class Launcher:
         replica.processes.clear()
         replica.running.clear()
         replica.failed = {}
-        replica.records.clear()
         replica.warn_at = 0.0
         if restarts:
             replica.life += 1
@@ -430,24 +429,18 @@ class Launcher:
     def _charge(self, replica: _Replica, verdict: Verdict) -> Verdict:
         """Charge a failed life to a host, and return ``verdict`` with the best reason that is known now."""
         number = replica.number
-        ends = {
-            position: RankEnd(
-                self._error(number, position),
-                replica.records.get(position) or self._failure(number, position),
-            )
-            for position in replica.processes
-        }
-        found = charge(ends, replica.failed)
-        if found.cause == "hardware" and self._gpu_loss is not None:  # the host's other GPUs stay in use
-            found = found._replace(cause="crash")
-        elif found == Charge() and not replica.failed and len(self._hosts.nodes_of(number)) == 1:
-            found = Charge(tuple(ends), "hang")  # the launcher has ended it, and it has no other host
-        if not self.noticed:
+        incarnation = self.incarnation(number)
+        found = self._inquest.charge(number, replica.processes, replica.failed, joined=bool(incarnation))
+        if not self.noticed:  # after a notice, a scheduler kills healthy ranks
             self._hosts.charge(number, found, found.reason or verdict.reason)
-        if found.cause == "hang" or not (replica.failed or self.noticed):
-            self._log("hangs", number, self.incarnation(number), min(found.positions, default=0))
-        is_restarted = verdict.state is ProcessState.RESTING
-        return verdict._replace(reason=found.reason) if found.reason and is_restarted else verdict
+        was_ended_as_hung = not (replica.failed or self.noticed)
+        if found.cause == "hang" or was_ended_as_hung:
+            self._log("hangs", number, incarnation, min(found.positions, default=0))
+        if not found.reason or verdict.state is not ProcessState.RESTING:
+            return verdict  # the reason for giving a replica up says more
+        if was_ended_as_hung and not incarnation:
+            return verdict._replace(reason=f"{found.reason}; {verdict.reason}")
+        return verdict._replace(reason=found.reason)
 
     def _note_failure(self, replica: _Replica, verdict: Verdict, kind: str = "") -> None:
         if verdict.state is not ProcessState.DONE:
@@ -584,6 +577,7 @@ class Launcher:
         """Write an entry to the journal, unless the life never registered and so has no incarnation."""
         if self._journal is not None and incarnation:
             try:
-                self._journal([kind, self._journal.now(), replica, incarnation, *fields])
+                entry = [kind, self._journal.now(), replica, incarnation, *fields]
+                sooner_or_later(partial(self._journal, entry))
             except OSError as error:  # the job is worth more than its log
-                say(f"the launcher's journal lacks the {kind} of replica {replica}: {error}")
+                say(f"the launcher's journal may lack the {kind} of replica {replica}: {error}")

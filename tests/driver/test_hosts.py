@@ -8,6 +8,7 @@ import socket
 import stat
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -15,16 +16,20 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from emulator.job.spare_hosts import SpareHosts
 from faultinject.shape import JobShape
 from fthsdp.cli import main
+from ftruntime import stalled_disk
+from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
-from ftruntime.launch.nodes import node, node_pool
+from ftruntime.launch.nodes import host_records, node, node_pool
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.processes import kill_all
 from ftruntime.launch.rules.blame import RankEnd, charge
 from ftruntime.launch.run_status import RunStatus
+from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import host_table
 from ftruntime.placement import Host, is_scattered, place_replica
 from ftruntime.protocol.errors import ConfigError
@@ -53,6 +58,30 @@ DEAD_GPU = FailureRecord(3, "RuntimeError", "CUDA error: GPU has fallen off the 
 )
 def test_a_failure_is_charged_by_its_strongest_evidence(ends, failed, expected):
     assert charge(dict.fromkeys(range(3), RankEnd()) | ends, failed)[:2] == expected
+
+
+WAITS = Activity(0, "a", "it is in barrier", "barrier", waits=True)
+LOADS = Activity(0, "b", "it is in load", "load")
+
+
+@pytest.mark.parametrize(
+    ("notes", "failed", "expected"),
+    [
+        ([WAITS, LOADS, WAITS], {}, ((1,), "hang")),
+        ([WAITS, WAITS, None], {}, ((2,), "hang")),
+        ([WAITS, LOADS, WAITS], {0: 1, 2: -signal.SIGABRT}, ((1,), "hang")),  # their waits have timed out
+        ([WAITS, LOADS, WAITS], {0: -signal.SIGKILL}, ((0,), "crash")),
+        ([WAITS, LOADS, WAITS], {1: 1}, ((1,), "crash")),
+        ([WAITS, WAITS, WAITS], {}, ((), "hang")),
+        ([WAITS, WAITS, WAITS], {2: 1}, ((2,), "crash")),
+        ([LOADS, LOADS, None], {}, ((), "hang")),
+        ([WAITS, LOADS, msgspec.structs.replace(LOADS, host="c")], {}, ((), "hang")),
+    ],
+)
+def test_a_start_that_hangs_is_charged_to_the_rank_for_which_the_others_wait(notes, failed, expected):
+    assert (
+        charge({position: RankEnd(start=note) for position, note in enumerate(notes)}, failed)[:2] == expected
+    )
 
 
 class HostSite(Site):
@@ -155,6 +184,23 @@ def test_an_operator_moves_a_replica_off_a_host_without_a_failure(site):
     assert not any(record.failures for record in HostRecords(site.folder).all.values())
 
 
+def test_a_stalled_disk_delays_only_new_lives_and_loses_no_record(site, monkeypatch, capsys):
+    answers = threading.Event()
+    monkeypatch.setattr(stalled_disk, "WAIT_S", 0.05)
+    monkeypatch.setattr(host_records, "durable", lambda *file: answers.wait() and durable(*file))
+    site.join("e")
+    try:
+        site.fail("b", DEAD_GPU)
+        site.fail("d", DEAD_GPU)
+        site.join("f")
+        turn_until(site.loop, lambda: "/lives: the storage does not answer" in capsys.readouterr().err, 30)
+        assert (site.placed(0), site.placed(1), site.excluded()) == ("", "", {})
+    finally:
+        answers.set()
+    turn_until(site.loop, lambda: set(site.placed(0) + site.placed(1)) == set("acef"), 30)
+    assert site.excluded() == {"b": "hardware", "d": "hardware"}
+
+
 def test_nodes_of_one_machine_are_hosts_of_their_own(site):
     site.join(["e/1", "e/2"])
     assert HostRecords(site.folder).known() == {*"abcde", "e#2"}
@@ -205,13 +251,26 @@ def test_placement_keeps_seats_and_uses_one_domain_whenever_one_is_large_enough(
 
 
 @pytest.mark.parametrize(("replicas", "buildings"), [(12, 12), (7, 3), (2, 5)])
-def test_the_launcher_lays_replicas_out_as_the_emulator_and_validate_assume(replicas, buildings):
+def test_the_emulated_layout_is_that_of_whole_hosts_and_of_earlier_releases(replicas, buildings):
     shape = JobShape(replicas=replicas, ranks_per_replica=24, buildings=buildings)
     free = [Host(f"{b}-{n}", (str(b),)) for b in range(buildings) for n in range(10)]
     for replica in range(replicas):
         hosts = place_replica([None] * shape.hosts_per_replica, free)
         assert {host.place for host in hosts} == {(str(shape.building_of(replica)),)}
+        assert shape.building_of(replica) == replica % buildings, "stored runs would not replay"
         free = [host for host in free if host not in hosts]
+
+
+def test_an_emulated_replica_takes_a_far_spare_only_while_its_building_has_none():
+    spares = SpareHosts(replicas=2, seats=4, buildings=2, spares=2)
+    spares.place(0, {1: 50.0})
+    assert (spares.count(0.0), spares.spanning) == (1, set())
+    spares.place(0, {2: 90.0})
+    assert (spares.count(0.0), spares.spanning) == (0, {0})
+    assert spares.count(50.0) == 1
+    spares.place(0, {})  # its next restart gives the far host back
+    spares.place(1, {0: 99.0})
+    assert (spares.count(50.0), spares.spanning) == (0, set())
 
 
 SMI = """#!/bin/sh

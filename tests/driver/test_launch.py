@@ -49,6 +49,28 @@ def test_a_script_that_fails_at_every_start_is_given_up_with_its_last_error(tmp_
     )
 
 
+@pytest.mark.slow
+def test_a_script_that_ends_right_after_a_collective_of_gloo_ends_well(tmp_path):
+    code = (
+        "import sys, torch, fthsdp; fthsdp.replica_mesh();"
+        "sys.setswitchinterval(1);"  # gloo's thread then waits for the interpreter's lock until the exit
+        "[torch.distributed.all_reduce(torch.ones(3)) for _ in range(3)]"
+    )
+    (tmp_path / "end.py").write_text(code)
+    command = [
+        sys.executable,
+        "-m",
+        "ftruntime.launch",
+        "--replicas=1",
+        "--ranks=4",
+        "--tries=1",
+        "--",
+        "end.py",
+    ]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
 def _launch(folder, code):
     options = ["--folder", str(folder), "--replicas=1", "--tries=2", "--rest=0.01"]
     # Every life counts as a long one, as those of real jobs do.
@@ -62,6 +84,7 @@ def _launch(folder, code):
     [
         ("pass", 0, "warning: the script made no fthsdp.Trainer"),
         (f"{TRAIN}; sys.exit(3)", 1, "given up after 2 lives that failed at step 2: rank 0 exited with 3"),
+        (f"{TRAIN}; import os; os.abort()", 1, "2 lives that failed at step 2: rank 0 was ended by SIGABRT"),
     ],
 )
 def test_a_script_that_never_joins_or_always_exits_is_reported(tmp_path, code, status, expected):

@@ -1,10 +1,13 @@
 """Which rank is named when a replica hangs, given what the flight recorders of its ranks hold."""
 
+import random
+
 import msgspec
 import pytest
 
-from ftruntime.driver.collectives import Entry, with_collectives
+from ftruntime.observe.activity import Entry, with_collectives
 from ftruntime.observe.holdup import Activity, Survey, groups_of_suspects, holdup, merge, survey_of
+from ftruntime.observe.slow_ranks import WorkloadMeter, busiest, slow_ranks
 from ftruntime.protocol.tree import children
 
 WORLD = ("0", "default_pg")
@@ -128,3 +131,20 @@ def test_among_8192_ranks_the_culprit_is_named_with_messages_no_larger_than_amon
     large = list(replica(8192, 7001))
     assert culprits(*large) == (7001,)
     assert gathered(large)[1] < 1.1 * gathered(list(replica(1024, 701)))[1] < 16_000
+
+
+@pytest.mark.parametrize(
+    ("shares", "step_s", "expected"),
+    [
+        ([0.6] * 512, 4.0, []),
+        ([0.2] * 504 + [0.95] * 8, 4.0, list(range(504, 512))),  # a whole host
+        ([0.2, 0.95], 0.25, []),  # it costs less than half a second
+    ],
+)
+def test_slow_ranks_are_those_that_work_while_all_others_wait(shares, step_s, expected):
+    draw = random.Random(0).random
+    meters = [WorkloadMeter(position, "host") for position in range(len(shares))]
+    for meter, share in zip(meters, shares, strict=True):
+        for now in (sample / 4 for sample in range(80)):
+            meter.add("work" if draw() < share else "", int(now / step_s), now)
+    assert [one.position for one in slow_ranks(busiest(meter.workload for meter in meters), 0.5)] == expected

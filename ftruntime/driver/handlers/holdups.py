@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from ftruntime.driver.collectives import recorded_entries, with_collectives
 from ftruntime.driver.peers.relay import Answer, Inquiry
 from ftruntime.driver.watchdog import Watchdog
+from ftruntime.observe.activity import recorded_entries, with_collectives
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.observe.report import host_name
+from ftruntime.observe.slow_ranks import Workload, busiest
 from ftruntime.protocol.ids import Position
 from ftruntime.protocol.tree import parent
 
@@ -28,8 +29,10 @@ class Holdups:
     """Runs on the control thread. Time is counted in calls of ``tick``, so a rank that was itself frozen
     does not take its neighbours for silent.
 
-    found:  why the replica's own ranks make no progress, if that is known
-    late:   it has lasted long enough to be reported
+    found:     why the replica's own ranks make no progress, if that is known
+    late:      it has lasted long enough to be reported
+    workload:  that of this rank, if it is measured
+    busiest:   the highest workloads of its subtree
     """
 
     def __init__(self, parts: DriverParts, store: StoreRequests, watchdog: Watchdog) -> None:
@@ -45,6 +48,8 @@ class Holdups:
         self._candidate: Holdup | None = None
         self.found: Holdup | None = None
         self.late = False
+        self.workload: Workload | None = None
+        self.busiest: tuple[Workload, ...] = ()
         store.children.on_answer = self._answered
 
     def _answered(self, child: Position, answer: Answer) -> None:
@@ -60,9 +65,11 @@ class Holdups:
         asked = self._inquiry or Inquiry(self._host)
         below = [self._below(child, patience_s) for child in self._answers if child in self._store.children]
         survey = merge([self._own(asked.late, patience_s), *below], asked.groups)
+        workloads = [one for _, answer in self._answers.values() for one in answer.busiest]
+        self.busiest = busiest(filter(None, [self.workload, *workloads]))
         if (link := self._store.parent) is not None:
             link.on_inquiry = self._inquired
-            link.answer(Answer(self._host, survey))
+            link.answer(Answer(self._host, survey, self.busiest))
             self._follow(asked, link.up, patience_s)
         else:
             self._judge(survey)

@@ -17,6 +17,7 @@ import msgspec
 
 from ftruntime.observe import Report
 from ftruntime.observe.holdup import Group, Holdup, Survey
+from ftruntime.observe.slow_ranks import Workload
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Position
 from ftruntime.protocol.tree import parent
@@ -45,10 +46,11 @@ class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Goes up the tree once a second, from a rank on ``host``."""
+    """Goes up the tree once a second, from a rank on ``host``, with the ``busiest`` of its subtree."""
 
     host: str
     survey: Survey
+    busiest: tuple[Workload, ...] = ()
 
 
 _decode_up = decoder(Answer)

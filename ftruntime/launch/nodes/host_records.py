@@ -12,9 +12,10 @@ Each host with a failure has one file. The launcher and ``fthsdp tell`` both wri
 
 from __future__ import annotations
 
+import codecs
 import contextlib
-import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import quote, unquote
@@ -25,10 +26,12 @@ from msgspec.structs import replace
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say, short
+from ftruntime.stalled_disk import sooner_or_later, unless_stalled
 
 FORMAT: Final = 1
 FOLDER: Final = "hosts"
 JOINED: Final = "joined.txt"  # the names of all hosts that have joined, one on each line
+Version = tuple[int, int]  # of a file: its inode and the time of its last change
 Excluder = Literal["", "hardware", "failures", "check", "operator"]
 RETURNS: Final = {
     "hardware": "`fthsdp tell` admits it",
@@ -61,40 +64,42 @@ CLEAN: Final = HostRecord()
 
 
 class HostRecords:
-    """The records of the run in ``folder``, as they were at the last ``refresh``."""
+    """The records of the run in ``folder``, as they were at the last ``refresh``. A launcher must go on when
+    the disk is full or stalls, so only ``write`` raises errors or waits for long."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / FOLDER
         self.all: dict[str, HostRecord] = {}
-        self._versions: dict[str, tuple[int, int]] = {}
-        self.refresh()
+        self._versions: dict[str, Version] = {}
+        with contextlib.suppress(OSError):
+            self._take(self._read_changed())
 
     def __getitem__(self, host: str) -> HostRecord:
         return self.all.get(host, CLEAN)
 
-    def refresh(self) -> None:
-        """Read the files that have changed. What cannot be read now stays as it was."""
+    def refresh(self, *hosts: str) -> None:
+        """Read the files that have changed, of ``hosts`` or of all. What cannot be read stays as it was."""
         with contextlib.suppress(OSError):
-            for name in os.listdir(self._folder):
-                if name.endswith(".json"):
-                    self._read(unquote(name.removesuffix(".json")))
+            self._take(unless_stalled(partial(self._read_changed, *hosts)))
 
     def write(self, host: str, **changes: object) -> None:
-        """Change the record of ``host``. Raises OSError, and then the change holds only in this process."""
-        self._read(host)
+        """Change the record of ``host`` for an operator. Raises OSError."""
+        self._take(self._read_changed(host))
         self.all[host] = replace(self[host], **changes)
-        durable(self._path(host), msgspec.json.encode(self.all[host]))
+        self._store(host, self.all[host])
 
     def note(self, host: str, **changes: object) -> None:
-        """Do as ``write``, for a launcher, which must go on when the disk is full."""
+        """Change the record of ``host`` for a launcher."""
+        self.refresh(host)
+        self.all[host] = replace(self[host], **changes)
         try:
-            self.write(host, **changes)
+            sooner_or_later(partial(self._store, host, self.all[host]))
         except OSError as error:
-            say(f"the record of host {host} will end with this launcher: {error}")
+            say(f"the record of host {host} may end with this launcher: {error}")
 
     def failed(self, host: str, node: str, cause: str, suspect: bool) -> None:
         """Count a failure against ``host``. A suspect stays one until it is admitted."""
-        self._read(host)
+        self.refresh(host)
         before = self[host]
         self.note(
             host,
@@ -107,10 +112,14 @@ class HostRecords:
 
     def joined(self, host: str) -> None:
         """Remember the name, by which ``fthsdp tell`` can notice a misspelt one."""
-        with contextlib.suppress(OSError):
+
+        def append() -> None:
             self._folder.mkdir(exist_ok=True)
             with (self._folder / JOINED).open("a") as file:
                 file.write(f"{host}\n")
+
+        with contextlib.suppress(OSError):
+            sooner_or_later(append)
 
     def known(self) -> set[str]:
         """Return the hosts that have joined or have a record."""
@@ -121,17 +130,30 @@ class HostRecords:
     def _path(self, host: str) -> Path:
         return self._folder / f"{quote(host, safe='#')}.json"
 
-    def _read(self, host: str) -> None:
-        path = self._path(host)
-        with contextlib.suppress(OSError):
-            found = path.stat()
-            if self._versions.get(host) != (version := (found.st_ino, found.st_mtime_ns)):
-                self.all[host] = _decoded(path, path.read_bytes())
-                self._versions[host] = version
+    def _store(self, host: str, record: HostRecord) -> None:
+        durable(self._path(host), msgspec.json.encode(record))
+
+    def _read_changed(self, *hosts: str) -> list[tuple[str, Version, HostRecord]]:
+        """This changes nothing in memory, because it may end long after its caller has given up."""
+        changed = []
+        for host in hosts or [unquote(path.stem) for path in self._folder.glob("*.json")]:
+            path = self._path(host)
+            with contextlib.suppress(OSError):
+                found = path.stat()
+                version = (found.st_ino, found.st_mtime_ns)
+                if version != self._versions.get(host):
+                    changed.append((host, version, _decoded(path, path.read_bytes())))
+        return changed
+
+    def _take(self, changed: list[tuple[str, Version, HostRecord]]) -> None:
+        for host, version, record in changed:
+            self.all[host] = record
+            self._versions[host] = version
 
 
 def _decoded(path: Path, content: bytes) -> HostRecord:
     """A record that cannot be understood may have excluded its host, so it does."""
+    content = content.removeprefix(codecs.BOM_UTF8)  # an operator's editor may have added it
     try:
         problem = refusal_of_json(content, FORMAT)
         if not problem:

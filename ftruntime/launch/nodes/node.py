@@ -101,7 +101,7 @@ class Node:
         self._computes = True
         if self._hang_s < math.inf:
             self._look_for_work()
-        self._check = HostCheck(loop, check, min(self._hang_s, 1e6))
+        self._check = HostCheck(loop, check, min(self._hang_s, 1e6))  # a timer must be finite
         self._checked: Assignment | None = None  # the newest one before which the check has run
         self._check.run(self._dial)
         loop.after(CHECK_S, self._check_if_idle)
@@ -149,7 +149,7 @@ class Node:
     def _disconnected(self, reason: str) -> None:
         now = self._loop.now()
         problem = f"the launcher at {self._launcher}: {reason}"
-        if self._connection is not None or self._alive:
+        if self._connection is not None or self._alive:  # a node with ranks waits for a launcher for ever
             self._connection = None
             self._contact_at = now
         if is_refusal(reason) and not self._alive:
@@ -225,6 +225,7 @@ class Node:
             return
         work = order.assignment
         if work is not None and order.action == "run" and work != self._checked:
+            # This function is called again after the check, when the order may have changed once more.
             self._check.run(partial(self._take_checked, work))
             return
         self._assignment = work
@@ -266,6 +267,7 @@ class Node:
         for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()
+        # The launcher has already told all ranks the address that this node has offered in its reports.
         self._meeting = self._next_meeting
         self._next_meeting = None
         if work.count and not work.serves_meeting:
@@ -293,12 +295,15 @@ class Node:
 
     def _exited(self, ranks: LocalRanks, work: Assignment, position: Position) -> None:
         status = self._alive.pop(position).wait(SILENT_S)
-        error = ranks.last_error(work.replica, position)
-        self._exits.append(RankExit(position, status, error, ranks.take_failure(work.replica, position)))
+        rank = work.replica, position
+        left = ranks.last_error(*rank), ranks.take_failure(*rank), ranks.take_start_note(*rank)
+        self._exits.append(RankExit(position, status, *left))
         self._report()
-        if self._sponsor is not None and not self._alive:
+        if self._alive:
+            return
+        if self._sponsor is not None:
             self._sponsor.close()
-        if self._leaving and not self._alive:
+        if self._leaving:
             self._loop.stop()
-        elif self._order is not None and not self._alive:
+        elif self._order is not None:  # the next life may have been ordered while this one was ending
             self._follow(self._order)

@@ -9,6 +9,7 @@ import msgspec
 
 from ftruntime.failure_record import FailureRecord
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.observe.holdup import Activity
 from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
@@ -44,12 +45,13 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class RankExit(msgspec.Struct, frozen=True):
-    """The exit status of a rank, with the last error that it printed and its record of the failure."""
+    """The exit status of a rank, with what it has left (``blame.RankEnd``)."""
 
     position: Position
     status: int
     error: str
     failure: FailureRecord | None = None
+    start: Activity | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag=True):

@@ -34,6 +34,7 @@ from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process
 from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import say, short
+from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.ids import Position, Replica
@@ -90,17 +91,15 @@ class RemoteRank:
     def __init__(self, order: Callable[[Action], None]) -> None:
         self._order = order
         self.pid = 0
-        self.error = ""
-        self.failure: FailureRecord | None = None
-        self.status: int | None = None
+        self.exit: RankExit | None = None
         self.exited: Callable[[], object] = lambda: None
 
     def poll(self) -> int | None:
-        return self.status
+        return None if self.exit is None else self.exit.status
 
     def wait(self, timeout: float) -> int:
         """Return the exit status without waiting, because the node waits for its own child processes."""
-        return -signal.SIGKILL if self.status is None else self.status
+        return -signal.SIGKILL if self.exit is None else self.exit.status
 
     def terminate(self) -> None:
         self._order("notice")
@@ -163,16 +162,21 @@ class NodePool:
             return "waits for nodes that may still be running it"
         seats = self._choose(replica, lost)
         found = sum(seat is not None for seat in seats)
-        quiet_ticks = math.inf if replica in self._parts else self._tick - self._joined_tick
-        if found < len(seats) and not (missing and quiet_ticks >= JOIN_TICKS):
+        quiet_ticks: float = self._tick - self._joined_tick  # since the last node joined
+        if replica in self._parts:  # a restart does not wait for further nodes
+            quiet_ticks = math.inf
+        starts_shrunk = bool(missing) and quiet_ticks >= JOIN_TICKS
+        if found < len(seats) and not starts_shrunk:
             self.release(replica)  # two incomplete replicas may make a whole one
             self.without_hosts.add(replica)
             excluded = list(self.spares()[1])
             more = f"; excluded: {hosts_text(excluded, len(excluded))}" if excluded else ""
             return f"waits for nodes: {found} of {len(seats)} are free{more}"
         self.without_hosts.discard(replica)
-        all_are_here = len(self._nodes) >= len(seats) * self._job.replicas
-        if is_scattered(seats) and quiet_ticks < (SETTLE_TICKS // 5 if all_are_here else SETTLE_TICKS):
+        settle_ticks = SETTLE_TICKS
+        if len(self._nodes) >= len(seats) * self._job.replicas:  # only spares are yet to come
+            settle_ticks //= 5
+        if is_scattered(seats) and quiet_ticks < settle_ticks:
             return "waits for more nodes to join, so that it can lie in one domain"
         self._say_if_scattered(replica, seats)
         self._reserved = seats
@@ -196,19 +200,8 @@ class NodePool:
     def spawn(self, replica: Replica, position: Position, life: int) -> Process:
         """Start one rank on its reserved node. The launcher calls this after ``reserve``, for each position
         that gets a process, in order."""
-        if self._reserved:
-            nodes = {i: self._nodes[seat.name] for i, seat in enumerate(self._reserved) if seat}
-            self._reserved = []
-            count = self._job.local_ranks
-            meeting = nodes[position // count].report.meeting
-            whole = Assignment(replica, life, 0, count, meeting, self._missing, self._failed_at(replica))
-            self._parts[replica] = self._split(whole)
-            self._failed.discard(replica)
-            self.release(replica)
-            for index, node in nodes.items():
-                if (part := self._parts[replica][index]).ranks:
-                    self._attach(part, node)
-                    self._send(node)
+        if self._reserved:  # the first call starts the whole life
+            self._assign(replica, life, position)
         return self._part(replica, position).ranks[position]
 
     def watch(self, process: Process, exited: Callable[[], object]) -> None:
@@ -223,10 +216,13 @@ class NodePool:
         then()
 
     def last_error(self, replica: Replica, position: Position) -> str:
-        return self._part(replica, position).ranks[position].error
+        return self._exit_of(replica, position).error
 
     def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
-        return self._part(replica, position).ranks[position].failure
+        return self._exit_of(replica, position).failure
+
+    def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
+        return self._exit_of(replica, position).start
 
     def node_of(self, replica: Replica, position: Position) -> str:
         return self._part(replica, position).node
@@ -256,9 +252,8 @@ class NodePool:
 
     def spares(self) -> tuple[list[str], dict[str, str]]:
         idle = sorted(node.report.name for node in self._free() if node.home is None)
-        return idle, {
-            n.host: self._records[n.host].reason for n in self._nodes.values() if self._is_excluded(n)
-        }
+        excluded = filter(self._is_excluded, self._nodes.values())
+        return idle, {node.host: self._records[node.host].reason for node in excluded}
 
     def finish(self, status: int, done: Callable[[], object]) -> None:
         """Have all nodes exit with ``status``, then call ``done``."""
@@ -275,6 +270,21 @@ class NodePool:
             node.connection.close()
 
     # -- assignments ---------------------------------------------------------------------------
+
+    def _assign(self, replica: Replica, life: int, lowest: Position) -> None:
+        """Order the reserved nodes to run a life. The node of its ``lowest`` rank serves the TCPStore."""
+        nodes = {index: self._nodes[seat.name] for index, seat in enumerate(self._reserved) if seat}
+        self._reserved = []
+        count = self._job.local_ranks
+        meeting = nodes[lowest // count].report.meeting
+        whole = Assignment(replica, life, 0, count, meeting, self._missing, self._failed_at(replica))
+        self._parts[replica] = self._split(whole)
+        self._failed.discard(replica)
+        self.release(replica)
+        for index, node in nodes.items():
+            if (part := self._parts[replica][index]).ranks:
+                self._attach(part, node)
+                self._send(node)
 
     def _free(self) -> list[_Node]:
         idle = (node for name, node in self._nodes.items() if name not in self._busy)
@@ -294,6 +304,7 @@ class NodePool:
 
         def offer(node: _Node) -> Host:
             broken = len(lost.intersection(self._gpus(node))) if lost else 0
+            # A suspect that has been seated again is not swapped out for another's failure.
             suspect = self._records[node.host].suspect and node.report.name not in seated
             return Host(node.report.name, node.report.place, 2 * broken + suspect)
 
@@ -306,10 +317,12 @@ class NodePool:
         )
         offers = [offer(node) for node in nodes]
         chosen = place_replica(seats, offers)
+        if replica not in self._parts:
+            return chosen
         # A node that has lost its seat, and is needed all the same, gets that seat again.
         needed = {host.name: host for host in chosen if host is not None}
-        again = [needed.get(part.node, part.seat) for part in self._parts.get(replica, ())]
-        return place_replica(again, [host for host in offers if host.name in needed]) if again else chosen
+        again = [needed.get(part.node, part.seat) for part in self._parts[replica]]
+        return place_replica(again, [host for host in offers if host.name in needed])
 
     def _say_if_scattered(self, replica: Replica, seats: list[Host | None]) -> None:
         places = Counter(".".join(seat.place) or "no known place" for seat in seats if seat is not None)
@@ -332,6 +345,9 @@ class NodePool:
 
     def _part(self, replica: Replica, position: Position) -> _Part:
         return self._parts[replica][position // self._job.local_ranks]
+
+    def _exit_of(self, replica: Replica, position: Position) -> RankExit:
+        return self._part(replica, position).ranks[position].exit or RankExit(position, 0, "")
 
     def _split(self, life: Assignment) -> list[_Part]:
         def part_from(first: Position) -> _Part:
@@ -376,12 +392,11 @@ class NodePool:
     def _host_of(self, node: str) -> str:
         """Return the name of a node's host. Further nodes on one machine count as hosts NAME#2 and so on."""
         machine = node.partition("/")[0]
-        earlier = [host for host, record in self._records.all.items() if record.node == node]
-        names = itertools.chain(
-            [self._hosts[node]] if node in self._hosts else earlier,
-            [machine],
-            (f"{machine}#{number}" for number in itertools.count(2)),
-        )
+        if node in self._hosts:  # it has reconnected
+            earlier = [self._hosts[node]]
+        else:  # an earlier launcher may have known it
+            earlier = [host for host, record in self._records.all.items() if record.node == node]
+        names = itertools.chain(earlier, [machine], (f"{machine}#{number}" for number in itertools.count(2)))
         host = next(name for name in names if self._holders.get(name) not in self._nodes)
         if host not in self._holders:
             self._records.joined(host)
@@ -405,11 +420,10 @@ class NodePool:
         """Exclude or admit a node's host as its newest report demands."""
         report = node.report
         record = self._records[node.host]
+        is_restarted = record.node != report.name  # each start of a node has a new name
         if report.unfit:
             self._exclude(report.name, "check", report.unfit)
-        elif record.excluded_by == "check" or (
-            record.excluded_by == "failures" and record.node != report.name
-        ):
+        elif record.excluded_by == "check" or (record.excluded_by == "failures" and is_restarted):
             self._records.note(node.host, excluded_by="", reason="")
             say(f"host {node.host} is used again")
 
@@ -439,6 +453,7 @@ class NodePool:
         node = self._nodes[report.name] = _Node(connection, report, host, self._tick, self._tick)
         self._joined_tick = self._tick
         connection.on_lost = lambda reason: self._disconnected(node, reason)
+        # The node may run ranks already: it has reconnected, or an earlier launcher has started them.
         running = report.assignment
         if running is None or running.count != self._job.local_ranks:
             return node
@@ -468,10 +483,8 @@ class NodePool:
 
     def _exited(self, part: _Part, ended: RankExit) -> None:
         rank = part.ranks[ended.position]
-        if rank.status is None:
-            rank.status = ended.status
-            rank.error = ended.error
-            rank.failure = ended.failure
+        if rank.exit is None:
+            rank.exit = ended
             if ended.status:
                 self._failed.add(part.assignment.replica)
             if not _alive(part):
@@ -501,6 +514,7 @@ class NodePool:
                     self._busy[name].seen_tick = self._tick
             elif node.seen_tick < long_ago:
                 node.connection.lose(f"silent for {SILENT_TICKS * HEARTBEAT_S:g} s")
+        # A spare that has been heard all the while shows that the launcher itself is not cut off.
         recently = self._tick - SILENT_TICKS // 3
         spares = sum(node.joined_tick <= long_ago and node.seen_tick >= recently for node in self._free())
         for part in [part for parts in self._parts.values() for part in parts if _alive(part)]:
@@ -531,4 +545,4 @@ def _natural(place: Place, node: str) -> list[str]:
 
 
 def _alive(part: _Part) -> bool:
-    return any(rank.status is None for rank in part.ranks.values())
+    return any(rank.exit is None for rank in part.ranks.values())

@@ -17,6 +17,8 @@ from ftruntime.failure_record import FailureRecord, take_failure
 from ftruntime.launch.hook import SITE
 from ftruntime.launch.rules.gpu_loss import LAYOUTS
 from ftruntime.log.rank_files import rank_name
+from ftruntime.observe.holdup import Activity
+from ftruntime.observe.start_watch import take_start_note
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.wire import Endpoint
@@ -168,5 +170,10 @@ class LocalRanks:
 
     def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
         """Return the record that a rank which has exited left of its failure, if any, and delete its file."""
-        path = self._failure_files.pop((replica, position), None)
-        return None if path is None else take_failure(path)
+        path = self._failure_files.get((replica, position))
+        return path and take_failure(path)
+
+    def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
+        """Do the same for its note of a long start."""
+        path = self._failure_files.get((replica, position))
+        return path and take_start_note(path)

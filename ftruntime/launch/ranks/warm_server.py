@@ -22,8 +22,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ftruntime.copies import refuse_copies
 from ftruntime.launch.hook import call_hook
+from ftruntime.launched_rank import prepare_rank
 
 from .forks import serve_forks
 from .program import home_of, library_of, run_main
@@ -87,7 +87,7 @@ def main() -> None:
     os.environ.update(environment)
     _show_in_proc(shown, environment)
     importlib.invalidate_caches()
-    refuse_copies()
+    prepare_rank()
     call_hook("enter", True)
     run_main(command)
 

@@ -7,6 +7,7 @@ The rank that exits first has often only waited for another, so the order of exi
     a rank reports that its GPU is broken         all that do                    is excluded, if only one
     a record of a hang                            its culprits, who may be none  becomes the last choice
     the replica computes other bits than the job  the culprits, or all ranks     becomes the last choice
+    the replica has not joined, and ranks wait    those for whom they wait       becomes the last choice
     a rank crashed, or recorded its own error     the first of them              goes behind the spares
     all ranks left to be restarted                nobody
 """
@@ -18,8 +19,11 @@ import signal
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
+import msgspec
+
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, HANG, FailureRecord
+from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position
 
 # Only hardware causes these. A script can cause the other GPU errors too, and would exclude host after host.
@@ -28,10 +32,13 @@ Cause = Literal["hardware", "hang", "wrong bits", "crash"]
 
 
 class RankEnd(NamedTuple):
-    """The last error that a rank has printed, and the record that it has left."""
+    """What a rank has left on ``host``: its last printed error, its record of the failure, and its last note
+    of a long start (``observe/start_watch.py``)."""
 
     error: str = ""
     record: FailureRecord | None = None
+    start: Activity | None = None
+    host: str = ""
 
 
 class Charge(NamedTuple):
@@ -54,7 +61,8 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
         for error in (end.error, end.record.message if end.record else "")
         if BROKEN_GPU.search(error)
     }
-    for position, error in broken.items():
+    if broken:
+        position, error = next(iter(broken.items()))
         return Charge(tuple(broken), "hardware", "" if position in failed else f"rank {position}: {error}")
     records = [end.record for end in ends.values() if end.record is not None]
     if hangs := [record for record in records if record.kind == HANG]:
@@ -63,10 +71,30 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
     for record in records:
         if record.kind == COMPUTES_DIFFERENTLY:
             return Charge(tuple(p for p in record.culprits or ends if p in ends), "wrong bits")
+    if (found := _holdup_of_start(ends, failed)) is not None:
+        return Charge(found.culprits, "hang", f"its start {found.line}")
     # A rank that was killed comes first: those that exit with an error may only have lost their peer.
     crashed = sorted((p for p, status in failed.items() if status != AGAIN), key=lambda p: failed[p] > 0)
     erred = [position for position in failed if ends[position].record is not None]
     return Charge(tuple((crashed or erred)[:1]))
+
+
+def _holdup_of_start(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> Holdup | None:
+    """Judge the notes of a life that has never joined, by the rules for a hang in a step."""
+    notes = {p: msgspec.structs.replace(end.start, position=p) for p, end in ends.items() if end.start}
+    waiting = {position for position, note in notes.items() if note.waits}
+    # A rank whose wait times out exits with an error, or NCCL aborts it. Any other failure is its own.
+    timed_out = all(
+        p in waiting and (status > 0 or status == -signal.SIGABRT) for p, status in failed.items()
+    )
+    if not notes or not timed_out:
+        return None
+    surveys = [survey_of(note, late=True) for note in notes.values()]
+    if waiting:  # otherwise a rank without a note has held nobody up
+        doing = "it is silent (frozen, not started, or holding the interpreter's lock)"
+        surveys += [Survey(silent=(Activity(p, ends[p].host, doing),)) for p in ends.keys() - notes.keys()]
+    found = holdup(merge(surveys, groups_of_suspects(merge(surveys))), len(notes))
+    return found if found and (found.culprits or not failed) else None
 
 
 def describe_exit(status: int) -> str:

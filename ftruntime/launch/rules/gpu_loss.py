@@ -22,6 +22,7 @@ from typing import Final, Protocol
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.shrink_rules import read_rules
+from ftruntime.stalled_disk import sooner_or_later, unless_stalled
 
 LAYOUTS: Final = "layouts"  # in the job's folder
 GPU_ERROR: Final = re.compile(
@@ -83,9 +84,13 @@ class GpuLoss:
         if not (gpu := self._gpus.gpu(replica, position)):
             return
         path = self._files / gpu
-        try:
+
+        def write() -> None:
             self._files.mkdir(exist_ok=True)
             path.write_text(f"rank {replica}/{position} {reason}\n")
+
+        try:
+            unless_stalled(write)
         except OSError as error:
             say(
                 f"the GPU of rank {replica}/{position} is used again, as its loss cannot be recorded: {error}"
@@ -97,7 +102,7 @@ class GpuLoss:
         """Count the GPUs of ``replica`` as repaired, since it has run a warm-up step on all of them."""
         for gpu in self._on_trial.pop(replica, ()):
             with contextlib.suppress(OSError):
-                (self._files / gpu).unlink()
+                sooner_or_later((self._files / gpu).unlink)
 
     def missing(self, replica: Replica, first: bool, veto: str = "") -> tuple[Position, ...]:
         """Return the positions that get no process in the life that is about to start.
@@ -125,10 +130,13 @@ class GpuLoss:
 
     def _unusable(self, replica: Replica) -> dict[Position, str]:
         with contextlib.suppress(OSError):  # if the folder cannot be read, the last list stays valid
-            self._files.mkdir(exist_ok=True)
-            self.lost = frozenset(path.name for path in self._files.iterdir())
+            self.lost = unless_stalled(self._list_files)
         gpus = self._gpus.next_gpus(replica, self.lost)
         return {position: gpu for position, gpu in enumerate(gpus) if not gpu or gpu in self.lost}
+
+    def _list_files(self) -> frozenset[str]:
+        self._files.mkdir(exist_ok=True)  # an operator may delete the whole folder
+        return frozenset(path.name for path in self._files.iterdir())
 
     def _left_out(self, unusable: dict[Position, str], veto: str) -> tuple[Position, ...]:
         if unusable and veto:

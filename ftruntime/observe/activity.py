@@ -1,17 +1,64 @@
-"""Reads from torch's flight recorder which collectives this rank has begun and finished."""
+"""Finds out what this rank is doing: its line of Python, and from torch's flight recorder which collectives
+it has begun and finished."""
 
 from __future__ import annotations
 
+import linecache
+import os
+import re
 import sys
+import sysconfig
+import traceback
 from collections.abc import Iterable
+from types import FrameType
 from typing import Final
 
 import msgspec
 
-from ftruntime.observe.holdup import Activity, Group
+from .holdup import Activity, Group
 
+LIBRARIES: Final = ("torch", "ftruntime", "fthsdp")  # these may also be installed in place
+LIBRARY_FOLDERS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+COMMUNICATION: Final = (
+    "torch.distributed.distributed_c10d",
+    "torch.distributed._functional_collectives",
+    "torch.distributed.rendezvous",
+)
+SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
 # One recorder is gloo's and one NCCL's. A build without NCCL lacks the second.
 DUMPS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+
+
+def place_of(frame: FrameType) -> str:
+    """Name the line of ``frame``, and the script's line that has led there if the former is in a library."""
+
+    def line(frame: FrameType) -> str:
+        return f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
+
+    for caller, _ in traceback.walk_stack(frame):
+        package = caller.f_globals.get("__name__", "").partition(".")[0]
+        if package not in LIBRARIES and not caller.f_code.co_filename.startswith((*LIBRARY_FOLDERS, "<")):
+            return line(frame) if caller is frame else f"{line(frame)} from {line(caller)}"
+    return line(frame)
+
+
+def communicates(frame: FrameType) -> bool:
+    """Return whether the innermost ``frame`` of a thread waits for other ranks.
+
+    gloo records no messages between two ranks, so only the line shows a wait for one. Python's own ``wait``
+    methods have a frame, so an innermost line that calls one is in a library such as torch.
+    """
+    in_torch = frame.f_globals.get("__name__") in COMMUNICATION
+    return in_torch or ".wait(" in _source_line(frame)
+
+
+def waits_for_device(frame: FrameType) -> bool:
+    """Return whether ``frame`` waits for a GPU, which is where its host waits for collectives too."""
+    return SYNCHRONIZES.search(_source_line(frame)) is not None
+
+
+def _source_line(frame: FrameType) -> str:
+    return linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
 
 
 class Entry(msgspec.Struct):

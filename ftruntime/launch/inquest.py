@@ -1,0 +1,116 @@
+"""Gathers what the ranks of a failed life have left, for the supervisor's verdict and for the blame.
+
+A life is examined twice. The first exits decide at once whether it is restarted. The culprit is sought only
+when all ranks are gone, because it is often one of those that the launcher had to kill.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Collection, Mapping
+
+from ftruntime.driver.process import AGAIN, FOR_GOOD
+from ftruntime.failure_record import FailureRecord
+from ftruntime.observe.holdup import Activity
+from ftruntime.observe.report import host_name
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import Position, Replica
+
+from .ranks.processes import Hosts
+from .rules.blame import Charge, RankEnd, charge, describe_exit
+from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
+from .rules.supervisor import Ended, LifeEnd
+
+Statuses = Mapping[Position, int]  # of the ranks that have failed by themselves
+SELF_INFLICTED = (-signal.SIGABRT, -signal.SIGSEGV)
+
+
+class Inquest:
+    """Examines the newest life of each replica. Its arguments are those of ``Launcher``."""
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        gpu_loss: GpuLoss | None,
+        error: Callable[[Replica, Position], str],
+        failure: Callable[[Replica, Position], FailureRecord | None],
+        start_note: Callable[[Replica, Position], Activity | None],
+    ) -> None:
+        self._hosts = hosts
+        self._gpu_loss = gpu_loss
+        self._error = error
+        self._failure = failure
+        self._start_note = start_note
+        self._taken: dict[Replica, dict[Position, FailureRecord | None]] = {}  # each can be read only once
+
+    def has_lost_gpu(self, replica: Replica, position: Position, status: int) -> bool:
+        return is_gpu_loss(status, self._error(replica, position))
+
+    def record_lost_gpus(self, replica: Replica, failed: Statuses) -> Statuses:
+        """Record which of the ranks that ``failed`` have lost their GPU, and return those."""
+        if self._gpu_loss is None:
+            return {}
+        lost = {p: status for p, status in failed.items() if self.has_lost_gpu(replica, p, status)}
+        for position, status in lost.items():
+            self._gpu_loss.lose(replica, position, self._error(replica, position) or describe_exit(status))
+        return lost
+
+    def life_end(
+        self, replica: Replica, failed: Statuses, lost: Statuses, head: Head | None, joined: bool
+    ) -> LifeEnd:
+        """Describe the most telling failure: a lost GPU, then a crash, then an exit to be restarted."""
+        position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
+        error = self._error(replica, position)
+        reason = f"rank {position} {describe_exit(status)}"
+        if error:
+            reason += f": {error}"
+        record = self._failure(replica, position)
+        self._taken[replica] = {position: record}
+        if record is None and head is not None and _may_repeat(status, joined, head.finished):
+            record = FailureRecord(head.end.step, f"exit status {status}", reason)
+            reason += f" (at step {record.step})"
+        return LifeEnd(
+            reason,
+            _how(status),
+            for_good=FOR_GOOD in failed.values(),
+            record=record,
+            lost_gpu=bool(lost),
+            node=self._hosts.node_of(replica, position),
+            gpu_error=is_gpu_error(error),
+        )
+
+    def charge(self, replica: Replica, ranks: Collection[Position], failed: Statuses, joined: bool) -> Charge:
+        """Decide whom the life is charged to, once its ``ranks`` are all gone."""
+        taken = self._taken.pop(replica, {}) if failed else {}
+        ends = {
+            position: RankEnd(
+                self._error(replica, position),
+                taken.get(position) or self._failure(replica, position),
+                None if joined else self._start_note(replica, position),
+                self._hosts.node_of(replica, position).partition("/")[0] or host_name(),
+            )
+            for position in ranks
+        }
+        found = charge(ends, failed)
+        if found.cause == "hardware" and self._gpu_loss is not None:  # the host's other GPUs stay in use
+            return found._replace(cause="crash")
+        if not (found.positions or failed) and len(self._hosts.nodes_of(replica)) == 1:
+            return Charge(tuple(ends), "hang", found.reason)  # the launcher has ended it on its only host
+        return found
+
+
+def _may_repeat(status: int, joined: bool, job_is_over: bool) -> bool:
+    """Whether an exit without a record is the script's doing, so that every life could end in the same way.
+
+    While the job trains, a signal may come from the hardware. After its last step, a library that crashes
+    when Python shuts down would otherwise have the replica restarted for ever.
+    """
+    if status > 0:
+        return status not in (AGAIN, FOR_GOOD) and (joined or job_is_over)
+    return job_is_over and status in SELF_INFLICTED
+
+
+def _how(status: int) -> Ended:
+    if status == AGAIN:
+        return Ended.LEFT
+    return Ended.ERROR if status > 0 else Ended.KILLED

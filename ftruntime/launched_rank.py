@@ -1,0 +1,57 @@
+"""What a launcher adds to the process of each rank before its script runs.
+
+This module imports neither torch nor numpy, because a script may set variables before it does.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import time
+from pathlib import Path
+from typing import Final
+
+from .after_import import when_imported
+from .copies import refuse_copies
+
+GLOO_THREAD: Final = "(pt_gloo_runloop)"
+GLOO_LOOKS: Final = 500
+GLOO_LOOK_S: Final = 0.004
+
+
+def prepare_rank() -> None:
+    refuse_copies()
+    atexit.register(_let_gloo_finish)  # the first to be registered runs last
+    when_imported("torch", _watch_start)
+
+
+def _watch_start() -> None:
+    from .observe.start_watch import start_watch
+
+    start_watch.start()
+
+
+def _let_gloo_finish() -> None:
+    """Keep a script that ends right after a collective from aborting, which would count as a crash.
+
+    gloo's thread frees the tensors after it has reported the result, and needs the interpreter's lock for
+    that. If it gets the lock only when Python is shutting down, the process aborts. So give the lock up until
+    those threads sleep. One look is too few, because a thread also sleeps while it waits for the lock.
+    """
+    quiet_looks = 0
+    for _ in range(GLOO_LOOKS):
+        states = _gloo_states()
+        quiet_looks = quiet_looks + 1 if set(states) <= {"S"} else 0
+        if not states or quiet_looks == 3:
+            return
+        time.sleep(GLOO_LOOK_S)
+
+
+def _gloo_states() -> list[str]:
+    states = []
+    for stat in Path("/proc/self/task").glob("*/stat"):
+        with contextlib.suppress(OSError):  # the thread has just ended
+            _, is_gloo, rest = stat.read_text(errors="replace").partition(GLOO_THREAD)
+            if is_gloo:
+                states.append(rest.split()[0])
+    return states

@@ -1,0 +1,105 @@
+"""Notes what a rank is doing while its replica has not joined the job, so that a hang there has a culprit.
+
+Until then ranks have no connections of ours, and the launcher kills a late life without a last word. So a
+thread writes the rank's ``Activity`` ahead, beside its failure record, and ``launch/rules/blame.py`` judges
+the notes of all ranks. A start of usual length writes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.failure_record import VARIABLE
+from ftruntime.limits import HANG_S, hang_seconds
+
+from .activity import communicates, place_of, recorded_entries, with_collectives
+from .holdup import Activity
+from .report import host_name
+
+SUFFIX: Final = ".start"
+NOTES: Final = 10  # within FTHSDP_HANG_SECONDS
+LOOK_S: Final = 1.0
+
+
+class StartWatch:
+    """Watches the main thread of a launched rank.
+
+    has_joined:  the driver sets this when the rank is ready, and only waits for its replica to join
+    """
+
+    def __init__(self) -> None:
+        self.has_joined: Callable[[], bool] | None = None
+
+    def start(self) -> None:
+        if failure_file := os.environ.get(VARIABLE):
+            path = Path(failure_file).with_suffix(SUFFIX)
+            note_s = min(hang_seconds(), HANG_S) / NOTES
+            threading.Thread(target=self._run, args=(path, note_s), name="ft-start", daemon=True).start()
+
+    def _run(self, path: Path, note_s: float) -> None:
+        seen = noted = counted = None
+        moved_at = noted_at = time.monotonic()
+        while (rank := self._look()) is not None:
+            now = time.monotonic()
+            if rank != seen:
+                seen = rank
+                moved_at = now
+                counted = None
+            # A wait that has ended is taken back at once, or it would count against the rank that was late.
+            if now - noted_at >= note_s or (noted is not None and noted.waits and counted is None):
+                before = counted
+                counted = with_collectives(rank, recorded_entries()) if now - moved_at >= note_s else None
+                # Ranks are examined at different moments, so only counts that stand still can be compared.
+                # By then, every rank that can write a note has done so.
+                note = (
+                    counted if counted and counted == before else msgspec.structs.replace(rank, waits=False)
+                )
+                if note != noted:
+                    _write(path, note)
+                noted = note
+                noted_at = now
+            time.sleep(min(LOOK_S, note_s))
+            if self.has_joined is not None and self.has_joined():
+                if noted is not None:
+                    take_start_note(path)
+                return
+
+    def _look(self) -> Activity | None:
+        """Return what the rank is doing, or None if its script has ended. The launcher adds the position."""
+        if self.has_joined is not None:
+            return Activity(0, host_name(), "it is ready to join", waits=True)
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        if frame is None or not threading.main_thread().is_alive():
+            return None
+        place = place_of(frame)
+        return Activity(0, host_name(), f"it is in {place}", place, communicates(frame))
+
+
+start_watch: Final = StartWatch()
+
+
+def take_start_note(failure_file: Path) -> Activity | None:
+    """Read and delete the note of the rank with this failure file. Returns None if it has left none."""
+    path = failure_file.with_suffix(SUFFIX)
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        content = path.read_bytes()
+        path.unlink()
+        return msgspec.msgpack.decode(content, type=Activity)
+    return None
+
+
+def _write(path: Path, rank: Activity) -> None:
+    """The rank may be killed at any moment, and half a note would count as silence."""
+    draft = path.with_suffix(".draft")
+    with contextlib.suppress(OSError):
+        draft.write_bytes(msgspec.msgpack.encode(rank))
+        draft.replace(path)
