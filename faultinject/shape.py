@@ -1,4 +1,4 @@
-"""The shape of a job, as far as a fault needs it: what there is to hit."""
+"""Describes the shape of a job: the replicas, ranks, hosts, racks and buildings that a fault can hit."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ BUILDINGS = 12  # that replicas lie in, each whole in one of them, if the job ha
 
 
 class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """``replicas`` replicas of ``ranks_per_replica`` ranks, on hosts of 8, two to a rack, in position order.
-    The launcher's rule deals the replicas to the ``buildings``, in turn.
+    """Lays out ``replicas`` replicas of ``ranks_per_replica`` ranks, 8 to a host and two hosts to a rack, in
+    position order. The launcher's rule deals the replicas to the ``buildings``, in turn.
 
     ``min_replicas`` is the number without which the job does not train; the budget of a
     recoverable schedule is what lies above it. Raises ScheduleError for sizes that no job has.

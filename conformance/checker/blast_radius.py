@@ -134,7 +134,7 @@ class BlastRadius(Invariant):
         self._tries, self._stretch = 0, 1.0
 
     def _tried(self, e: Entry, head: HeadView) -> None:
-        """A round was closed, and the step is to be tried again."""
+        """Count a failed attempt at the current step, and report a step that needs too many."""
         if head.closed is None or head.done is None or head.done.kind != "train":
             return
         self._silent(e, head.done)
@@ -148,8 +148,8 @@ class BlastRadius(Invariant):
             self.fail(message, e, round=head.done.round)
 
     def _able(self, head: HeadView) -> int:
-        """How many replicas could train the open step. Who has never trained may not be ready, and who still
-        fetches the state has nothing to train on: neither is a way out."""
+        """Count the healthy replicas that could train the open step. One that has never trained may not be
+        ready, and one that still fetches the state has nothing to train on, so neither counts."""
         return len({v.key[0] for v in self.world.well() if v.base_round >= 0 and v.level == head.end})
 
     def on_dropped(self, e: Entry, life: Life, book: Book | None) -> None:
@@ -158,10 +158,10 @@ class BlastRadius(Invariant):
             self._given_up = (book, e[1])
 
     def _silent(self, e: Entry, book: Book) -> None:
-        """Contributors that have done nothing, though nothing has touched them since the round began.
+        """Report contributors that stayed idle for too long in a round, although no fault touched them.
 
-        The log does not tell who says no, but what comes of it: another gives the round up. If one did so
-        soon, then whatever kept the round open after that, such as a leader that hangs, was not this silence.
+        The log does not show a no vote, only its result: another rank drops the round. If one did so soon,
+        the idle contributor is not what kept the round open after that; a leader that hangs may be.
         """
         bound, world = self.world.config.calm_bound_s, self.world
         dropped = self._given_up

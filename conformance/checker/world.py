@@ -89,8 +89,7 @@ class World:
     # -- lives -------------------------------------------------------------------------------
 
     def life(self, replica: int, incarnation: int) -> Life | None:
-        """Return this life of a replica, creating it at its first mention, or None if it has exited. Raises
-        IndexError for a replica that the job does not have.
+        """Return this life of a replica, creating it at its first mention, or None if it has exited.
 
         Raises IndexError for a replica that the job does not have."""
         key = (replica, incarnation)

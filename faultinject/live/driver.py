@@ -79,7 +79,7 @@ class StrikingDriver(PointedDriver):
     """A driver that tells an ``Injector`` of its points, and delays or spoils messages as the faults say."""
 
     def arm(self, injector: Injector) -> None:
-        """Call it before ``start``."""
+        """Connect this driver's points and messages to ``injector``. Call this before ``start``."""
         self.injector = injector
         shape = JobShape(replicas=self.config.replicas, ranks_per_replica=self.config.ranks_per_replica)
         self.network = Network(injector, shape)

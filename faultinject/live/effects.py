@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 def nothing_yet(i: Injector, fault: Written) -> None:
-    """The effect of a kind whose marker is all that it needs."""
+    """Do nothing at the onset. A fault of this kind acts later, when its marker file is seen."""
 
 
 def restart_store(i: Injector, fault: Written) -> None:
@@ -95,7 +95,7 @@ EFFECTS: Final[Effects] = {
 
 
 def at_start(i: Injector) -> None:
-    """Carry out what is due when the process of a rank begins, before it has threads."""
+    """Inject the faults that are due at the start of a rank's process. Call it before any thread starts."""
     replica = i.address()[0]
     if any(fault.kind in DISOWNING_KINDS and fault.replica == replica for fault in i.faults.values()):
         stand_in.split(i)
@@ -111,7 +111,7 @@ def at_start(i: Injector) -> None:
 
 
 def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
-    """Yield each work to the training thread as late as its loader and its device would get to it."""
+    """Yield ``works`` to the training thread, delayed by the active faults of its loader and device."""
     took_s = 0.0
     if i.active("other_program") and i.take("other_program"):
         works = _of_other_program(works)

@@ -23,7 +23,7 @@ def named(at: Address) -> Address:
 
 
 class Stage(World):
-    """A world with more faults. ``parted`` has the (from, to) pairs of replicas whose messages fail."""
+    """Adds faults to a world. A message between a (from, to) pair in ``parted`` fails at its sender."""
 
     def __init__(self, config: JobConfig) -> None:
         super().__init__(config)
