@@ -33,12 +33,12 @@ Log = Callable[[list[object]], object]
 
 
 class StoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``latency_s``: one way, seconds, consensus among the store's own replicas included."""
+    """Settings of the emulated store. ``latency_s`` is one way, and includes the store's own consensus."""
 
     latency_s: float = 0.002
 
     def check(self) -> None:
-        """Raises ConfigError. Zero latency would break the ordering of simultaneous events."""
+        """Raise ConfigError for a bad latency. One of zero would break the order of simultaneous events."""
         if not 0.0 < self.latency_s < 3600.0:
             raise ConfigError(f"store.latency_s is {self.latency_s}; it must be above 0 and below an hour")
 
@@ -62,7 +62,7 @@ class Cut(NamedTuple):
 
 
 class LostAnswers(msgspec.Struct):
-    """The next ``count`` answers to requests that match are lost, though the requests are carried out."""
+    """A fault that drops the answers to the next ``count`` matching requests, which still take effect."""
 
     count: int
     matches: Matches
@@ -103,7 +103,7 @@ class EmulatedStore:
 
     @property
     def backups(self) -> int:
-        """How many heads the store can go back."""
+        """The number of earlier heads from which the store could be restored."""
         return len(self._register.backups)
 
     def leased(self, member: MemberId) -> bool:
@@ -131,7 +131,7 @@ class EmulatedStore:
             waiting.append(asked)
 
     def _travel(self, replica: Replica, to_store: bool) -> float:
-        """The arrival time of a message sent now. Each direction is FIFO."""
+        """Return the arrival time of a message that is sent now. Each direction keeps its order."""
         way = (replica, to_store)
         at = self._kernel.now + self._config.latency_s * self._slow
         at = self._reached[way] = max(at, self._reached.get(way, 0.0))
@@ -175,7 +175,7 @@ class EmulatedStore:
         self._log(["fenced", now, member.replica, member.incarnation])
 
     def _outdated(self, request: store.Request, now: float) -> store.View | None:
-        """The stale view of a lagging store server, if one answers ``request``."""
+        """Return the stale view with which a lagging server answers ``request``, or None."""
         if self._stale is not None and now >= self._stale[1]:
             self._stale = None
         if self._stale is None or not isinstance(request, store.Read) or request.linearizable:
@@ -230,8 +230,7 @@ class EmulatedStore:
         self._slow = factor
 
     def unavailable(self, seconds: float) -> None:
-        """Requests that arrive in the next ``seconds`` are neither carried out nor answered. Afterwards
-        every lease runs anew."""
+        """Ignore all requests for the next ``seconds``. Afterwards every lease gets its full time again."""
         until = self._kernel.now + seconds
         if until > self._down_until:
             self._down_until = until
@@ -256,21 +255,21 @@ class EmulatedStore:
         return False
 
     def change_leader(self, down_s: float, stale_s: float) -> None:
-        """Away for ``down_s``; and until ``stale_s`` from now, reads that are not linearizable are
-        answered by a replica of the store that still has the state of now."""
+        """Make the store unavailable for ``down_s``, as an election does. For ``stale_s``, reads that are not
+        linearizable then get the present content from a lagging server."""
         until = self._kernel.now + stale_s
         if self._stale is None or until >= self._stale[1]:
             self._stale = (self._register.view(), until)
         self.unavailable(down_s)
 
     def restart(self, down_s: float) -> None:
-        """Unavailable for ``down_s``. The content is kept; replies in flight are lost."""
+        """Restart the store, which takes ``down_s``. It keeps its content, and loses replies in flight."""
         self._connection += 1
         self._missed.clear()
         self.unavailable(down_s)
 
     def restart_empty(self, down_s: float) -> None:
-        """Everything is lost, and the store is away for ``down_s``."""
+        """Restart the store without its content, which takes ``down_s``."""
         self._register.wipe()
         self._restart(down_s)
 
@@ -308,7 +307,7 @@ class EmulatedStore:
 
 
 def _key(change: store.Change) -> object:
-    """Changes with one key overwrite each other."""
+    """Return the key under which a missed change is kept, so that a newer one replaces it."""
     match change:
         case store.RecordChanged():
             return "record", change.record.member

@@ -53,7 +53,7 @@ EVERYONE = Group()
 
 
 class LinkFault(NamedTuple):
-    """From ``start`` until ``end`` (seconds; infinity: for ever), links from ``source`` to ``target``."""
+    """A fault of the links from ``source`` to ``target``, from ``start`` until ``end`` in seconds."""
 
     kind: LinkFaultKind
     start: float
@@ -88,14 +88,14 @@ _AMOUNTS = {
 
 
 class LinkFailure(NamedTuple):
-    """``time`` at which the sender learns; ``lost``: PeerLost, else Transient."""
+    """When a sender learns that its message failed, and whether the peer is ``lost`` or may be retried."""
 
     time: float
     lost: bool
 
 
 def _lost_times(share: float, draw: int) -> float:
-    """Seconds until a message gets through that is lost with a chance of ``share`` at each try."""
+    """Return the delay of a message whose tries are each lost with probability ``share``."""
     late = 0.0
     for tried in range(TRIES):
         if draw >= share * (MASK + 1):
@@ -113,7 +113,7 @@ _LATE: dict[LinkFaultKind, Callable[[float, int], float]] = {
 
 
 def _positions(groups: list[Group]) -> frozenset[Position] | None:
-    """Positions in any of ``groups``; None: all."""
+    """Return the positions in any of ``groups``, or None for all."""
     if not all(group.positions for group in groups):
         return None
     return frozenset(position for group in groups for position in group.positions)
@@ -145,13 +145,13 @@ class LinkFaults:
         return now >= self._quiet
 
     def clear(self) -> None:
-        """Forget everything; only when it is ``over``."""
+        """Forget all faults. Call it only when they are ``over``."""
         for left in (self._faults, self._broken, self._latest, self._sent, self._drawn, self._until):
             left.clear()
 
     def may_hit(self, address: Address, now: float) -> bool:
-        """Whether any fault, or what it has left, matters to a message that ``address`` sends at ``now``. A
-        function of the faults and of what this address has sent itself."""
+        """Whether a fault or its after-effects can touch a message that ``address`` sends at ``now``. The
+        answer depends only on the faults and on what this address has sent."""
         until = self._until.get(address)
         if until is None:
             ends = [fault.end for fault in self._faults if self._within(fault.source, address)]
@@ -159,7 +159,7 @@ class LinkFaults:
         return now < until
 
     def positions(self) -> frozenset[Position] | None:
-        """Positions whose messages a fault may affect; None: all."""
+        """Return the positions whose messages a fault may affect, or None for all."""
         return _positions([fault.source for fault in self._faults])
 
     def _sends(self, group: Group, replica: Replica) -> bool:
@@ -168,7 +168,7 @@ class LinkFaults:
         )
 
     def begin(self, source: Address, target: Address, now: float) -> float:
-        """When a message sent at ``now`` departs. Infinity: never; see ``failure``."""
+        """Return when a message that is sent at ``now`` departs, or infinity if it fails (``failure``)."""
         link = (source, target)
         broken = self._broken.get(link)
         if broken is not None and now < broken.time:
@@ -193,7 +193,7 @@ class LinkFaults:
         self._until[source] = max(self._until.get(source, 0.0), time)
 
     def _opens(self, source: Address, target: Address, now: float) -> float:
-        """The first time from ``now`` on at which no fault holds the link down."""
+        """Return the first time from ``now`` on at which no fault holds the link down."""
         time, moved = now, True
         while moved:
             moved = False
@@ -203,8 +203,8 @@ class LinkFaults:
         return time
 
     def open_both(self, source: Address, target: Address, now: float) -> float:
-        """The first time at which the link is open both ways; infinity if that is past the reset.
-        The connection that broke, if any, is forgotten then."""
+        """Return when the link is next open in both directions, and forget its broken connection. Return
+        infinity if the connection would be reset before that."""
         there = self._opens(source, target, now)
         both = self._opens(target, source, there)
         if both > now + self._reset_after:
@@ -223,7 +223,7 @@ class LinkFaults:
         return False
 
     def _late(self, link: Link, time: float) -> float:
-        """Seconds by which faults of the link hold up a message; infinity: it is given up."""
+        """Return the seconds by which faults delay a message, or infinity if the sender gives it up."""
         late = 0.0
         for fault in self._faults:
             if fault.kind in _LATE and self._hits(fault, *link, time):
@@ -231,8 +231,8 @@ class LinkFaults:
         return late
 
     def _draw(self, fault: LinkFault, link: Link) -> int:
-        """64 bits for a message, counted from the fault's onset. All positions draw alike, since a run that
-        folds runs one for many."""
+        """Return 64 random bits for the next message on ``link``. They do not depend on the position, because
+        a folded run lets one position stand for many."""
         key = (fault.kind, fault.start, link)
         number = self._drawn[key] = self._drawn.get(key, 0) + 1
         return mix(fault.seed ^ mix(link[0][0] << 48 ^ link[1][0] << 24 ^ number))
@@ -255,7 +255,7 @@ class LinkFaults:
         return self._sends(group, replica) and (not group.positions or position in group.positions)
 
     def bandwidth(self, source: Address, target: Address, time: float) -> float:
-        """What the bandwidth of the link is multiplied by at ``time``."""
+        """Return the factor by which faults scale the bandwidth of the link at ``time``."""
         factor = 1.0
         for fault in self._faults:
             if fault.kind is LinkFaultKind.BANDWIDTH and self._hits(fault, source, target, time):
@@ -263,7 +263,7 @@ class LinkFaults:
         return factor
 
     def in_order(self, source: Address, target: Address, arrival: float) -> float:
-        """``arrival``, or as late as what was sent before it on this link: links are FIFO."""
+        """Return ``arrival``, delayed if needed so that no message overtakes another on this link."""
         link = (source, target)
         arrival = max(arrival, self._latest.get(link, 0.0))
         self._latest[link] = arrival

@@ -52,7 +52,7 @@ class Topology:
         return self._buildings[replica]
 
     def slot(self, address: Address) -> int:
-        """Number of a rank in its building; neighbours in number are neighbours in space."""
+        """Return the number of a rank in its building. Close numbers share a host, rack or zone."""
         replica, position = address
         return self._first_slots[replica] + position
 
@@ -65,8 +65,8 @@ class Topology:
         return Tier.ZONE if first // self._zone == second // self._zone else Tier.BUILDING
 
     def across(self, position: Position) -> tuple[Tier, ...]:
-        """How far ranks of ``position`` are from each other, for each pair of replicas in the first building;
-        other buildings are laid out alike. Where this is equal, rings have equal links."""
+        """Return the distance between the ranks at ``position`` for each pair of replicas in the first
+        building. The others are laid out alike, so positions with equal results have equal rings."""
         first = self.first_building
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 
@@ -100,20 +100,20 @@ class Network:
 
     @property
     def lookahead(self) -> float:
-        """No message between ranks takes less than this many seconds."""
+        """A lower bound on the seconds that any message between ranks takes."""
         return ROUNDED * self._latency[Tier.RACK]
 
     def nic(self, address: Address) -> tuple[int, list[float]]:
-        """Where the time at which the NIC of ``address`` is free again is kept: (index, list)."""
+        """Return an index and a list, which there holds the time at which the NIC of ``address`` is free."""
         return address[0] * self._ranks + address[1], self._free
 
     def link(self, source: Address, target: Address) -> tuple[float, float]:
-        """(latency in seconds, seconds a byte) of a link without faults."""
+        """Return the latency and the seconds for each byte of a link without faults."""
         tier = Tier.REGION if self._far[source[0]][target[0]] else self.topology.tier(source, target)
         return self._latency[tier], self._byte[tier] * self.rings_per_nic[source[0]]
 
     def arrival(self, source: Address, target: Address, size: int, now: float) -> float:
-        """When ``size`` bytes sent at ``now`` reach ``target``. Times of one sender must not go back.
+        """Return when ``size`` bytes sent at ``now`` reach ``target``. A sender's times must not go back.
 
         Infinity: never; ``failure`` then says when and how the sender learns of it. A ``size`` of HOST goes
         over the network of the hosts, beside the NIC.
@@ -137,7 +137,7 @@ class Network:
         return start + latency
 
     def _slow_arrival(self, source: Address, target: Address, size: int, now: float) -> float:
-        """``arrival`` with faults applied. A message that fails does not occupy the NIC."""
+        """Compute ``arrival`` while there are faults. A message that fails does not occupy the NIC."""
         faults = self._faults
         begin = faults.begin(source, target, now)
         if begin == math.inf:
@@ -164,23 +164,23 @@ class Network:
         return self.faulty and self._faults.may_hit(source, now)
 
     def touched_positions(self) -> frozenset[Position] | None:
-        """Positions in whose lanes a fault may matter; None: all."""
+        """Return the positions whose messages a fault may affect, or None for all."""
         return self._faults.positions() if self.faulty else frozenset()
 
     # -- faults -----------------------------------------------------------------------------------
 
     def add(self, fault: LinkFault) -> None:
-        """``fault`` takes effect at its ``start``. What was sent before it was added is not touched."""
+        """Add ``fault``, which takes effect at its ``start``. It spares messages that are already sent."""
         self._faults.add(fault)
         self.faulty = True
 
     def failure(self, source: Address, target: Address) -> LinkFailure:
-        """How the last message for which ``arrival`` returned infinity fails."""
+        """Return how the sender learns that the last message on this link has failed."""
         return self._faults.failure(source, target)
 
     def connected(self, source: Address, target: Address, now: float) -> float:
-        """When a fresh connection asked for at ``now`` is up: one round trip after the link lets
-        messages through again both ways. Infinity: it is not, within ``reset_after_s``."""
+        """Return when a connection that is requested at ``now`` is up, which is one round trip after the link
+        is open in both directions. Return infinity if that takes longer than ``reset_after_s``."""
         trip = 2.0 * self.link(source, target)[0]
         if not self.faulty:
             return now + trip

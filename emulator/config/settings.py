@@ -174,7 +174,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return STOP_HOURS * 3600.0 + STOP_FACTOR * self.steps * self.step_seconds
 
     def job_config(self) -> JobConfig:
-        """The job that is emulated. Raises ConfigError."""
+        """Return the configuration of the emulated job. Raises ConfigError."""
         for name in ("buckets", "bucket_mib", "chunk_mib", "slots"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} is {getattr(self, name)}: it must be at least 1")
@@ -193,8 +193,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:
-        """A replica that joins computes while the others have their gradients from the round before: two
-        chunk time-outs must be longer than a step, or it would be taken for stalled."""
+        """Return timeouts that fit the step's time. The others wait for a joining replica's whole step, so
+        two chunk timeouts must be longer than that, or it would count as stalled."""
         default = Timeouts()
         patient = PATIENCE * self.step_seconds * (1 + self.jitter)
         chunk = max(default.chunk, patient, self._delay)
@@ -209,7 +209,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return HURRY_S * self.speed if self.clock == "wall" else 0.0
 
     def shape(self) -> JobShape:
-        """What faults can hit. Raises ConfigError."""
+        """Return the replicas, ranks and buildings that faults can hit. Raises ConfigError."""
         job = self.job_config()
         return JobShape(
             replicas=job.replicas,
@@ -286,7 +286,7 @@ SAME_NAME = tuple(
 
 
 def merge(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """``below`` with the values of ``above`` put over it, table by table."""
+    """Return ``below`` updated with the values of ``above``, also within nested tables."""
     merged = dict(below)
     for key, value in above.items():
         under = merged.get(key)
@@ -385,7 +385,7 @@ def _complaints_of_workers(s: RunSettings) -> Iterator[str]:
 
 
 def _check_mtbf(settings: RunSettings) -> None:
-    """Every fault that happens must fit in the schedule that the run leaves behind."""
+    """Refuse so many faults that the run could not store them in a schedule."""
     seconds = settings.steps * settings.step_seconds
     if seconds / settings.mtbf_seconds() > MOST_FAULTS:
         raise ConfigError(
@@ -395,7 +395,7 @@ def _check_mtbf(settings: RunSettings) -> None:
 
 
 def _check_device(settings: RunSettings, job: JobConfig) -> None:
-    """Every rank must be able to compute a step: one that cannot dies in each of its lives."""
+    """Refuse a GPU that is too small for a step, because its rank would die in every life."""
     ftar, state = job.ftar, settings.state_gib * (1 << 30)
     buffers = 2 * sum(ftar.buckets) + slots_bytes(ftar)  # gradients and their sums
     needed = int(state) + buffers + MemoryConfig().activations

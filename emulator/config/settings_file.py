@@ -56,7 +56,7 @@ def to_json(settings: RunSettings) -> bytes:
 
 
 def convert(values: dict[str, Any]) -> RunSettings:
-    """Settings of these types, not checked further. Raises ConfigError."""
+    """Convert ``values`` to settings, and check only their types. Raises ConfigError."""
     try:
         return msgspec.convert(values, RunSettings)
     except msgspec.ValidationError as error:
@@ -64,7 +64,7 @@ def convert(values: dict[str, Any]) -> RunSettings:
 
 
 def _misfit(values: Any, message: str) -> str:
-    """msgspec's message, led by the key and the value that it is about."""
+    """Rewrite msgspec's ``message`` so that it begins with the key and the value that are wrong."""
     place = _PLACE.search(message)
     if place is None:
         return message
@@ -111,7 +111,7 @@ def _parse(raw: bytes, as_json: bool) -> dict[str, Any]:
 
 
 def _sorted_out(raw: dict[str, Any]) -> dict[str, Any]:
-    """Fields of RunSettings as they are, the other keys of JobConfig under "overrides"."""
+    """Return the file's values, with the keys that only ``JobConfig`` has moved under "overrides"."""
     schema = raw.pop(SCHEMA_KEY, SCHEMA)
     if why := refusal(schema, SCHEMA, SCHEMA_KEY):
         raise ConfigError(why)

@@ -47,7 +47,7 @@ class Storage(dict[str, dict[Position, Shard]]):
             self._missing.add((name, position))
 
     def read(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]:
-        """(state, "") of a shard, or (None, what is wrong with it)."""
+        """Return the state in a shard and "", or None and what is wrong with the shard."""
         shard = self.get(name, {}).get(position)
         if shard is None or (name, position) in self._missing:
             return None, "has no such shard"

@@ -11,7 +11,7 @@ from .hardware import ComputeConfig
 
 
 class ComputeModel:
-    """When gradients are ready: the same for all ranks of a replica, so their events share a time."""
+    """Computes when gradients are ready. All ranks of a replica get the same times, and so share events."""
 
     def __init__(self, config: ComputeConfig, buckets: int, seed: int) -> None:
         config.check()
@@ -19,8 +19,8 @@ class ComputeModel:
         self.ready = lru_cache(maxsize=1024)(self._ready)
 
     def _ready(self, replica: Replica, step: Step, start: float, slow: float) -> tuple[float, ...]:
-        """When each bucket of a step that begins at ``start`` is there, on a device ``slow`` times as
-        slow as it should be; they come out of the backward pass evenly."""
+        """Return when each bucket of a step that begins at ``start`` is ready, on a device that takes
+        ``slow`` times as long as usual. The buckets are spread evenly over the backward pass."""
         draw = mix(mix(self._seed * GOLDEN + replica) + step * ODD) / (MASK + 1)
         factor = slow * (1.0 + self.config.jitter * (2.0 * draw - 1.0))
         forward, backward = self.config.forward_s * factor, self.config.backward_s * factor
@@ -41,12 +41,12 @@ class Stream:
         self.free = 0.0
 
     def enqueue(self, now: float, seconds: float) -> float:
-        """Returns when the work is done."""
+        """Queue work that takes ``seconds``, and return when it is done."""
         free = self.free
         self.free = done = (now if now > free else free) + seconds
         return done
 
     def wait(self, event: float) -> None:
-        """What is enqueued from now on starts no sooner than ``event`` (another stream's ``free``)."""
+        """Hold back all later work until the time ``event``, which is another stream's ``free``."""
         if event > self.free:
             self.free = event

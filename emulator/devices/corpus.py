@@ -26,7 +26,7 @@ LOCALES = ("en_US", "de_DE", "fr_FR", "es_ES", "ru_RU", "zh_CN", "ja_JP", "ar_AA
 
 
 class Readable(Protocol):
-    """A corpus as an emulation reads it."""
+    """The part of a corpus's interface that an emulation uses."""
 
     def tokens(self, stream: int, index: int) -> bytes: ...
 
@@ -34,7 +34,7 @@ class Readable(Protocol):
 
 
 class Samples(NamedTuple):
-    """What a rank reads for its ranges, and how the log names them: [[stream, start, count], ...]."""
+    """The corpus that a rank reads, and its ranges as the log has them: [[stream, start, count], ...]."""
 
     corpus: Corpus
     ranges: list[list[int]]
@@ -75,12 +75,12 @@ class FakerCorpus:
         return self._cached(stream, index)
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:
-        """64 bits over the tokens of ``ranges`` in order. Cached, since every rank asks."""
+        """Return a 64-bit hash of the tokens of ``ranges``. It is cached, since every rank asks for it."""
         return self._digests(tuple(ranges))
 
     def name(self, ranges: Sequence[SampleRange]) -> int:
-        """64 bits that are equal exactly when ``digest`` is, without writing a document: each document is a
-        function of (seed, stream, index)."""
+        """Return a 64-bit hash that tells ranges apart as ``digest`` does, but generates no document. That
+        suffices because a document depends only on the seed, its stream and its index."""
         spelt = "/".join(f"{r.stream}:{r.start}+{r.count}" for r in ranges)
         digest = hashlib.blake2b(f"{self._seed}/{spelt}".encode(), digest_size=8).digest()
         return int.from_bytes(digest, "little")

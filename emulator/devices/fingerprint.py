@@ -63,7 +63,7 @@ class FingerprintDevice:
     )  # fmt: skip
 
     def __init__(self, replica: Replica, position: Position, shared: Shared, lineage: Lineage) -> None:
-        """A fresh process on a fresh device, with the initial state. Raises OutOfMemory."""
+        """Make the device of a new process, which holds the initial state. Raises OutOfMemory."""
         self.replica, self.position, self.shared = replica, position, shared
         self.hbm = Memory("hbm", shared.memory.hbm)
         self.host = Memory("host", shared.memory.host)
@@ -95,12 +95,12 @@ class FingerprintDevice:
         return mix(self.shared.seed * GOLDEN + self.position + 1)
 
     def digest(self) -> int:
-        """64 bits that are equal exactly when the state is."""
+        """Return a 64-bit hash of the state."""
         state: int = self.state
         return state
 
     def _gradients(self, corpus: Corpus) -> Any:
-        """The raw sum over the own samples, per bucket: a function of state and samples only."""
+        """Return each bucket's gradient sum, which depends only on the state and the samples."""
         state, base, grads = self.state, corpus.digest + self.position * GOLDEN + 1, []
         for _ in self.shared.bucket_bytes:
             grads.append(mix(state ^ mix(base)))
@@ -118,20 +118,20 @@ class FingerprintDevice:
         grads[0] ^= 1 << self.flip
 
     def _overflow(self, grads: Any) -> None:
-        """The gradient is infinite: a digest of its own."""
+        """Replace the gradient by the value that stands for infinity."""
         grads[0] = INFINITE
 
     def digest_of(self, state: State) -> int:
-        """What ``digest`` would be of ``state``."""
+        """Return the 64-bit hash of another ``state``."""
         digest: int = state
         return digest
 
     def flipped(self, state: State, part: str) -> State:
-        """``state`` with one wrong bit in "parameter" or "optimizer"."""
+        """Return ``state`` with one bit flipped in ``part``, which is "parameter" or "optimizer"."""
         return state ^ (1 << _PART_BIT[part])
 
     def spoilt(self, data: Any) -> Any:
-        """A chunk with one wrong bit."""
+        """Return the chunk ``data`` with one bit flipped."""
         return data ^ (1 << 3)
 
     def chunk_sum(self, data: Any) -> int:
@@ -139,7 +139,7 @@ class FingerprintDevice:
         return mix(data)
 
     def spoilt_range(self, data: Any) -> Any:
-        """A range with one wrong bit, and the checksum that it had."""
+        """Return a range of a state with one bit flipped, but with its original checksum."""
         content, checksum = data
         return self.spoilt(content), checksum
 
@@ -180,18 +180,18 @@ class FingerprintDevice:
         return torn
 
     def grads_for_log(self) -> Any:
-        """What the log calls ``grads``: what this device sends into FTAR."""
+        """Return the gradients that this device sends into FTAR, for the log's field ``grads``."""
         return list(self._grads)
 
     def reduced_for_log(self, round: Round) -> Any:
-        """What the log calls ``reduced``: the sums of a round that is complete here."""
+        """Return the sums of a round that is complete here, for the log's field ``reduced``."""
         return self._rounds[round].reduced()
 
     # -- compute ----------------------------------------------------------------------------------
 
     def launch(self, ranges: Ranges, corpus: Corpus, reuse: bool, now: float) -> Launched:
-        """Forward and backward on the current state, or with ``reuse`` the gradients retained from
-        the same base and ranges. Raises OutOfMemory."""
+        """Run the forward and backward pass on the current state. With ``reuse``, take the retained gradients
+        instead if they are of the same state and ranges. Raises OutOfMemory."""
         if reuse and self.can_reuse(ranges):
             return Launched(self._still_wanted(now), True, True)
         stopped = self._computing
@@ -202,8 +202,8 @@ class FingerprintDevice:
         return self._launched(ranges, now)
 
     def accumulate(self, ranges: Ranges, corpus: Corpus, now: float) -> Launched:
-        """Forward and backward of further ``ranges``, added to the retained gradients once those are there.
-        Raises OutOfMemory."""
+        """Compute the gradients of further ``ranges``, and add them to the retained ones once those are
+        ready. Raises OutOfMemory."""
         assert self._retained is not None, "only retained gradients are added to"
         kept, before, start = self._grads, self._retained[1], self._still_wanted(now)[-1]
         self._make_room()
@@ -229,34 +229,34 @@ class FingerprintDevice:
         return Launched(self._ready, False, finite)
 
     def recompute(self, ranges: Ranges, corpus: Corpus, now: float) -> tuple[bytes, float]:
-        """Forward and backward beside the retained gradients: 8 bytes for each bucket, and when."""
+        """Compute gradients without retaining them. Return 8 bytes of checksum a bucket, and the time."""
         grads = self._gradients(corpus)
         self._miscompute(grads, ranges)
         sums = b"".join(self.chunk_sum(bucket).to_bytes(8, "little") for bucket in self._by_bucket(grads))
         return sums, self._compute(ranges, now)[-1]
 
     def first_pass(self, ranges: Ranges, corpus: Corpus, adds: bool, now: float) -> tuple[list[int], float]:
-        """Of a step that is computed twice: checksums that the next launch must have, and when it begins."""
+        """Run a duplicated step's first pass. Return the checksums for the second, and when it may begin."""
         grads = self._gradients(corpus)
         grads = self._added(self._grads, grads) if adds else grads
         self._miscompute(grads, ranges, salt=GOLDEN)
         return [self.chunk_sum(bucket) for bucket in self._by_bucket(grads)], self._compute(ranges, now)[-1]
 
     def differing_bucket(self, expected: list[int]) -> int:
-        """The first of the last launch that has another checksum, or -1. Overflows count as repeatable."""
+        """Return the first bucket of the last launch with an unexpected checksum, or -1. Overflows pass."""
         for index, bucket in enumerate(self._by_bucket(self._grads)):
             if self.chunk_sum(bucket) != expected[index] and not self.not_finite:
                 return index
         return -1
 
     def _miscompute(self, grads: Any, ranges: Ranges, salt: int = 0) -> None:
-        """What a lasting fault does to one backward pass."""
+        """Corrupt ``grads`` with the probability that a lasting fault of the device has."""
         draw = mix(mix(self.shared.seed * GOLDEN + self.step) + ranges[0].count * ODD + self.replica + salt)
         if draw < self.flip_probability * (MASK + 1):
             self._corrupt(grads)
 
     def _still_wanted(self, now: float) -> tuple[float, ...]:
-        """When the gradients of the last launch are there, if not already."""
+        """Return when each bucket of the last launch is available on the device, at the earliest now."""
         if self._computing:
             return tuple(max(now, ready) for ready in self._ready)
         return (self._fetch_retained(now),) * len(self.shared.bucket_bytes)
@@ -288,7 +288,7 @@ class FingerprintDevice:
         return ready
 
     def computed(self) -> None:
-        """Activations are free: the last bucket is there, or the work was stopped."""
+        """Free the activations, because the backward pass has ended or was stopped."""
         if self._computing:
             self._computing = False
             self.hbm.give(self.shared.memory.activations)
@@ -317,7 +317,7 @@ class FingerprintDevice:
                 self.host.give(self._grad_bytes)
 
     def warm_up(self, now: float) -> float:
-        """A throw-away step. Returns when it is done."""
+        """Run a throw-away step, and return when it is done."""
         return self.compute.enqueue(now, self.shared.compute.config.first_step_s * self.slow)
 
     # -- FTAR --------------------------------------------------------------------------------------
@@ -325,8 +325,8 @@ class FingerprintDevice:
     def exchange(
         self, round: Round, geometry: Geometry, index: int, tapped: bool = False, zeros: bool = False
     ) -> Any:
-        """Ring buffers of ``round`` for ring member ``index``. The driver keeps the returned object
-        for its chunks. ``zeros``: a catcher in the ring. Raises OutOfMemory."""
+        """Allocate the buffers with which ring member ``index`` sums in ``round``. With ``zeros`` it is a
+        catcher, which contributes nothing. Raises OutOfMemory."""
         assert zeros or self._grads is not None, "FTAR sums gradients that were launched"
         grads = None if zeros else self._grads
         exchange = self._exchange(geometry, index, grads, tapped)
@@ -334,7 +334,7 @@ class FingerprintDevice:
         return exchange
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> Any:
-        """A buffer for the sums of ``round``, as ring member ``index`` forwards them. Raises OutOfMemory."""
+        """Allocate a buffer for the sums that member ``index`` forwards in ``round``. Raises OutOfMemory."""
         held = self._held(geometry, index)
         self._open(round, "held", held)
         return held
@@ -345,14 +345,14 @@ class FingerprintDevice:
         self._rounds[round] = buffer
 
     def buffer(self, round: Round) -> Any:
-        """The Exchange or HeldRound of ``round``, also when it was applied and learners still ask;
-        None when it is gone."""
+        """Return the ``Exchange`` or ``HeldRound`` of ``round``, or None if it is freed. An applied one stays
+        while learners may ask for it."""
         if self._served is not None and self._served[0] == round:
             return self._served[1]
         return self._kept_sums[round] if round in self._kept_sums else self._rounds.get(round)
 
     def keep_sums(self, round: Round) -> None:
-        """The buffer of ``round`` outlives its update, until ``free_sums``."""
+        """Keep the buffer of ``round`` after its update, until ``free_sums``."""
         self._kept_sums[round] = self._rounds[round]
 
     def free_sums(self, round: Round) -> None:
@@ -364,7 +364,7 @@ class FingerprintDevice:
         return round in self._rounds
 
     def measure(self, round: Round) -> tuple[float, ...]:
-        """The scalars of this rank's reduced shard, one of them."""
+        """Return this rank's share of the scalars that a vote carries, such as the squared norm."""
         return self._scalars(self._rounds[round].reduced())
 
     def apply(
@@ -376,8 +376,8 @@ class FingerprintDevice:
         scalars: Sequence[float],
         now: float,
     ) -> float:
-        """The optimizer, from the sums of ``round``. Returns when it is done; the buffer is free then,
-        unless learners still want chunks of it: it stays until the next round is applied."""
+        """Run the optimizer on the sums of ``round``, and return when it is done. Their buffer is freed,
+        unless learners still want its chunks; then it stays until the next round is applied."""
         buffer = self._rounds.pop(round)
         self.state = self._updated(round, buffer.reduced(), divisor, lr_factor, scalars)
         self.step, self.lineage = self.step + 1, lineage_after
@@ -419,7 +419,7 @@ class FingerprintDevice:
             self.host.give(self.shared.memory.state)
 
     def range_data(self, lineage: Lineage, index: int) -> Any:
-        """Range ``index`` of the frozen copy, with its checksum; None when it is not here."""
+        """Return range ``index`` of a frozen copy with its checksum, or None if there is no such copy."""
         state = self._frozen.get(lineage)
         return None if state is None else self._cut(state, index)
 
@@ -436,7 +436,7 @@ class FingerprintDevice:
         parts[index] = data
 
     def restore(self, lineage: Lineage, state: State, now: float) -> float:
-        """Stage a whole state: a checkpoint's, or the initial one. Returns when. Raises OutOfMemory."""
+        """Stage a checkpoint's or the initial ``state``, and return when that is done. Raises OutOfMemory."""
         for index in range(self.shared.ranges):
             self.stage(lineage, index, self._cut(state, index))
         return self._copied(now, self.shared.memory.state)
@@ -473,7 +473,7 @@ class FingerprintDevice:
         return done
 
     def snapshot(self) -> State:
-        """The state itself, for a checkpoint."""
+        """Return the state for a checkpoint. It needs no copy, since a state is never changed in place."""
         return self.state
 
     def _copied(self, now: float, size: int) -> float:
@@ -487,15 +487,15 @@ class FingerprintDevice:
         self.slow = factor
 
     def flip_bit(self, bit: int, probability: float = 0.0) -> None:
-        """The next gradient computed has one wrong bit; with ``probability``, that share of all to come."""
+        """Flip one bit of the next gradient, or with ``probability`` of that share of all later ones."""
         self.flip, self.flip_probability = bit & 63, probability or self.flip_probability
 
     def overflow(self) -> None:
-        """The next gradient computed is infinite."""
+        """Make the next gradient infinite."""
         self.inf = True
 
     def flip_state(self, part: str) -> None:
-        """One bit of the state is wrong from now on."""
+        """Flip one bit of the state, in its parameters or its optimizer."""
         self.state = self.flipped(self.state, part)
 
     def squeeze(self) -> None:
@@ -504,7 +504,7 @@ class FingerprintDevice:
         self.hbm.limit = memory.params + memory.optimizer + self.shared.slots_bytes
 
     def poison(self) -> None:
-        """The next gradient computed is not a number."""
+        """Make the next gradient NaN."""
         self.nan = True
 
     def close(self) -> None:
@@ -516,7 +516,7 @@ class FingerprintDevice:
         self._staged.clear()
 
     def resources(self) -> dict[str, int]:
-        """Counts of what a rank may leak, for the log's ``resources``."""
+        """Count the buffers and copies that a rank could leak, for the log's entry ``resources``."""
         held = sum(buffer.learned for buffer in self._rounds.values())
         return {
             "buffers": len(self._rounds) - held + len(self._kept_sums),

@@ -26,7 +26,7 @@ _WEIGHT = (1 << 30) - 1
 
 
 class Layout(NamedTuple):
-    """What ring member ``index`` does with each number.
+    """Lookup tables that say what one ring member does with each chunk, by the chunk's number.
 
     own:       number -> (bucket, w) of a first share, else (-1, 0)
     sent:      number -> (bucket, w, members whose shares are in it: this one and those before it)
@@ -46,14 +46,14 @@ class Layout(NamedTuple):
 
 @lru_cache(maxsize=1 << 16)
 def weights(bucket: int, partition: int, chunk: int) -> tuple[int, int]:
-    """(w, v) of a chunk: odd numbers of 30 bits."""
+    """Return the two weights of a chunk, which are odd numbers of 30 bits (see the top of the file)."""
     seed = mix(mix(bucket * ODD + partition) + chunk * ODD + 1)
     return seed & _WEIGHT | 1, seed >> 34 & _WEIGHT | 1
 
 
 @lru_cache(maxsize=64)
 def layout(geometry: Geometry, index: int) -> Layout:
-    """The tables of one ring index. ``geometry`` must be the shared object (compared by identity)."""
+    """Return the tables of ring member ``index``. The cache compares ``geometry`` by identity."""
     finish = geometry.members - 2
     even = _even_places(geometry)
 
@@ -81,13 +81,13 @@ def layout(geometry: Geometry, index: int) -> Layout:
 
 
 def _even_places(geometry: Geometry) -> frozenset[tuple[int, int, int]]:
-    """The chunk of each bucket whose v is even, so that an odd number of products is odd."""
+    """Return the chunks whose weight v is made even, so that each bucket's divisor is odd and invertible."""
     counts = [geometry.members * geometry.chunks_per_partition(b) for b in range(len(geometry.buckets))]
     return frozenset((bucket, 0, 0) for bucket, count in enumerate(counts) if count % 2 == 0)
 
 
 def _sums(table: Layout, chunks: list[int]) -> list[int]:
-    """The digest of each bucket from its finished chunks, in the order of finishing."""
+    """Recover each bucket's digest from the finished ``chunks``, given in the order of finishing."""
     sums, at = [], 0
     for finishers, inverse in zip(table.finishers, table.inverse, strict=True):
         end = at + len(finishers)
@@ -109,17 +109,17 @@ class RingShares:
         self._totals: list[int] | None = None
 
     def put(self, index: int, gradients: Sequence[int]) -> None:
-        """Member ``index`` puts in ``gradients``, by bucket."""
+        """Record the ``gradients`` of member ``index``, one for each bucket."""
         self._gradients[index], self._totals = gradients, None
 
     def totals(self) -> list[int]:
-        """What each bucket sums to, when all members have put in theirs."""
+        """Return the sum of each bucket. All members must have put their gradients."""
         if self._totals is None:
             self._totals = [sum(shares) & MASK for shares in zip(*self._gradients, strict=True)]
         return self._totals
 
     def passed(self, index: int, number: int) -> int:
-        """Chunk ``number`` as member ``index`` sends it."""
+        """Return the partial sum that member ``index`` sends as chunk ``number``."""
         bucket, w, terms = self._sent[index % self._members][number]
         total = 0
         for i in range(index - terms + 1, index + 1):  # its own share, and those of the members before it
@@ -154,7 +154,7 @@ class Exchange:
     def __init__(
         self, geometry: Geometry, index: int, grads: Sequence[int] | None, tapped: bool = False
     ) -> None:
-        """``grads`` None: this member sends zeros."""
+        """Begin a round at ring member ``index``, which sends zeros if ``grads`` is None."""
         table = layout(geometry, index)
         self.tapped = tapped
         self._members = geometry.members
@@ -167,14 +167,14 @@ class Exchange:
         self._result: list[int] | None = None
 
     def produce(self, number: int) -> int:
-        """This rank's own share of chunk ``number``, a first share."""
+        """Return chunk ``number``, which must be one that begins its way round the ring at this rank."""
         bucket, w = self._own[number]
         assert bucket >= 0, "only a first share is made from the own gradient alone"
         return self._grads[bucket] * w & MASK
 
     def take(self, number: int, data: int) -> int:
-        """Consume received chunk ``number``; numbers come in order. Returns what is passed on, if
-        anything is: the fused reduce-and-forward, or the finished chunk."""
+        """Add this rank's share to the received chunk ``number`` unless that is finished, and return the
+        result for the next member. Chunks must come in order."""
         bucket, w, finished = self._received[number]
         if w:
             data = data + self._grads[bucket] * w & MASK
@@ -204,7 +204,7 @@ class Exchange:
         return [totals[bucket] * w & MASK for bucket, w in self._layout.finished[first:end]]
 
     def finished(self, index: int) -> int:
-        """Finished chunk ``index``, in the order of finishing, for a learner."""
+        """Return the ``index``-th chunk that was finished here, which a learner has asked for."""
         if index < self._known or self._members == 1:
             return self._chunks(self._totals, index, index + 1)[0]
         return self._done[index - self._known]
@@ -222,7 +222,7 @@ class Exchange:
 
 
 class HeldRound:
-    """The sums of one round as a learner gets them: finished chunks of the tapped member ``index``."""
+    """Collects a round's sums at a learner, from the finished chunks that ring member ``index`` forwards."""
 
     __slots__ = ("_layout", "_done")
     tapped = False

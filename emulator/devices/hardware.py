@@ -45,7 +45,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Seconds, and bytes a second. Defaults give the published step of about 20 s.
+    """Times and speeds of an emulated GPU. The defaults give the published step of about 20 s.
 
     jitter:        a replica's step takes up to this share more or less, drawn by (seed, replica, step)
     first_step_s:  a throw-away step of a fresh process (warm-up): allocator, compilation, loader
@@ -74,7 +74,7 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Bytes of one rank. Gradients, reduced and held buffers have the bytes of all buckets.
+    """Memory sizes of one rank, in bytes. Each buffer of gradients or sums is as large as all buckets.
 
     hbm, host:    limits: of the device, and of this rank's share of its host
     params, optimizer, activations:  on the device; activations only while a step is computed
@@ -94,17 +94,17 @@ class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def state(self) -> int:
-        """Bytes of a TrainState: what a frozen copy or a staged one takes on the host."""
+        """The bytes of parameters and optimizer, which a frozen or staged copy takes on the host."""
         return self.params + self.optimizer
 
 
 def slots_bytes(ftar: Ftar) -> int:
-    """Of a GPU: the ring's slots, to send from and to receive into."""
+    """Return the bytes of GPU memory that the ring's send and receive slots take."""
     return 2 * ftar.slots * ftar.chunk_bytes
 
 
 class TensorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Tensor fidelity only. ``elements`` of each bucket; ``max_norm`` 0 clips nothing."""
+    """The model of tensor fidelity. Each bucket has ``elements``, and a ``max_norm`` of 0 clips nothing."""
 
     elements: int = 64
     dtype: Literal["float64", "float32"] = "float64"

@@ -22,7 +22,7 @@ class OutOfMemory(Exception):
 
 
 class Memory:
-    """One memory: a sum and its limit, in bytes."""
+    """Counts the bytes in use in a device's or a host's memory, against a limit."""
 
     __slots__ = ("where", "limit", "used", "peak")
 

@@ -29,8 +29,8 @@ from .tensor_ring import TensorExchange, TensorHeld
 
 
 class TensorDevice(FingerprintDevice):
-    """``state`` is one flat tensor: [optimizer steps, parameters, first moments, second moments], each of
-    the last three with the elements of all buckets in order; gradients are one flat tensor likewise."""
+    """A device whose state is one flat tensor: the optimizer's step count, and then the parameters, first
+    moments and second moments of all buckets. Its gradients are one flat tensor too."""
 
     __slots__ = ()
 
@@ -152,13 +152,13 @@ def _optimize(config: TensorConfig, lr_factor: float, params: Tensor, state: dic
 
 
 def _flip(number: Tensor) -> None:
-    """One bit of the mantissa of a tensor of one element, in place."""
+    """Flip one bit in the mantissa of a tensor that has one element."""
     bits = number.view(torch.int64 if number.dtype == torch.float64 else torch.int32)
     bits ^= 1 << 20
 
 
 def initial_state(shared: Shared, position: int) -> Tensor:
-    """What every life of a rank begins with, a function of seed and position."""
+    """Return the state with which every life of a rank begins. It depends only on seed and position."""
     config = shared.tensor
     draw = torch.Generator().manual_seed(mix(shared.seed * GOLDEN + position + 1) >> 1)
     size = config.elements * len(shared.bucket_bytes)
@@ -173,7 +173,7 @@ def count_bytes(corpus: Corpus, config: TensorConfig) -> tuple[Tensor, int]:
 
 
 def shift(position: int, bucket: int) -> int:
-    """The rotation of the byte frequencies that a bucket fits."""
+    """Return by how much the byte frequencies are rotated for a bucket, so that all learn something else."""
     return (position * 7 + bucket * 3) % 256
 
 

@@ -20,7 +20,7 @@ Tensor = torch.Tensor
 
 
 class Bucket(NamedTuple):
-    """Where a bucket's pieces are among places, and ``turns[k, e]``: whose share of element e comes k-th."""
+    """The range of a bucket's pieces. ``turns[k, e]`` is the member that is added k-th to element e."""
 
     first: int
     end: int
@@ -28,7 +28,7 @@ class Bucket(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """What ring member ``index`` does with each number; a place is the index of a piece.
+    """Lookup tables that say what one ring member does with each chunk. A *place* is a piece's index.
 
     own:       number -> place of a first share, else -1
     sent:      number -> (place, members whose shares are in it: this one and those before it)
@@ -48,7 +48,7 @@ class Layout(NamedTuple):
 
 @lru_cache(maxsize=256)
 def layout(geometry: Geometry, index: int, elements: int) -> Layout:
-    """The table of one ring index. ``geometry`` must be the shared object (compared by identity)."""
+    """Return the tables of ring member ``index``. The cache compares ``geometry`` by identity."""
     places, sizes = _places(geometry, elements)
     finish, own, sent, received, finished = geometry.members - 2, [], [], [], []
     for number in range(geometry.total):
@@ -66,7 +66,7 @@ def layout(geometry: Geometry, index: int, elements: int) -> Layout:
 
 
 def _places(geometry: Geometry, elements: int) -> tuple[dict[tuple[int, int, int], int], list[int]]:
-    """(bucket, partition, chunk) -> place, and the sizes: bytes of a bucket scaled to its elements."""
+    """Cut the buckets into pieces, as their bytes are cut. Return each chunk's place, and their sizes."""
     places: dict[tuple[int, int, int], int] = {}
     sizes: list[int] = []
     for bucket, length in enumerate(geometry.buckets):
@@ -92,8 +92,8 @@ def _buckets(geometry: Geometry, elements: int) -> list[Bucket]:
 
 
 class TensorShares:
-    """As ``fingerprint_ring.RingShares``. A partition is summed from the member of its index on, in the order
-    of the ring: floating point to the last bit."""
+    """Holds all members' gradients, from which any chunk of a round can be computed. It adds them in the
+    ring's order, so the result has the bits that the ring would give."""
 
     def __init__(self, geometry: Geometry) -> None:
         self._geometry = geometry
@@ -102,7 +102,7 @@ class TensorShares:
         self._pieces: dict[int, Sequence[Tensor]] = {}
 
     def put(self, index: int, gradients: Tensor) -> None:
-        """Member ``index`` puts in ``gradients``, flat."""
+        """Record the flat ``gradients`` of member ``index``."""
         self._gradients[index], self._totals = gradients, ()
         self._pieces.pop(index, None)
 
@@ -111,7 +111,7 @@ class TensorShares:
         return layout(self._geometry, index, len(known) // len(self._geometry.buckets))
 
     def totals(self) -> Sequence[Tensor]:
-        """The finished pieces, by place, when all members have put in theirs."""
+        """Return the sum of each piece. All members must have put their gradients."""
         if not self._totals:
             table = self._layout(0)
             rows = torch.stack(self._gradients).view(self._geometry.members, len(table.buckets), -1)
@@ -120,7 +120,7 @@ class TensorShares:
         return self._totals
 
     def passed(self, index: int, number: int) -> Tensor:
-        """Chunk ``number`` as member ``index`` sends it."""
+        """Return the partial sum that member ``index`` sends as chunk ``number``."""
         members, index = self._geometry.members, index % self._geometry.members
         place, terms = self._layout(index).sent[number]
         if terms == members:
@@ -146,7 +146,7 @@ def _sum_in_turns(shares: Tensor, turns: Tensor) -> Tensor:
 
 
 class TensorExchange:
-    """As ``fingerprint_ring.Exchange``. ``grads``: the flat gradient of all buckets."""
+    """One round of FTAR at one rank, in which the flat gradient ``grads`` is summed with the others."""
 
     __slots__ = ("tapped", "_grads", "_index", "_layout", "_shares", "_sums")
     learned = False
@@ -161,7 +161,7 @@ class TensorExchange:
             self._sums.fill(self._split())
 
     def produce(self, number: int) -> Tensor:
-        """This rank's own share of chunk ``number``, a first share."""
+        """Return chunk ``number``, which must be one that begins its way round the ring at this rank."""
         place = self._layout.own[number]
         assert place >= 0, "only a first share is made from the own gradient alone"
         return (self._shares or self._split())[place]
@@ -212,7 +212,7 @@ class TensorExchange:
 
 
 class TensorHeld:
-    """As ``fingerprint_ring.HeldRound``. ``like``: a flat tensor of the size and type of the sums."""
+    """Collects a round's sums at a learner. ``like`` is a flat tensor of their size and type."""
 
     __slots__ = ("_layout", "_sums")
     learned = True

@@ -55,7 +55,7 @@ class Lane:
         self._times: list[float] = []
 
     def at(self, time: float, handler: Handler, event: object) -> None:
-        """As ``Kernel.at``, for a message between ranks of this lane."""
+        """Schedule ``handler(event, time)`` for a message between ranks of this lane."""
         due = self._due.get(time)
         if due is None:
             if not time >= self._kernel.now:
@@ -71,7 +71,7 @@ class Lane:
         due.append(event)
 
     def votes(self, now: float) -> None:
-        """A rank may vote now. Stop the lane after ``horizon``, when the vote's effects may return."""
+        """Note that a rank may vote now, and stop the lane before the vote's effects could come back."""
         self.voting = True
         self._kernel.lane_limit = min(self._kernel.lane_limit, now + self._kernel.horizon)
 
@@ -84,7 +84,7 @@ class Lane:
         return sum(len(due) for due in self._due.values()) >> 1
 
     def due(self) -> list[tuple[float, list[Any]]]:
-        """What is due, by time: (time, [handler, event, handler, event, ...])."""
+        """Return the lane's queue in order of time, as pairs (time, [handler, event, handler, ...])."""
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
@@ -178,7 +178,7 @@ class Kernel:
         return Lane(self, number)
 
     def lane_opened(self, lane: Lane, time: float) -> None:
-        """``lane`` has something due at ``time``, where it had nothing before."""
+        """Note that ``lane`` has its first event for ``time``, and wake it if it was idle."""
         kind = lane.number < self.inner_lanes
         if time < self._first[kind]:
             self._first[kind] = time
@@ -200,7 +200,7 @@ class Kernel:
         self.outside_events += 1
 
     def vote(self, time: float, handler: Handler, event: object) -> None:
-        """As ``at``, for a yes vote: runs after plain events of that time and before those ``in_order``. It
+        """Schedule a yes vote. It runs after the plain events of its time and before those ``in_order``. It
         has no effect before ``horizon``, so lanes may run past it."""
         due = self._votes.get(time)
         if due is None:
@@ -211,14 +211,14 @@ class Kernel:
         due.append(event)
 
     def in_order(self, time: float, key: Any, handler: Handler, event: object) -> None:
-        """As ``at``, after all others of that time and in the order of ``key``, then of scheduling."""
+        """Schedule an event that runs after the plain ones of its time, in the order of ``key``."""
         if time not in self._due:
             self._open(time)
         self._ordered.setdefault(time, []).append((key, handler, event))
         self.outside_events += 1
 
     def afar(self, time: float, key: Any, handler: Handler, event: object) -> None:
-        """As ``in_order``, after those, for what touches no rank before ``horizon``: lanes run on past it."""
+        """Schedule an event that runs last at its time and affects no rank before ``horizon`` has passed."""
         far = self._far.get(time)
         if far is None:
             self._check(time)
@@ -265,7 +265,7 @@ class Kernel:
         self._leaves_until = min(self._leaves_until, time)
 
     def _run_instant(self, time: float) -> None:
-        """The events outside lanes that are due at ``time``, one generation of them."""
+        """Run one generation of the events outside lanes that are due at ``time``."""
         self._count_generation(time)
         due: list[Any] = []
         if self._times and self._times[0] == time:
@@ -285,7 +285,7 @@ class Kernel:
         return self._far.pop(heapq.heappop(self._far_times))
 
     def _entries(self, time: float) -> int:
-        """How long the lists of what is due at ``time`` outside of lanes are."""
+        """Return the length of the queues outside lanes at ``time``, which is twice their events."""
         return len(self._due.get(time, ())) + len(self._votes.get(time, ()))
 
     def _run_lanes(self) -> bool:
@@ -334,15 +334,15 @@ class Kernel:
                 deeper = min(deeper, *[lane.next_time for lane in level])
 
     def _run_free(self, lanes: list[Lane], first: float, limit: float) -> None:
-        """Run ``lanes`` ahead, up to ``limit``."""
+        """Run ``lanes`` up to the time ``limit``, each without waiting for the others."""
         self.limit = limit
         self.voting_limit = min(limit, min(first, self._elsewhere) + self.horizon)
         if lanes:
             self.events += self.runner(lanes, first)
 
     def _run_carefully(self, lanes: list[Lane], first: float, limit: float) -> float:
-        """Run ``lanes`` instant by instant, until one of them has made something outside of them that is due
-        next. Returns up to when all lanes may run."""
+        """Run ``lanes`` together, instant by instant, until an event outside them is due. Return the time up
+        to which the other lanes may run."""
         limit = min(limit, self._next_felt)
         while (time := min(lane.next_time for lane in lanes)) < limit:
             self.limit = self.voting_limit = math.nextafter(time, math.inf)
@@ -351,7 +351,7 @@ class Kernel:
         return limit
 
     def run_each(self, lanes: list[Lane], first: float) -> int:
-        """One lane after the other."""
+        """Run each of ``lanes`` in turn from the time ``first``, and return the number of events."""
         count = 0
         for lane in lanes:
             self.now = first
@@ -436,8 +436,8 @@ class Kernel:
         return self._first[0], self._first[1]
 
     def coming(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
-        """What is due outside of lanes but for votes of yes, in order of time: (time, [handler, event,
-        handler, event, ...], handlers of what comes last)."""
+        """Yield the events outside lanes in order of time, without yes votes. Each item has the time, the
+        list [handler, event, handler, ...], and the handlers that run last."""
         times = self._times.copy()
         while times:
             time = heapq.heappop(times)
@@ -446,7 +446,7 @@ class Kernel:
                 yield time, due, [handler for _, handler, _ in self._ordered.get(time, ())]
 
     def coming_votes(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
-        """As ``coming``, of the votes."""
+        """Yield the scheduled yes votes in order of time, in the form that ``coming`` has."""
         for time in sorted(self._vote_times):
             yield time, self._votes[time], []
 
@@ -457,7 +457,7 @@ class Kernel:
 
 
 def _parted(lanes: list[Lane], numbers: Container[int]) -> tuple[list[Lane], list[Lane]]:
-    """Those of ``numbers``, and the others."""
+    """Split ``lanes`` into those whose number is in ``numbers`` and the others."""
     chosen = [lane for lane in lanes if lane.number in numbers]
     return chosen, [lane for lane in lanes if lane.number not in numbers] if chosen else lanes
 

@@ -45,7 +45,7 @@ def out_of_memory(i: Injector, fault: v.OutOfMemory, now: float) -> None:
 
 
 def slow(i: Injector, fault: v.Slow, now: float) -> None:
-    """A straggler: its links or its device, until the fault ends."""
+    """Slow down the target's links or its device, until the fault ends."""
     if fault.part == "link":
         _slow_link(i, fault, now)
         return
@@ -74,7 +74,7 @@ def _slow_link(i: Injector, fault: v.Slow, now: float) -> None:
 
 
 def _spells(fault: v.Slow, now: float) -> list[tuple[float, float]]:
-    """When it is slow: all the time, or half of each period; the last spell ends no later than the fault."""
+    """Return the intervals in which the target is slow: the whole duration, or half of each period."""
     end = now + fault.duration
     if fault.period is None:
         return [(now, end)]

@@ -40,7 +40,7 @@ class Points:
         return self._agenda.waits_for_points
 
     def watch(self, process: Process) -> None:
-        """From now on the points that ``process`` reaches are counted, and marked where a fault waits."""
+        """Wrap ``process`` so that its points are counted, and marked where a fault waits for them."""
         step, hear_chunk, rank = process.step, process.hear_chunk, process.rank
 
         def watched(event: Any, now: float) -> list[f.Effect]:
@@ -79,7 +79,7 @@ class Points:
         return own
 
     def strike(self, process: Process, name: str, now: float) -> None:
-        """``process`` comes to a point for which faults wait."""
+        """Inject the faults that wait for ``process`` to reach the point ``name``."""
         if self._job.processes.get(process.address) is process:
             self._job.inject(self.reach(name, process.address, now), now)
         else:

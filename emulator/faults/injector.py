@@ -29,7 +29,7 @@ class Injector:
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
-        """The handlers by fault kind: ``effects`` run in every worker, ``of_the_hub`` only at the hub."""
+        """Take a handler for each kind: ``effects`` run in every worker, ``of_the_hub`` only at the hub."""
         self.job, self._hub = job, hub
         self._effects, self._of_the_hub = effects | of_the_hub, of_the_hub
         self.happened: list[AnyFault] = []
@@ -40,7 +40,7 @@ class Injector:
         self._of_lives: list[tuple[Life, AnyFault]] = []
 
     def inject(self, fault: AnyFault, now: float) -> None:
-        """``fault`` takes effect now."""
+        """Carry out ``fault`` now, and record it."""
         self.job.alike.settle_all()
         if self.job.folds is not None:
             self.job.folds.happens(fault)
@@ -56,7 +56,7 @@ class Injector:
         self.last_ended = max(self.last_ended, ends)
 
     def _log(self, kind: str, fault: AnyFault, now: float) -> None:
-        """Each fault is logged once, however many processes it touches."""
+        """Log ``fault`` at the hub only, so that it appears once however many workers it touches."""
         if self.runs_hub:
             self.job.log([kind, now, self._entry(fault)])
 
@@ -87,7 +87,7 @@ class Injector:
         self._log("heal", fault, now)
 
     def until_ended(self, life: Life, fault: AnyFault) -> None:
-        """The fault lasts until ``life``, which may not have begun yet, is ended."""
+        """Record that ``fault`` lasts until ``life`` is ended. That life may not have begun yet."""
         self.lasting.append(fault)
         self._of_lives.append((life, fault))
 
@@ -99,12 +99,12 @@ class Injector:
             self._healed(each[1], now)
 
     def for_good(self, fault: AnyFault) -> None:
-        """What the fault did to a position is never undone."""
+        """Record that ``fault`` never ends, because its damage is not undone."""
         self.lasting.append(fault)
 
     @property
     def hub(self) -> Hub:
-        """Available only if ``runs_hub``."""
+        """The job's store and launchers. Only a process that ``runs_hub`` may ask for them."""
         assert self._hub is not None, "only the process of the hub knows this"
         return self._hub
 
@@ -114,7 +114,7 @@ class Injector:
         return self._hub is not None
 
     def carefully(self, fault: AnyFault) -> None:
-        """Lanes of the ranks that it hits run instant by instant from here on, wherever they are run."""
+        """From now on, let the lanes of the ranks that ``fault`` hits run instant by instant, never ahead."""
         self.careful |= {position for _, position in fault.target().ranks(self.job.shape)}
 
     def targets(self, fault: AnyFault) -> list[Process]:

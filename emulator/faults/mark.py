@@ -6,6 +6,6 @@ from ftruntime.protocol import effects as f
 
 
 class Reached(f.Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """A point was reached: not an effect of the protocol, but a mark among them."""
+    """Marks the place among a rank's effects at which it reaches the fault point ``name``."""
 
     name: str

@@ -61,14 +61,14 @@ def bandwidth_loss(i: Injector, fault: v.BandwidthLoss, now: float) -> None:
 def _for_a_time(
     i: Injector, fault: Any, kind: LinkFaultKind, amount: float, now: float, late: float = 0.0
 ) -> None:
-    """``late``: seconds for which what was sent under the fault may be under way. It is over after that, or
-    when connections that waited so long are reset."""
+    """Hinder the fault's links for its duration. It counts as lasting ``late`` seconds longer, since delayed
+    messages are under way until then, unless their connections are reset sooner."""
     hinder(i, fault, kind, amount, now, now + fault.duration)
     i.later(fault.duration + min(late, i.job.reset_after_s), fault)
 
 
 def partition(i: Injector, fault: v.Partition, now: float) -> None:
-    """Between every two sides, or from the first to the second."""
+    """Cut the links between all sides, or with ``one_way`` those from the first side to the second."""
     if fault.link is not None:
         ways = list(_ways(i, fault))
     else:

@@ -12,13 +12,13 @@ class Overlap:
         self._factors: dict[object, list[float]] = {}
 
     def begin(self, target: object, factor: float = 1.0) -> float:
-        """Returns the product of the factors now in effect."""
+        """Add a fault's ``factor`` for ``target``, and return the product of those in effect."""
         factors = self._factors.setdefault(target, [])
         factors.append(factor)
         return math.prod(factors, start=1.0)
 
     def end(self, target: object, factor: float = 1.0) -> float:
-        """Returns the product of the remaining factors: exactly 1 after the last, unlike a division."""
+        """Remove a fault's ``factor``, and return the product of the others, which is exactly 1 for none."""
         factors = self._factors[target]
         factors.remove(factor)
         if not factors:

@@ -33,12 +33,13 @@ def hang_at_start(i: Injector, fault: v.HangAtStart, now: float) -> None:
 
 
 def pause(i: Injector, fault: v.Pause, now: float) -> None:
-    """Events are queued during the pause and delivered afterwards."""
+    """Pause the targets. Their events are queued meanwhile, and delivered afterwards."""
     i.later(fault.duration, fault, _pause(i, i.targets(fault)))
 
 
 def _pause(i: Injector, processes: list[Process]) -> Callable[[float], None]:
-    """Returns the function that ends this pause. A process resumes when its last pause ends."""
+    """Pause ``processes``, and return the function that ends this pause. Other pauses may hold them
+    longer."""
     for process in processes:
         i.pauses.begin(process)
         process.pause()
@@ -74,7 +75,7 @@ def replica_lost_for_ever(i: Injector, fault: v.ReplicaLostForEver, now: float) 
 
 
 def clock_skew(i: Injector, fault: v.ClockSkew, now: float) -> None:
-    """The clocks run at their rate until the fault ends, and keep what they have gained or lost."""
+    """Run the targets' clocks at a wrong rate until the fault ends. They keep the offset that results."""
     targets = i.targets(fault)
     i.carefully(fault)
     clocks = [wrong_clock(process) for process in targets]

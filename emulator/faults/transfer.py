@@ -28,7 +28,7 @@ def donor_lost(i: Injector, fault: v.DonorLost, now: float) -> None:
 
 
 def donor_slow(i: Injector, fault: v.DonorSlow, now: float) -> None:
-    """Ranges that are on their way already arrive as they would have."""
+    """Slow down the targets' serving of their state. Ranges that are already sent arrive as usual."""
     faults = [faults_of(process) for process in i.targets(fault)]
     for each in faults:
         each.host_slow *= fault.factor

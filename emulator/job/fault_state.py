@@ -18,11 +18,11 @@ class Clock:
         self._rate = 1.0
 
     def read(self, now: float) -> float:
-        """What it shows at ``now``, seconds."""
+        """Return the time that this clock shows at the true time ``now``."""
         return self._shown + (now - self._since) * self._rate
 
     def lasts(self, seconds: float) -> float:
-        """How long ``seconds`` of this clock really are."""
+        """Return the true duration of ``seconds`` on this clock."""
         return seconds / self._rate
 
     def jump(self, seconds: float, now: float) -> None:
@@ -72,7 +72,7 @@ class ProcessFaults:
         self.other_program = False
 
     def waits_for_samples(self, now: float) -> float:
-        """When the samples of a step that begins at ``now`` are there."""
+        """Return when the loader delivers the samples of a step that begins at ``now``."""
         slow = sum(seconds for until, seconds in self.late if now < until)
         self.late = [(until, seconds) for until, seconds in self.late if now < until < math.inf]
         return max(now, self.samples_at) + slow
