@@ -34,7 +34,7 @@ WHOLE: Final = ShrunkLayout((), 1.0)
 
 
 class GpuPool:
-    """GPUs are numbered within their replica. Times must not go back."""
+    """Tracks each replica's broken GPUs, by their numbers in the replica. Times must not go back."""
 
     def __init__(self, settings: RunSettings) -> None:
         self._settings, self._config = settings, settings.job_config()
@@ -54,7 +54,7 @@ class GpuPool:
         self._broken[replica].clear()
 
     def allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """As ``layout``, and the replica takes the spares, unless it could not start even with them."""
+        """Return the ``layout`` of the next life, and take the spares for it, unless it cannot start."""
         layout = self.layout(replica, now)
         if layout is None or not self.spares.count(now):
             return layout
@@ -65,7 +65,7 @@ class GpuPool:
         return layout
 
     def layout(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """Of a life that would start now, with the spares that stand by. None: the replica has to wait."""
+        """Return the layout of a life that would start now with the free spares, or None if it must wait."""
         replaced = self._replaceable(replica, now)
         broken = sorted(gpu for gpu in self._broken[replica] if gpu // RANKS_PER_HOST not in replaced)
         if not broken:
@@ -84,7 +84,8 @@ class GpuPool:
         return min(layout.speed, layout.samples(self._config) / self._config.samples_per_step)
 
     def _replaceable(self, replica: Replica, now: float) -> dict[int, float]:
-        """The broken hosts for which there are spares, with the end of their repairs; the latest first."""
+        """Return when each broken host that can get a spare is repaired. The longest repairs get spares
+        first."""
         spares = self.spares.count(now)
         broken = self._broken[replica] = {gpu: at for gpu, at in self._broken[replica].items() if at > now}
         hosts: dict[int, float] = {}

@@ -117,14 +117,14 @@ class Hosts:
     # -- dying -------------------------------------------------------------------------------------------
 
     def crashed(self, process: Process, cause: str, now: float) -> None:
-        """One process died of its own fault; its launcher sees that in a moment."""
+        """Kill ``process`` as a fault does, log the crash, and report it to its launcher."""
         if process.alive:
             self._job.log_crash(process, cause, now)
             self.kill(process, now)
             self._job.report(Died(process.life, process.address[1]), now)
 
     def left(self, process: Process, reason: str, restart: bool, now: float) -> None:
-        """A process ended itself."""
+        """End ``process``, which has exited on purpose, and report that to its launcher."""
         if process.alive:
             self.kill(process, now)
             self._job.report(
@@ -132,7 +132,7 @@ class Hosts:
             )
 
     def kill(self, process: Process, now: float) -> None:
-        """Connections of a process that ends are reset: its peers of equal position learn at once."""
+        """End ``process``. Its connections are reset, so the other ranks of its ring learn of it at once."""
         if not process.alive:
             return
         process.die()
@@ -181,7 +181,7 @@ class Hosts:
 
 
 def other_configuration(config: JobConfig) -> JobConfig:
-    """What an operator may start a replica with by mistake: the job refuses it."""
+    """Return a configuration that the job refuses, as an operator may give one by mistake."""
     return msgspec.structs.replace(config, samples_per_step=config.samples_per_step + 1)
 
 

@@ -30,7 +30,7 @@ PHASES = {"begin": Phase.PLAN, "voted": Phase.COMMIT, "fetching": Phase.FETCH, "
 
 
 class AnyLeader(Protocol):
-    """What the hub must know of a leader, wherever that is run: see ``Process``."""
+    """The facts about a replica's leader that the hub reads, whichever worker runs it."""
 
     @property
     def address(self) -> Address: ...
@@ -75,7 +75,7 @@ class Hub:
         self._newest = (0, 0)  # (epoch, version) of the newest head that was seen
 
     def hear(self, report: HubMessage, now: float) -> None:
-        """A host reports."""
+        """Pass a host's report to the launchers."""
         self.launcher.hear(report, now)
 
     # -- the store -------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class Hub:
         self._spans.end(leader.address[0], "commit", now)
 
     def computing(self, leader: AnyLeader, round: int, ready: float, now: float) -> None:
-        """The leader's own rank has launched forward and backward; gradients are there at ``ready``."""
+        """Note that a leader has launched its forward pass. Its first bucket is ready at ``ready``."""
         self._phase(leader, Phase.FORWARD, now)
         self.kernel.at((now + ready) / 2.0, self._in_backward, leader)
 
@@ -181,33 +181,33 @@ class Hub:
             self._phase(leader, Phase.BACKWARD, now)
 
     def reducing(self, leader: AnyLeader, round: int, now: float) -> None:
-        """The leader's own rank has its gradients: what is left is FTAR."""
+        """Note that a leader has all its gradients, so that only FTAR is left."""
         self._spans.follow(leader.address[0], "compute", "ftar", now, round=round)
         self._phase(leader, Phase.FTAR, now)
 
     def reduced(self, leader: AnyLeader, round: int, now: float) -> None:
-        """The leader's own rank has every bucket: the vote begins."""
+        """Note that a leader has the sums of all buckets, so that its vote begins."""
         self._spans.follow(leader.address[0], "ftar", "vote", now, round=round)
         self._phase(leader, Phase.VOTE, now)
 
     def applying(self, leader: AnyLeader, round: int, now: float) -> None:
-        """The decision is known to the leader's own rank."""
+        """Note that a leader knows of the commit, and begins its update."""
         self._spans.follow(leader.address[0], "quorum", "commit", now, round=round)
         self._phase(leader, Phase.APPLY, now)
 
     def _phase(self, leader: AnyLeader, phase: Phase, now: float) -> None:
-        """Faults that wait for this phase fall due."""
+        """Inject the faults that wait for ``leader`` to reach ``phase``."""
         due = self.agenda.at_phase(leader.address[0], leader.at_step, phase)
         if due:
             self.command(Inject(due), now)
 
     def down(self, replica: Replica, now: float) -> None:
-        """The replica's processes have ended or are being ended."""
+        """Note in the trace that the replica's processes have ended or are being ended."""
         self._spans.end_all(replica, now)
         self._spans.begin(replica, "restart", now)
 
     def all_down(self, now: float) -> None:
-        """No replica runs or is to run again."""
+        """End a run that waits for its replicas' own ends, because none runs or will run again."""
         if self.settings.agreed_end:
             self.over = min(self.over, now + 2 * COMMAND_S)
             self.kernel.end_by(self.over)

@@ -78,7 +78,7 @@ class Crossing(OtherWorkers, Protocol):
 
 
 class WorkersWithHub(OtherReplicas, Protocol):
-    """The other processes of an emulation, one of which has the hub, seen from one that runs replicas."""
+    """The other workers, as one that runs replicas sees them. One of them has the hub."""
 
     @property
     def hub(self) -> HubOfLeaders: ...

@@ -104,13 +104,13 @@ class Launcher:
         return Start(life, self._warm_up[life[0]])
 
     def registered(self, life: Life, incarnation: Incarnation) -> None:
-        """The leader of ``life`` is registered."""
+        """Record that the leader of ``life`` has registered with the store as ``incarnation``."""
         self._registered[life] = incarnation
         if self._present(life):
             self.supervisor.registered(life[0])
 
     def delay(self, replica: Replica, seconds: float) -> None:
-        """The next restart begins so much later."""
+        """Make the replica's next restart begin ``seconds`` later."""
         if not self._hub.settings.delays_overlap:
             self._delay[replica] += seconds
         elif self.states[replica] == "restarting":
@@ -121,7 +121,7 @@ class Launcher:
             self._delay[replica] = max(self._delay[replica], seconds)
 
     def lose(self, replica: Replica, now: float) -> None:
-        """The replica is gone for good."""
+        """End the replica, and never start it again."""
         self.supervisor.retire(replica)
         if self.runs(replica):
             self.end(replica, "lost for ever", now)
@@ -153,7 +153,7 @@ class Launcher:
         self._hub.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))
 
     def _restart_seconds(self, replica: Replica, now: float) -> float | None:
-        """None: drawn from the published parts."""
+        """Return how long the next restart takes, or None to draw that from published figures."""
         return self._hub.settings.restart_seconds
 
     def _restart(self, which: Life, now: float) -> None:
@@ -191,7 +191,7 @@ class Launcher:
             self.end(replica, report.reason, now)
 
     def _for_good(self, replica: Replica) -> None:
-        """A life exited without requesting a restart."""
+        """Retire a replica whose life has exited without asking for a restart."""
         self.supervisor.retire(replica)
 
     def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
@@ -224,17 +224,17 @@ class Launcher:
             self._hub.kernel.afar(now + 2.0 * COMMAND_S, life, self.ended, life)
 
     def host_lost(self, replica: Replica, now: float) -> None:
-        """The machine with all processes of the replica is gone."""
+        """Handle the loss of the machine that runs all processes of the replica."""
         self._died(Died((replica, self.lives[replica] - 1), 0), now)
         for life in [life for life in self._ending if life[0] == replica]:
             self.ended(life, now)
 
     def incarnations(self, replica: Replica) -> list[Incarnation]:
-        """Of its registered lives that have not ended."""
+        """Return the incarnations of the replica's registered lives that have not ended."""
         return [incarnation for life, incarnation in self._registered.items() if life[0] == replica]
 
     def ended(self, life: Life, now: float) -> None:
-        """All processes of the life are gone."""
+        """Log the exit of ``life`` and expire its lease, now that all its processes are gone."""
         found = self._ending.pop(life, None)
         if found is None:
             return

@@ -12,7 +12,7 @@ from .process_state import ProcessState
 
 
 def refused(process: ProcessState, to: Address, back: float, now: float) -> None:
-    """No registered process is at ``to``, so the connection is refused."""
+    """Tell ``process`` at the time ``back`` that its connection to ``to`` is refused, as nobody is there."""
     refused_by(process, to[0], process.job.hosts.known(to), back, now)
 
 

@@ -47,13 +47,13 @@ class OperatedLauncher(Launcher):
         self._hub.life_ended((replica, self.lives[replica] - 1), now)
 
     def start_beside(self, replica: Replica, now: float) -> None:
-        """A new life starts at once, while the present one runs on."""
+        """Start a new life of ``replica`` at once, although the present one still runs."""
         self._hub.command(Detach(replica), now)
         self._hub.down(replica, now)
         self._start(replica, now)
 
     def twice(self, replica: Replica, seconds: float) -> None:
-        """The next restart is followed by another, ``seconds`` later, beside it."""
+        """Make the launcher start the replica a second time, ``seconds`` after its next restart."""
         self._second_after[replica] = seconds
 
     def _restart(self, which: Life, now: float) -> None:
@@ -68,13 +68,13 @@ class OperatedLauncher(Launcher):
             self.start_beside(life[0], now)
 
     def stop_looking(self, replica: Replica, until: float) -> None:
-        """The launcher of ``replica`` is down until ``until``."""
+        """Make the launcher of ``replica`` do nothing until the time ``until``."""
         self._away_until[replica] = max(self._away_until[replica], until)
 
     # -- operators ---------------------------------------------------------------------------------
 
     def ask_to_leave(self, replica: Replica, now: float) -> None:
-        """The replica is to leave between two steps; one that does not is ended."""
+        """Ask the replica to leave between two steps, and end it if it does not do so in time."""
         life = (replica, self.lives[replica] - 1)
         self._hub.kernel.at(now + LEAVES_WITHIN_S, self._make_leave, life)
         self._hub.command(AskToLeave(life), now)
@@ -84,13 +84,13 @@ class OperatedLauncher(Launcher):
             self.end(life[0], "it did not leave in time", now)
 
     def give_up(self, replica: Replica) -> None:
-        """No life of ``replica`` is started any more."""
+        """Start no further life of ``replica``."""
         self.supervisor.retire(replica)
         if not self.runs(replica):
             self.states[replica] = "down"
 
     def take_back(self, replica: Replica, now: float) -> None:
-        """``replica`` is to run again."""
+        """Let a ``replica`` that was given up run again."""
         self.supervisor.revive(replica)
         if self.states[replica] == "down":
             self._restart_later(replica, now)

@@ -51,7 +51,7 @@ class Process(ProcessState):
     # -- events ----------------------------------------------------------------------------------
 
     def handle(self, event: Any, now: float) -> None:
-        """An event for the protocol."""
+        """Give ``event`` to the rank's protocol, and carry out the effects that it returns."""
         if self.job.alike.deferred_lanes:
             self.job.alike.settle(self.lane)
         if self.deaf:
@@ -63,7 +63,7 @@ class Process(ProcessState):
                 return  # a fault fell due, or it ended itself
 
     def on_chunk(self, chunk: m.Chunk, now: float) -> None:
-        """A chunk of the left neighbour was written into a receive slot."""
+        """Put a chunk from the left neighbour into its receive slot, and tell the protocol."""
         if self.deaf:
             self._keep(self.chunk_handler, chunk)
             return
@@ -85,7 +85,7 @@ class Process(ProcessState):
             self.backlog.append((handler, event))
 
     def on_tap(self, event: e.Received, now: float) -> None:
-        """A finished chunk arrived, with its data."""
+        """Keep the data of a finished chunk that a tap has sent, and tell the protocol."""
         if self.deaf:
             self._keep(self.on_tap, event)
             return
@@ -107,12 +107,12 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_clock(self, event: e.TimerFired, now: float) -> None:
-        """A ring's chunk timer. Dropped if its round is over, which is the usual case."""
+        """Handle a ring's chunk timer, or drop it if its round is over, as it usually is."""
         if event.tag in self.rank.member.shares:
             self.handle(event, now)
 
     def on_last_bucket(self, event: e.BucketReady, now: float) -> None:
-        """Backward is done."""
+        """Handle the end of the backward pass."""
         if self.job.alike.deferred_lanes:
             self.job.alike.settle(self.lane)
         if self.deaf:
@@ -125,12 +125,12 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def computed(self) -> None:
-        """The device's activations are free."""
+        """Free the device's activations, because the backward pass has ended."""
         self.computing = -1
         self.device.computed()
 
     def on_changed(self, event: e.Applied, now: float) -> None:
-        """The device holds the new state."""
+        """Log an update or install that the device has completed, and tell the protocol."""
         if self.job.alike.deferred_lanes:
             self.job.alike.settle(self.lane)
         if self.deaf:
@@ -148,7 +148,7 @@ class Process(ProcessState):
     # -- pause and resume ------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """SIGSTOP: events are queued."""
+        """Stop the process as SIGSTOP does. Its events are queued until ``resume``."""
         self.job.alike.settle(self.lane)
         if not self.deaf:
             self.backlog, self.deaf = [], True
@@ -162,7 +162,7 @@ class Process(ProcessState):
             handler(event, now)
 
     def stick(self, now: float) -> None:
-        """Hang: the process stays alive but handles nothing. Logged if it is registered."""
+        """Make the process hang: it stays alive, but handles no event."""
         self.job.alike.settle(self.lane)
         member = self.member
         if member.incarnation and self.alive and not self.stuck:
@@ -227,7 +227,7 @@ class Process(ProcessState):
             self.lane.at(arrival, self.handler, e.Sent(chunk.round, chunk.seq + 1))
 
     def send(self, effect: f.Send, now: float) -> None:
-        """A message over the network, or to a rank of the own replica."""
+        """Send a message to a rank of another replica or of the own one."""
         to, message = effect.to, effect.message
         if to[0] != self.address[0]:
             size = HOST if type(message) in FETCH else CONTROL_BYTES
@@ -242,7 +242,7 @@ class Process(ProcessState):
             self._tell_near(to, message, now)
 
     def _tell_near(self, to: Address, message: m.Message, now: float) -> None:
-        """The fast path to a rank of the own replica, over a healthy link."""
+        """Send to a rank of the own replica over a healthy link, which needs no model of faults."""
         found = self.near.get(to[1])
         if found is None:
             latency, _ = self.job.network.link(self.address, to)
@@ -252,7 +252,8 @@ class Process(ProcessState):
         self.tell_mate(to, found[1], message, now + found[0])
 
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """``message`` reaches a rank of the own replica; ``hearer`` is None where that is run elsewhere."""
+        """Schedule ``message`` for a rank of the own replica. ``hearer`` is None if another worker runs
+        it."""
         job, kernel, kind = self.job, self.job.kernel, type(message)
         ordered = False
         if kind is m.Vote:
@@ -282,7 +283,7 @@ class Process(ProcessState):
         return self.no_at == arrival
 
     def _tell_mate(self, to: Address, message: m.Message, now: float) -> None:
-        """Over a link that may fail."""
+        """Queue a message for a rank of the own replica, over a link that may fail and then needs retries."""
         waiting = self.unsent.get(to)
         if waiting is None:
             waiting = send_again(self, to, now)
@@ -323,7 +324,7 @@ class Process(ProcessState):
         self.device.buffer(effect.round).store(effect.index, self.tapped)
 
     def send_range(self, effect: f.SendRange, now: float) -> None:
-        """Ranges travel over the host network, not through the NIC that FTAR uses."""
+        """Send a range of the frozen state. It uses the hosts' network, and not the NIC of FTAR."""
         data = self.device.range_data(effect.lineage, effect.index)
         fields = (effect.lineage, effect.index, self.member.replica, self.member.incarnation)
         seconds, data = sends_range(self, data)
@@ -334,12 +335,12 @@ class Process(ProcessState):
         self._transmit(effect.to, message, HOST, now, Process.on_range, extra=self.host_free - now)
 
     def connect(self, effect: f.Connect, now: float) -> None:
-        """Connections are made ahead of need; the time that this takes is in the warm-up."""
+        """Do nothing, because the time for making connections is part of the warm-up."""
 
     # -- compute ---------------------------------------------------------------------------------
 
     def launch(self, effect: f.Launch, now: float) -> None:
-        """Forward and backward; schedules BucketReady for each bucket."""
+        """Run the forward and backward pass, and schedule a ``BucketReady`` for each bucket."""
         plan, task = effect.plan, effect.task
         if kernel_fails(self, now):
             return
@@ -390,7 +391,7 @@ class Process(ProcessState):
         return self.on_last_bucket if last else self.handler
 
     def _note_computed(self, plan: Plan, samples: Samples, reused: bool, now: float) -> None:
-        """The device has begun to compute, or has taken what it computed before."""
+        """Log that the device has begun to compute, or has reused earlier gradients."""
         device, member = self.device, self.member
         head = [now, member.replica, member.incarnation, self.address[1], plan.round]
         if reused:
@@ -433,7 +434,7 @@ class Process(ProcessState):
         return geometry(ftar.buckets, task.members, ftar.chunk_bytes, ftar.slots)
 
     def hold(self, effect: f.Hold, now: float) -> None:
-        """Buffers for the sums of a round that this rank catches up by."""
+        """Allocate buffers for the sums of a round that this rank applies without contributing."""
         plan, task = effect.plan, effect.task
         try:
             if task.part is Part.ZEROS:
@@ -451,7 +452,7 @@ class Process(ProcessState):
         self.lane.at(now, self.handler, e.Measured(effect.round, self.device.measure(effect.round)))
 
     def apply(self, effect: f.Apply, now: float) -> None:
-        """The optimizer step; logged, as the device did it, when the device has it done."""
+        """Run the optimizer step. It is logged when the device has completed it."""
         if self.leads:
             self.job.hub_of_leaders.applying(self, effect.plan.round, now)
         if kernel_fails(self, now):
@@ -470,7 +471,7 @@ class Process(ProcessState):
         self.job.kernel.at(done, self.on_changed, e.Applied(plan.round))
 
     def abort(self, effect: f.Abort, now: float) -> None:
-        """Transfers are messages: those of a round whose buffers are gone are ignored."""
+        """Do nothing, because messages of a round whose buffers are freed are ignored anyway."""
 
     def drop(self, effect: f.Drop, now: float) -> None:
         """Free the round's buffers; unless the round was applied here, this is the decision to drop it."""

@@ -49,7 +49,7 @@ def wrong_clock(process: ProcessState) -> Clock:
 
 
 def fail(process: ProcessState, reason: str, now: float) -> None:
-    """Device or host fail now. A hung or paused process cannot exit by itself, so it is crashed."""
+    """End ``process`` with an error of its device. If it hangs or is paused, it cannot exit, and crashes."""
     if process.deaf:
         process.job.hosts.crashed(process, reason, now)
     else:
@@ -69,7 +69,7 @@ def kernel_fails(process: ProcessState, now: float) -> bool:
 
 
 def samples_at(process: ProcessState, reuse: bool, now: float) -> float:
-    """When the samples of a step that begins at ``now`` are there. Gradients that were kept need none."""
+    """Return when the loader delivers for a step that begins at ``now``. Reused gradients do not wait."""
     return now if process.faults is None or reuse else process.faults.waits_for_samples(now)
 
 
@@ -83,7 +83,7 @@ def save_fails(process: ProcessState, effect: f.SaveShard, now: float) -> bool:
 
 
 def sends_range(process: ProcessState, data: Any) -> tuple[float, Any]:
-    """How long a range of the state takes to send, and what it is then; None where the donor has none."""
+    """Return the seconds that sending the range ``data`` takes, and the range as faults leave it."""
     faults, seconds = process.faults, process.device.range_bytes / process.job.host_bps
     if faults is None:
         return seconds, data

@@ -96,23 +96,24 @@ class ProcessState(abc.ABC):
 
     @abc.abstractmethod
     def handle(self, event: Any, now: float) -> None:
-        """An event for the protocol."""
+        """Give ``event`` to the rank's protocol, and carry out the effects that it returns."""
 
     @abc.abstractmethod
     def on_chunk(self, chunk: m.Chunk, now: float) -> None:
-        """A chunk of the left neighbour was written into a receive slot."""
+        """Put a chunk from the left neighbour into its receive slot, and tell the protocol."""
 
     @abc.abstractmethod
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """``message`` reaches a rank of the own replica; ``hearer`` is None where that is run elsewhere."""
+        """Schedule ``message`` for a rank of the own replica. ``hearer`` is None if another worker runs
+        it."""
 
     @abc.abstractmethod
     def on_changed(self, event: Any, now: float) -> None:
-        """The device holds the new state."""
+        """Log an update or install that the device has completed, and tell the protocol."""
 
     @abc.abstractmethod
     def watched(self, change: s.Change, now: float) -> None:
-        """The store has changed."""
+        """Tell the protocol of a change in the store."""
 
     @abc.abstractmethod
     def die_of(self, reason: str, now: float) -> None:
@@ -179,7 +180,7 @@ class OtherReplicas(Protocol):
 
 
 class PointsOfProcess(Protocol):
-    """Faults that wait for a fault point."""
+    """Injects the faults that wait for a process to reach a fault point."""
 
     def strike(self, process: Any, name: str, now: float) -> None: ...
 

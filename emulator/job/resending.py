@@ -16,7 +16,7 @@ SENT_AGAIN_S = 0.2  # as operating systems do
 
 
 def send_again(process: ProcessState, to: Address, now: float) -> deque[m.Message]:
-    """Sends what is put into the queue that is returned, over a link to ``to`` that fails."""
+    """Return a queue whose messages are sent to ``to``, with retries while the link fails."""
     waiting: deque[m.Message] = deque()
     process.unsent[to] = waiting
     process.job.kernel.at(now, _Resending(process, to, now).again, None)

@@ -48,7 +48,7 @@ class RingLink(NamedTuple):
 
 
 class RingBuffers:
-    """Slots and the link to the right neighbour: the fields of ``RingLink``, and
+    """Holds one rank's slots for a round, beside the fields of its ``RingLink``.
 
     take, produce:  of the device's exchange
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there

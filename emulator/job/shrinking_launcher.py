@@ -20,7 +20,7 @@ from .operator_actions import OperatedLauncher
 
 
 class ShrinkingLauncher(OperatedLauncher):
-    """``layouts`` holds the layout of each shrunk life that has not ended, as its ranks were given it."""
+    """A launcher that shrinks and grows replicas. ``layouts`` has that of each shrunk life that runs."""
 
     def __init__(self, hub: HubOfLaunchers, first_warm_up_s: float) -> None:
         super().__init__(hub, first_warm_up_s)
@@ -45,7 +45,7 @@ class ShrinkingLauncher(OperatedLauncher):
             self._find_broken(replica, now)
 
     def _find_broken(self, replica: Replica, now: float) -> None:
-        """The life that is starting finds one of its GPUs broken, and dies."""
+        """Make the life that is starting die, because one of its GPUs is broken."""
         self._broke.add(replica)
         self._hub.kernel.at(now + SEES_DEATH_S, self.hear, Died((replica, self.lives[replica] - 1), 0))
 
@@ -90,7 +90,7 @@ class ShrinkingLauncher(OperatedLauncher):
             self._hub.command(AskToGrow(life), now)
 
     def _allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """The layout of the next life. None: the replica waits."""
+        """Return the layout of the replica's next life, or None if it must wait for GPUs."""
         layout = self._pool.allocate(replica, now)
         if layout is None:
             self.states[replica] = "restarting"

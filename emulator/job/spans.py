@@ -28,11 +28,11 @@ class Spans:
             self._on_span(replica, name, begun[0], max(begun[0], now), begun[1])
 
     def follow(self, replica: Replica, last: str, name: str, now: float, **args: object) -> None:
-        """``name`` begins where ``last`` ends."""
+        """End the span ``last``, and begin the span ``name`` at the same time."""
         self.end(replica, last, now)
         self.begin(replica, name, now, **args)
 
     def end_all(self, replica: Replica, now: float) -> None:
-        """The replica is gone: whatever it was doing ends."""
+        """End all open spans of ``replica``."""
         for key in [k for k in self._open if k[0] == replica]:
             self.end(key[0], key[1], now)

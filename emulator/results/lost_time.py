@@ -42,7 +42,7 @@ Member = tuple[int, int]
 
 @dataclass(slots=True)
 class Gap:
-    """From one commit to the next; ``step`` is None when no commit ended it. Times in virtual seconds."""
+    """The virtual time from one commit to the next. ``step`` is None if no commit ended it."""
 
     begin: float
     contributors: tuple[Member, ...] = ()  # of the round that was committed at the end
@@ -61,7 +61,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Stalls:
-    """Virtual seconds. ``lost`` has every phase, and adds up to all time lost; ``effective`` is a share."""
+    """A run's ``lost`` virtual seconds for each phase, and the ``effective`` share of its time."""
 
     expected: float
     lost: dict[str, float]
@@ -198,7 +198,7 @@ class Timeline:
                 self._weigh(self._gap, plan["ranges"])
 
     def _weigh(self, gap: Gap, ranges: list[list[list[int]]]) -> None:
-        """A plan whose contributors may have unequal shares."""
+        """Set the open round's length and worth from its samples, if contributors have unequal shares."""
         samples = [sum(count for _, _, count in owned) for owned in ranges]
         speeds = [self._speeds.get(member, 1.0) for member in self._plan]
         longest = max(round(count / speed, 6) for count, speed in zip(samples, speeds, strict=True))
@@ -227,7 +227,7 @@ def attribute(entries: Iterable[Entry], steps: int | None = None) -> Stalls:
 
 
 def _expected(gaps: list[Gap]) -> float:
-    """Seconds of an undisturbed step; where there is none, of a step; 0 for a log without commits."""
+    """Return the median seconds of the undisturbed steps, or else of all steps, or else 0."""
     undisturbed = [
         gap.seconds for before, gap in pairwise(gaps)
         if gap.quiet and gap.contributors == before.contributors and gap.stretch == 1

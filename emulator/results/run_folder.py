@@ -50,7 +50,7 @@ class RunDir:
 
     @classmethod
     def create(cls, path: Path | None, settings: RunSettings) -> RunDir:
-        """A folder with nothing but the settings in it. An earlier run in it is replaced.
+        """Make the folder of a new run and write its settings. An earlier run in it is replaced.
 
         None: a new folder in ``runs``. Raises ConfigError for a folder that is in use for something else, and
         where the run would run out of file descriptors.
@@ -86,7 +86,7 @@ class RunDir:
         return cls(path)
 
     def settings(self) -> RunSettings:
-        """Raises ConfigError."""
+        """Read the run's settings. Raises ConfigError."""
         return make_settings({}, self.path / SETTINGS)
 
     def schedule(self, shape: JobShape) -> Schedule:
@@ -94,7 +94,7 @@ class RunDir:
         return faultinject.load(self.path / SCHEDULE, shape)
 
     def summary(self) -> dict[str, Any]:
-        """Raises ConfigError for one that is missing or damaged."""
+        """Read the run's summary. Raises ConfigError if it is missing or damaged."""
         path = self.path / SUMMARY
         try:
             if path.stat().st_size > MOST_BYTES:
@@ -116,12 +116,12 @@ class RunDir:
         write_atomic(self.path / SUMMARY, msgspec.json.format(msgspec.json.encode(summary), indent=1) + b"\n")
 
     def write_schedule(self, shape: JobShape, happened: Iterable[AnyFault]) -> None:
-        """Raises ScheduleError if the driver hands over what is no valid fault."""
+        """Store the faults that ``happened`` as a schedule. Raises ScheduleError for an invalid one."""
         text = faultinject.dumps(Schedule(job=shape, faults=tuple(happened)))
         write_atomic(self.path / SCHEDULE, text.encode())
 
     def discard(self) -> None:
-        """Nothing was run: take away what ``create`` made, and the folder if nothing else is in it."""
+        """Delete what ``create`` made, and the folder if it is then empty, because nothing was run."""
         self._clear()
         with contextlib.suppress(OSError):
             self.path.rmdir()
@@ -139,7 +139,7 @@ class RunDir:
 
 
 def is_run(path: Path) -> bool:
-    """Whether a run wrote ``path``: its settings bear the mark."""
+    """Whether ``path`` is the folder of a run, which its file of settings shows."""
     try:
         with (path / SETTINGS).open("rb") as file:
             return f'"{SCHEMA_KEY}"'.encode() in file.read(200)

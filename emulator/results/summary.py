@@ -24,7 +24,7 @@ SCHEMA = 1
 
 
 class Counts(Protocol):
-    """What the emulation itself knows at its end."""
+    """The counters that an emulation has at its end, from which its summary is made."""
 
     now: float
     steps_committed: int
@@ -36,7 +36,7 @@ class Counts(Protocol):
 
 
 class Measured(msgspec.Struct, frozen=True):
-    """What was measured around the emulation. ``wall_seconds`` is without the check."""
+    """What a run cost in real time and memory, and its trace hash. ``wall_seconds`` excludes the check."""
 
     wall_seconds: float
     check_seconds: float
@@ -99,7 +99,7 @@ def summary(
 
 
 def track(replica: int) -> str:
-    """What a replica is called among the trace sums."""
+    """Return the key of ``replica`` in the summary's ``trace_sums``; a negative one means the job."""
     return "job" if replica < 0 else str(replica)
 
 
@@ -110,7 +110,7 @@ def peak_rss() -> int:
 
 
 def release() -> str:
-    """Of this package; empty where it runs without having been installed."""
+    """Return the version of fthsdp, or "" if it runs without being installed."""
     try:
         return version("fthsdp")
     except PackageNotFoundError:
@@ -188,7 +188,7 @@ def invariants_table(invariants: Mapping[str, Mapping[str, int]], expected: froz
 
 
 def verdict(name: str, found: Mapping[str, int], expected: frozenset[str]) -> str:
-    """One word for an invariant."""
+    """Return whether an invariant held, was violated, or was not checked, as the table prints it."""
     if found["violated"]:
         return "VIOLATED"
     if found["checked"]:

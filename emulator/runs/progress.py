@@ -42,19 +42,19 @@ class Progress:
         self.stop()
 
     def meeting(self, here: int, workers: int) -> None:
-        """``here`` of ``workers`` have connected. Called repeatedly, before all other methods."""
+        """Show that ``here`` of ``workers`` have connected. All such calls come before the other methods."""
 
     def building(self, ranks: int) -> None:
-        """The ranks are being made; before the first ``update``."""
+        """Show that the ranks are being created, which comes before the first ``update``."""
 
     def update(self, run: Running) -> None:
         """Show the run's current state. Called a few times a second."""
 
     def widening(self, window: int) -> None:
-        """A run that folds begins again, with ``window`` faults known ahead."""
+        """Show that a folded run begins again, with ``window`` faults known ahead."""
 
     def checking(self, done: int, total: int) -> None:
-        """The checker has read ``done`` of ``total`` entries."""
+        """Show that the checker has read ``done`` of ``total`` entries."""
 
     def stop(self) -> None:
         """End the display."""
@@ -159,7 +159,7 @@ def fields(run: Running, steps: int, wall: float) -> dict[str, str]:
 
 
 def one_line(run: Running, steps: int, wall: float) -> str:
-    """The same in one line."""
+    """Return the progress of a run as one line. ``wall`` is the seconds since it began."""
     return " | ".join(f"{name} {value}" for name, value in fields(run, steps, wall).items())
 
 

@@ -89,7 +89,7 @@ def run(
     progress: Progress,
     meeting: Meeting | None = None,
 ) -> RunOutcome:
-    """Run, check, write.
+    """Run an emulation, check its log, and write the results into ``folder``.
 
     meeting: the rendezvous of externally started workers
     A run that folds begins anew, with more faults known ahead, when one struck a rank that was folded.
@@ -173,7 +173,7 @@ def build(
     progress: Progress,
     crossing: Any = None,
 ) -> Any:
-    """The emulation, ready to run; ``log`` is closed if it cannot be made. Raises RunError, ConfigError."""
+    """Return the emulation, ready to run, or close ``log`` and raise RunError or ConfigError."""
     progress.building(settings.ranks)
     try:
         return make_emulation(settings, faults, log, on_span, crossing)

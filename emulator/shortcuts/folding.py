@@ -62,7 +62,7 @@ class Folds:
         self._repeated = dict(seats)
 
     def begin(self) -> None:
-        """Before the first process is started."""
+        """Choose the first representatives. Call it before any process is started."""
         self._sit(0, self._positions(0), [])
 
     def meta(self) -> dict[str, object]:
@@ -70,7 +70,7 @@ class Folds:
         return {"positions": list(self.seating.positions), "counts": self.seating.sizes}
 
     def report(self) -> dict[str, Any]:
-        """For the summary. ``seats`` make a replay possible."""
+        """Return how the run was folded, for its summary. A replay needs the ``seats`` in it."""
         return {
             "positions": len(self.seating.positions),
             "most_positions": self._most,
@@ -82,7 +82,7 @@ class Folds:
     # -- messages in a replica -----------------------------------------------------------------------
 
     def seat(self, process: Process) -> None:
-        """``process`` stands for its class from here on."""
+        """Let ``process`` represent its class from now on."""
         position = process.address[1]
         process.weight = self.seating.counts[position]
         process.rank.member.hear_only(self.seating.family(position))
@@ -156,7 +156,7 @@ class Folds:
         job.log(["refold", now, list(self.seating.positions), self.seating.sizes, states])
 
     def _positions(self, round: Round) -> list[Position]:
-        """What the next faults touch."""
+        """Return the positions that the next faults hit, which must be run individually."""
         if self._repeated is not None:
             return self._repeated[round]
         self._planned = self._coming.touching(self.window)

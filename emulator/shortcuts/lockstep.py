@@ -50,7 +50,7 @@ class LaneRank(NamedTuple):
         return -1 if self.share is None else self.share.plan.round
 
     def image(self, free: float) -> object:
-        """All that matters to what this rank does in its lane, but for its position and data."""
+        """Return all of this rank's state that affects its lane, except for its position and its data."""
         if self.share is None:
             return self.process.member
         assert self.share.ring is not None
@@ -137,7 +137,8 @@ class LockStep:
         self._shares: list[dict[Round, Any]] = [{} for _ in range(job.config.ranks_per_replica)]
 
     def opened(self, position: Position, task: Task, round: Round, shape: Geometry, exchange: Any) -> None:
-        """A rank has buffers for ``round``."""
+        """Record a rank's gradients for ``round``, from which its chunks are computed if its lane is
+        copied."""
         rounds = self._shares[position]
         if round not in rounds:
             rounds[round] = exchange.shares(shape)
@@ -146,7 +147,7 @@ class LockStep:
         rounds[round].put(task.index, exchange.gradients)
 
     def run(self, lanes: list[Lane], first: float) -> int:
-        """Every lane of ``lanes`` up to the kernel's limit; returns how many events that were."""
+        """Run ``lanes`` up to the kernel's limit, equal ones only once, and return the number of events."""
         kernel, known, count = self._job.kernel, _Recordings(), 0
         worth = len(lanes) >= FEWEST
         for lane in lanes:
@@ -187,7 +188,7 @@ class LockStep:
         return links
 
     def _party(self, position: Position) -> Party | None:
-        """The ranks of a lane, if all that they do in it is to reduce one round each."""
+        """Return the ranks of a lane if each is only reducing one round or idle, and otherwise None."""
         party: Party = []
         for replica in self._replicas:
             process = self._job.processes.get((replica, position))
@@ -319,7 +320,7 @@ class LockStep:
             buffers.incoming[number % slots] = shares.passed(i - 1, number)
 
     def _due(self, party: Party, due: Plain, position: int) -> Due:
-        """What is under way, for the ranks of another position."""
+        """Turn a recording's messages in flight into events for the ranks of ``position``."""
         of = {part.process.address[0]: part for part in party}
         found = []
         for time, events in due:
@@ -342,7 +343,7 @@ class LockStep:
         return found
 
     def _chunk_data(self, part: LaneRank, chunk: m.Chunk) -> Any:
-        """The data of a chunk on its way to ``part``; one of a round that is over there is not looked at."""
+        """Return the data of a chunk on its way to ``part``, or None if its round is over there."""
         process, share = part
         if share is None or share.plan.round != chunk.round:
             return None
@@ -362,7 +363,7 @@ class EndedProcess:
 
 
 class _Before:
-    """What a rank had before its lane ran."""
+    """Remembers a rank's counters from before its lane ran, so that the changes can be recorded."""
 
     def __init__(self, part: LaneRank) -> None:
         self.part = part
@@ -386,7 +387,7 @@ class _Before:
 
 
 class _Ready:
-    """When each rank of a party was measured or, later, had its last acknowledgement: what a vote needs.
+    """Records when each rank of a lane has its norm and its last acknowledgement, and so may vote.
 
     strangers: whether a process outside the party, a zombie, handled an event
     """
@@ -403,7 +404,7 @@ class _Ready:
         }
 
     def look(self, handler: Handler, now: float) -> None:
-        """``handler`` has just run."""
+        """Note whether the event that ``handler`` has just handled lets its rank vote."""
         process = handler.__self__  # type: ignore[attr-defined]
         found = self._shares.get(process)
         if found is None:
@@ -419,7 +420,7 @@ class _Ready:
 
 
 def _plain(due: Due, party: Party) -> Plain | None:
-    """What is due in a lane, without positions and data; None if it is not all of rings."""
+    """Return a lane's queue without positions and data, or None if it holds anything but ring traffic."""
     shares = {part.process: part.share for part in party}
     found: Plain = []
     for time, flat in due:
@@ -444,7 +445,7 @@ def _plain(due: Due, party: Party) -> Plain | None:
 
 
 def _ready_in_ring(event: e.BucketReady, process: Process, share: Share | None) -> bool:
-    """As ``_heard_in_ring``, for a gradient."""
+    """Whether a finished bucket only feeds the rank's open ring, or belongs to work that is stopped."""
     return process.computing != event.round or (share is not None and share.plan.round == event.round)
 
 

@@ -20,7 +20,7 @@ from ..cluster.network import Topology
 
 
 class Route(NamedTuple):
-    """The representative ``hearer`` receives the message as from ``speaker``; it counts ``times`` times."""
+    """Where a message goes in a folded job: to ``hearer``, as if from ``speaker``, counted ``times``."""
 
     speaker: Position
     hearer: Position
@@ -50,8 +50,8 @@ def classes(colours: Sequence[int], fan_out: int) -> list[int]:
 
 
 def link_colours(topology: Topology, fan_out: int) -> list[int]:
-    """Colours by the links of a position: to its parent, and to its like in replicas of one building.
-    Position 0 has its own: the leader is there."""
+    """Return a colour for each position that is equal where its links are: those to its parent and to its
+    ring. Position 0, the leader, has a colour of its own."""
     firsts = topology.first_building  # other buildings are laid out alike
     names: dict[object, int] = {}
     colours = []
@@ -63,7 +63,7 @@ def link_colours(topology: Topology, fan_out: int) -> list[int]:
 
 
 def combined(ranks: int, *shades: Sequence[Hashable] | dict[Position, Hashable]) -> list[int]:
-    """One colour for each position from several: equal only where all are."""
+    """Merge several colourings of the positions into one, in which colours are equal only if all were."""
     names: dict[object, int] = {}
     found = []
     for position in range(ranks):
@@ -81,7 +81,7 @@ class Seating:
     """
 
     def __init__(self, of_class: Sequence[int], fan_out: int, preferred: Iterable[Position] = ()) -> None:
-        """``of_class``: as ``classes`` gives it. ``preferred``: run these where there is a choice."""
+        """Choose a representative for each class in ``of_class``, if possible a ``preferred`` one."""
         first: dict[int, Position] = {}
         for position in (*sorted(preferred), *range(len(of_class))):
             first.setdefault(of_class[position], position)
@@ -110,8 +110,7 @@ class Seating:
         return tuple(sorted(first.values()))
 
     def route(self, source: Position, target: Position) -> Route:
-        """What becomes of a message from ``source``, which is run, to its parent, or a child of its
-        family."""
+        """Return the route of a message from the representative ``source`` to its parent or a child."""
         found = self._routes.get((source, target))
         if found is None:
             up = target == parent(source, self.fan_out)

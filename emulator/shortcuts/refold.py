@@ -28,8 +28,8 @@ def state_of(position: Position, state: int) -> int:
 
 
 def quiet(job: EmulatedJob, round: Round, now: float) -> bool:
-    """Whether every process that there is applies ``round``, which all of them trained, and nothing else is
-    going on that touches more than single positions."""
+    """Whether the job can be folded anew: every process is applying ``round``, and no fault of the network or
+    zombie is active."""
     if job.network.faulty or any(process.alive for process in job.zombies):
         return False
     return all(_applies(process, round, now) for process in job.processes.values())
@@ -45,7 +45,7 @@ def _applies(process: Process, round: Round, now: float) -> bool:
 
 
 def _bare(device: FingerprintDevice, now: float) -> bool:
-    """The device holds its state and nothing else, and no fault waits in it."""
+    """Whether the device is in an update, holds only its state, and has no pending fault."""
     held = device.resources()
     free = (
         not any(held.values())

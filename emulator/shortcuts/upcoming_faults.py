@@ -39,7 +39,7 @@ class DrawnFaults(Iterator[Interruption]):
         return list(self._ahead)[:number]
 
     def anew(self) -> DrawnFaults:
-        """From the beginning: what was taken comes once more."""
+        """Return an iterator that yields the same interruptions again from the beginning."""
         other = DrawnFaults(self._source)
         other._ahead.extend((*self._taken, *self._ahead))
         return other
@@ -56,7 +56,7 @@ class UpcomingFaults:
             self._left = sorted(faults.faults, key=lambda fault: _expected(fault, step_seconds))
 
     def happened(self, fault: AnyFault) -> None:
-        """``fault`` is not to come any more."""
+        """Remove ``fault`` from those that are still to come."""
         if self._drawn is None:
             self._left = [other for other in self._left if other is not fault]
         else:

@@ -90,7 +90,7 @@ def gently(crossing: Interruptible) -> Iterator[None]:
 
 
 class Crew:
-    """All workers of a run; ``parts`` of the others once they have ended.
+    """Worker 0's handle on all workers of a run. ``parts`` holds the others' results once they end.
 
     crossing: what the emulation of worker 0 needs of them; None where it runs everything by itself
     """
@@ -102,7 +102,7 @@ class Crew:
         self.parts: list[WorkerResult] = []
 
     def gently(self) -> AbstractContextManager[None]:
-        """Ctrl-C ends the run between two windows, where workers have come equally far."""
+        """Return a context in which Ctrl-C ends the run between two windows, at one time for all workers."""
         return nullcontext() if self.crossing is None else gently(self.crossing)
 
     def finish(self) -> None:
@@ -127,7 +127,7 @@ class Crew:
         return sum(part.messages for part in self.parts)
 
     def total(self, log: EventLog) -> RunTotals:
-        """Of all workers; ``log`` is this one's."""
+        """Return the totals of all workers, given this one's ``log``."""
         every = [log.sums(), *(part.sums for part in self.parts)]
         entries = log.entries + sum(part.entries for part in self.parts)
         memory = peak_rss() + sum(part.peak_rss for part in self.parts)
@@ -204,7 +204,7 @@ def _others(settings: RunSettings, faults: Faults, meeting: Meeting, log: Path) 
 
 @contextmanager
 def meant_for_one_thread() -> Iterator[None]:
-    """Workers share the cores among them: a pool of threads in each would only get in the way."""
+    """Give processes that start in this block one OpenMP thread, since the workers share the cores."""
     before = os.environ.get("OMP_NUM_THREADS")
     os.environ["OMP_NUM_THREADS"] = "1"
     try:
@@ -217,7 +217,7 @@ def meant_for_one_thread() -> Iterator[None]:
 
 
 def _ended(others: list[Any], log: Path, met: bool) -> str:
-    """Which of them has ended, and how; "" if none has. ``met``: all have met, so the run directory stays."""
+    """Describe the first of ``others`` that has failed, or return "". ``met``: all had connected."""
     for rank, process in enumerate(others, 1):
         if process.exitcode in (None, 0) or (met and process.exitcode == QUIET):
             continue
@@ -231,7 +231,7 @@ def _ended(others: list[Any], log: Path, met: bool) -> str:
 
 
 def last_line(error: Path) -> str:
-    """What a worker wrote of why it failed; "" if it wrote nothing."""
+    """Return the last line of a worker's file of errors, or "" if it wrote none."""
     lines = error.read_text().strip().splitlines() if error.exists() else []
     return lines[-1] if lines else ""
 

@@ -65,7 +65,7 @@ def _latency(network: Network, a: Position, b: Position) -> float:
 
 
 def split(ranks: int, fan_out: int, workers: int) -> Split:
-    """Positions of ``ranks`` over ``workers``, about equally many each. Raises ConfigError."""
+    """Deal ``ranks`` positions to ``workers``, about equally many to each. Raises ConfigError."""
     if not 1 <= workers <= ranks:
         raise ConfigError(
             f"workers is {workers}: it must be 1 to {ranks}, for each runs some of the {ranks} positions"
@@ -83,7 +83,7 @@ def split(ranks: int, fan_out: int, workers: int) -> Split:
 
 
 def _dealt(ranks: int, fan_out: int, workers: int) -> Iterator[tuple[int, Position]]:
-    """(worker, top of a subtree) for all positions but 0, and what lies above the tops, which worker 0 has.
+    """Yield each subtree's worker and top position. Worker 0 keeps all positions above those tops.
 
     Neighbours in number are neighbours in the network: each worker gets a stretch of the tops.
     """

@@ -37,7 +37,7 @@ HEAVY = 2 * 2_000  # entries of a list of events that take much longer than an e
 
 
 class Window(NamedTuple):
-    """What ``Kernel.run`` takes."""
+    """The virtual times up to which a worker may run next, as the arguments of ``Kernel.run``."""
 
     until: float
     leaves_until: float
@@ -45,7 +45,7 @@ class Window(NamedTuple):
 
 
 class Windows:
-    """One worker's side.
+    """Exchanges packets with the other workers, and computes how far this one may run.
 
     over:        when the run is over, as far as is known, virtual seconds
     windows:     how many there were
@@ -63,7 +63,7 @@ class Windows:
         self.over = math.inf
 
     def begin(self, job: Emulation) -> None:
-        """The job of this worker."""
+        """Attach the emulation that this worker runs, and compute its distances to the other workers."""
         self._job = job
         self._distance = self._split.distances(job.network, job.config.fan_out)
         self._lookahead = min(self._distance)
@@ -133,7 +133,7 @@ class Windows:
         return Window(own, ahead, min(other.lanes for other in others))
 
     def _until(self, rank: int, all_progress: list[WorkerProgress], stop: float) -> float:
-        """Before which worker ``rank`` may run everything now."""
+        """Return the virtual time before which worker ``rank`` may run all its events."""
         others = [progress for other, progress in enumerate(all_progress) if other != rank]
         if self._quiet and rank:
             return min(stop, *(min(other.quiet, other.lanes + self._horizon) for other in others))
@@ -244,7 +244,7 @@ def _nothing(_: object, now: float) -> None:
 
 
 def _deliver(process: Process, delivery: Delivery, message: m.Message) -> None:
-    """As ``Process.tell_mate`` does it for a rank of the same worker."""
+    """Schedule a message from another worker, in the order that it would have within one worker."""
     source, kernel = (delivery.life[0], delivery.source), process.job.kernel
     event = e.Received(source, message)
     if delivery.ordered:

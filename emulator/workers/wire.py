@@ -36,7 +36,7 @@ HEADER = struct.Struct("<I")
 
 
 class Meeting(NamedTuple):
-    """Where workers meet. ``seconds``: how long they wait for each other, at most, always.
+    """The address at which workers meet. ``seconds`` limits every wait for another worker.
 
     spawned:  worker 0 has started the others, so it knows them without a token
     """
@@ -174,7 +174,7 @@ class Wire:
 
 
 def _store(meeting: Meeting, opened: ExitStack) -> dist.Store:
-    """Worker 0 serves it. Under torchrun its agent may serve one at the address: that one is taken."""
+    """Serve the workers' TCPStore at worker 0, or connect to it. Under torchrun it may be the agent's."""
     where, host = f"{meeting.address}:{meeting.port}", meeting.address
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         given = "" if meeting.spawned else os.environ.get("FTHSDP_TOKEN", "")
@@ -211,8 +211,8 @@ def _await_sponsor(sponsor: Sponsor, meeting: Meeting) -> None:
 
 
 def _host(meeting: Meeting) -> str:
-    """A machine's own name may resolve to loopback there, as Debian's 127.0.1.1. Then gloo needs
-    GLOO_SOCKET_IFNAME to span machines, and the store uses that interface too. Raises ConfigError."""
+    """Return the address for the workers' store. A machine's own name may resolve to loopback, as on Debian;
+    then the address is that of GLOO_SOCKET_IFNAME, which gloo uses too. Raises ConfigError."""
     try:
         host = resolve(meeting.address, meeting.port).host
     except UnknownHost:
@@ -223,7 +223,8 @@ def _host(meeting: Meeting) -> str:
 
 
 def _served(meeting: Meeting, host: str, token: bytes, opened: ExitStack) -> dist.Store:
-    """Externally started workers can only be authenticated with a token."""
+    """Serve the workers' store, which admits only workers that this one started or that have the token.
+    Workers that were started elsewhere without a token are not authenticated."""
     where = f"{meeting.address}:{meeting.port}"
     try:
         if meeting.spawned or token:
