@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import re
 import shutil
+import struct
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from faultinject.vocabulary import CheckpointDamaged
-from ftruntime.checkpoints.catalogue import RECORDED
+from ftruntime.checkpoints.catalogue import RECORDED, sums_of
 
 from .records import Operation, Record, Rested, Update, Wrote
+
+# The header of a tensor's elements in an archive of ``torch.save``. It ends with the lengths of what follows.
+ELEMENTS: Final = re.compile(rb"PK\x03\x04.{22}(.{4})(?=\w+/data/0)", re.DOTALL)
 
 
 class Save(NamedTuple):
@@ -112,7 +116,7 @@ class Damage:
         elif fault.damage == "truncated":
             file.write_bytes(self._backup[:half])
         else:
-            file.write_bytes(self._backup[:half] + bytes(~byte & 255 for byte in self._backup[half:]))
+            file.write_bytes(_torn(self._backup, file.with_name(sums_of(0)).exists()))
         self._damaged = file.read_bytes() if file.exists() else None
 
     def repair(self) -> None:
@@ -120,6 +124,18 @@ class Damage:
         content = self._file.read_bytes() if self._file.exists() else None
         if self._file.parent.is_dir() and content == self._damaged:
             self._file.write_bytes(self._backup)
+
+
+def _torn(content: bytes, has_checksums: bool) -> bytes:
+    """Invert the second half of a file. If it ``has_checksums``, invert only one byte of one tensor, because
+    more would stop even a reader that verifies nothing."""
+    start = len(content) // 2
+    end = len(content)
+    if has_checksums and (headers := list(ELEMENTS.finditer(content))):
+        header = headers[len(headers) // 2]
+        start = header.end() + sum(struct.unpack("<HH", header[1]))
+        end = start + 1
+    return content[:start] + bytes(~byte & 255 for byte in content[start:end]) + content[end:]
 
 
 class Unmounted:

@@ -14,12 +14,12 @@ import shlex
 import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from faultinject import vocabulary as v
-from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.catalogue import RECORDED, damage, durable
 from ftruntime.checkpoints.inventory import JOB_ID
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.runs import job_of
@@ -73,6 +73,7 @@ class Operator:
         self._ended = threading.Event()  # the present submission has
         self._page: Started | None = None
         self._page_port = 0
+        self._has_only_kills = True  # other faults may rightly cost the job a checkpoint
 
     def attend(self, present: Submission, job_folder: Path, command: list[str]) -> None:
         """Turn to a new submission."""
@@ -94,6 +95,9 @@ class Operator:
         self._finish_tasks()
         self._look_at_foreign_files()
         present = self._present
+        for fault in present.struck:
+            is_kill = isinstance(fault, v.Crash | v.JobKilled) and getattr(fault, "folder", "same") == "same"
+            self._has_only_kills &= is_kill
         if self._page_port:
             self._check(self._page_comes_to(lambda state: state != "running"), "the page stays green")
         if not (self._job / "store").exists():  # a store of the cluster's has ended with the job
@@ -104,8 +108,18 @@ class Operator:
         self._check(state in wanted, f"after the job's exit with {present.status}, its status is {state}")
         if present.has(OF_NODES):
             self._check_hosts(status)
+        if self._has_only_kills and present.status == 0:
+            self._check_listed(status.get("checkpoints", ()))
         if present.stopped and any(getattr(fault, "order", "") == "skip" for fault in present.struck):
             self._skip(status)
+
+    def _check_listed(self, names: Sequence[str]) -> None:
+        """Read the checkpoints that the status offers, if they are in the job's folder. A restart reads only
+        the newest."""
+        folders = {checkpoint.parent for checkpoint in recorded_checkpoints(self._job)}
+        for name in names if folders else ():
+            problems = [damage(folder / name) for folder in folders]
+            self._check(not all(problems), f"the status lists checkpoint {name}, and {problems[0]}")
 
     def give_url_as_folder(self) -> None:
         """Launch the job with a URL as its folder. It must be refused before anything is written."""

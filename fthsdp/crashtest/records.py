@@ -171,6 +171,7 @@ class Update(Record):
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
     sums:        the buckets that a Trainer on a CPU has got from the all-reduce
+    mean:        the norm of the gradients that it has made of them, and that of their clipped weighted mean
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
     elastic:     a library other than fthsdp numbers the steps, and lets other replicas train in each run
     draws:       this process has drawn from torch's random generator while it trained
@@ -195,6 +196,7 @@ class Update(Record):
     rates: dict[str, dict[str, float]] = field(default_factory=dict)
     rate_factor: float = 1.0
     sums: list[Summary] = field(default_factory=list)
+    mean: tuple[float, float] = (0.0, 0.0)
     after: Update | None = None
     elastic: bool = False
     draws: bool = False

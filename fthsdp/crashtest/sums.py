@@ -17,7 +17,7 @@ def wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iter
     """Check the steps whose addends were all observed, and add those that are right to ``held``."""
     tolerance = ROUNDED if is_rounded else FLOAT32
     for step in filter(_is_observed, steps):
-        if text := _wrong_bucket(step, tolerance):
+        if text := _wrong_bucket(step, tolerance) or _wrong_mean(step):
             yield Finding(Aspect.SUMS, step.number, text)
         else:
             held.add(step)
@@ -28,6 +28,15 @@ def _is_observed(step: Step) -> bool:
     wanted = {(replica, position) for replica in step.view.first.shares for position in step.view.updates}
     has_buckets = all(each.buckets for each in step.addends)
     return bool(wanted) and wanted <= ranks and has_buckets and step.view.is_complete
+
+
+def _wrong_mean(step: Step) -> str:
+    for position, update in step.view.updates.items():
+        got, expected = update.mean
+        if not math.isclose(got, expected, rel_tol=ROUNDED if update.coarse else FLOAT32):
+            norms = f"norm {got:.3g}, not {expected:.3g}"
+            return f"the gradients at rank {position} are not their sum divided by its weight ({norms})"
+    return ""
 
 
 def _wrong_bucket(step: Step, tolerance: float) -> str:

@@ -276,6 +276,7 @@ def test_runtime_that_installs_only_a_part_of_the_state_is_found(tested):
 
 
 @pytest.mark.real_time
-def test_wrong_all_reduce_is_found_although_every_run_has_it(tested):
-    report = tested("fthsdp launch --replicas 2 -- planted.py sums")
+@pytest.mark.parametrize("bug", ["sums", "mean"])
+def test_wrong_all_reduce_is_found_although_every_run_has_it(tested, bug):
+    report = tested(f"fthsdp launch --replicas 2 -- planted.py {bug}")
     assert report.cases == 0 and findings(report)[Aspect.SUMS].step == 0

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from typing import Any, ClassVar, Final
 
 import psutil
@@ -15,6 +17,7 @@ import torch
 from faultinject.live import effects
 from faultinject.live.driver import StrikingDriver
 from ftruntime.driver import Driver, Settings, Work
+from ftruntime.driver.device.state_copy import StateCopy
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges
@@ -39,7 +42,7 @@ from ..records import (
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
-from .tensors import random_state_digest, summarise
+from .tensors import norm, random_state_digest, summarise
 from .training import TrainingProbe, wrap
 
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
@@ -51,6 +54,9 @@ MOST_SLOWDOWN: Final = 8.0
 CATCHING_UP_S: Final = 0.03
 # For the same reason, the second step after a save waits this long at most for the save to end.
 SAVING_S: Final = 2.0
+# A test's state is copied in microseconds. Each copy begins so late that an update could overtake it.
+COPYING_S: Final = 0.05
+WEIGHT: Final = 1  # its place in the bucket of totals
 
 
 class TrainerProbe:
@@ -74,6 +80,7 @@ class TrainerProbe:
         vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
         wrap(Job, "_begin", self._create)
         wrap(Job, "steps", self._steps)
+        wrap(StateCopy, "make", _make_late)
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
         if self._has_looped:
@@ -87,6 +94,10 @@ class TrainerProbe:
         for name in ("apply", "apply_in_turn"):
             wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
         config = job.config
+        # With the other settings, the divisor is rightly not the weight.
+        is_mean = config.divisor == "contributors" and job.trainee.more_bucket_bytes and not given.losses
+        if is_mean and job.trainee.place.on_cpu and not job.me.missing:
+            wrap(job.trainee, "_set_gradients", partial(self._set_gradients, job.trainee))
         self.recorder.whole_ranks = config.ranks_per_replica
         configured = Configured(
             replicas=config.replicas,
@@ -145,7 +156,7 @@ class TrainerProbe:
             coarse=self._training.coarse,
         )
         if job.trainee.place.on_cpu:
-            sizes = job.config.ftar.buckets[: len(job.trainee.groups)]
+            sizes = job.config.ftar.buckets
             update.sums = [_summarise_bucket(job.trainee, *each) for each in zip(sums, sizes, strict=False)]
         self._training.applying = self._state_of(job, update)
         try:
@@ -154,6 +165,25 @@ class TrainerProbe:
             self._training.applying = None
         update.after = self._state_of(job, Update(index=update.index))
         self.recorder.write(update)
+
+    def _set_gradients(
+        self, trainee: Any, set_gradients: Callable[..., None], sums: Any, divisor: float, clip: float
+    ) -> None:
+        """Record the norm of the gradients before any hook sees them, and what the summed weight makes it."""
+        set_gradients(sums, divisor, clip)
+        blocks = [trainee.place.tensor(block).view(torch.float32) for block in sums]
+        weight = blocks[len(trainee.groups)][WEIGHT].item()
+        buckets = zip(blocks, trainee.groups, strict=False)
+        pieces = [(block, piece) for block, group in buckets for piece in group.pieces]
+        got = math.hypot(*(norm(piece.param.grad) for _, piece in pieces))
+        summed = math.hypot(*(norm(block[start : start + numel]) for block, (_, start, numel) in pieces))
+        assert self._training.applying is not None, "gradients are set in an update"
+        self._training.applying.mean = got, summed / weight * clip
+
+
+def _make_late(make: Callable[..., Any], copy: StateCopy) -> Any:
+    time.sleep(COPYING_S)
+    return make(copy)
 
 
 def _summarise_bucket(trainee: Any, block: Any, size: int) -> Summary:
@@ -254,12 +284,12 @@ class ObservedExecution(Execution):
             yield work
 
     def _record_buckets(self, work: Work) -> None:
-        """Record the model's buckets as they are handed over, before anything is added to them."""
-        sizes = self.config.ftar.buckets[: len(self.trainee.groups)]
+        """Record the buckets as they are handed over, before anything is added to them."""
+        sizes = self.config.ftar.buckets
         found: dict[int, Summary] = {}
 
         def ready(report: Callable[..., None], bucket: int, *args: Any, **kwargs: Any) -> None:
-            if bucket < len(sizes) and bucket not in found:
+            if bucket not in found:
                 found[bucket] = _summarise_bucket(self.trainee, work.grads[bucket], sizes[bucket])
                 if len(found) == len(sizes):
                     ObservedDriver.probe.recorder.write(Computed(buckets=[found[n] for n in sorted(found)]))

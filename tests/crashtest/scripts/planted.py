@@ -41,6 +41,8 @@ TorchTrainee.installed = install_partly
 if "sums" in BUGS:
     round_sums.adder = adder_that_doubles
 job = Trainer(model, optimizer, data=loader, scheduler=scheduler, save_every=4)
+if "mean" in BUGS:
+    job.trainee.fixed_replicas = 3
 for step in job.steps(until=16):
     for x in step:
         step.backward((model(x) - x).square().mean())
