@@ -18,12 +18,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from fthsdp.pool import LOCAL
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.compare import synchronous_of
 from fthsdp.validate.emulated import mtbf_seconds
 from fthsdp.validate.job import PlannedJob
 from fthsdp.validate.job_file import read_job
-from fthsdp.validate.runs import LOCAL
 from fthsdp.validate.validate import emulated, tasks_of
 
 JOBS = Path(__file__).parents[2] / "examples/jobs"

@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from ..cli import OK, WRONG
+from ..pool import LOCAL
 from ..validate.answer import Answer, refused
 from ..validate.capacity import capacity
 from ..validate.emulated import steps_of
@@ -18,7 +19,6 @@ from ..validate.lanes import Lanes
 from ..validate.options import command_line, folder, run_options, say, tell, with_runs, write_answer
 from ..validate.record import reading
 from ..validate.report import check_libraries, page
-from ..validate.runs import LOCAL
 from ..validate.seed import SeedResult, stalled_share
 from ..validate.terminal import ProgressBar, show
 from ..validate.validate import emulated, tasks_of

@@ -20,10 +20,9 @@ from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError
+from ..pool import ENGINES, LOCAL, PoolError
 from .job import PlannedJob
 from .job_file import check_job
-from .ray_engine import NoRay
-from .runs import ENGINES, LOCAL, Broken
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -147,7 +146,7 @@ def folder(out: Path) -> Iterator[None]:
     try:
         _check_reusable(out)
         yield
-    except (ConfigError, ScheduleError, Broken, NoRay) as error:
+    except (ConfigError, ScheduleError, PoolError) as error:
         raise UserError(str(error)) from None
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None

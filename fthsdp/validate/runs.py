@@ -6,11 +6,9 @@ A result depends only on the job and the seed, not on the machine.
 from __future__ import annotations
 
 import hashlib
-import multiprocessing
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from concurrent.futures.process import BrokenProcessPool
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -22,18 +20,15 @@ import emulator
 import faultinject
 import fthsdp
 import ftruntime
-from emulator.results.child_processes import obey_the_parent
 from emulator.results.run_folder import RunDir, write_atomic
 from ftruntime.protocol.errors import ConfigError
 
+from ..pool import RAY, in_order, process_pool
 from .emulated import steps_of
 from .job import PlannedJob
-from .ray_engine import in_cluster
 from .seed import GO_ON, SeedResult, run_seed
 
-LOCAL, RAY = ENGINES = ("local", "ray")
 LOOK_S = 0.5  # polling interval for progress
-AHEAD = 2  # tasks that wait for each processor of a cluster
 
 OnProgress = Callable[[int], object]  # gets the steps committed by all runs
 
@@ -70,10 +65,6 @@ def _code() -> str:
     return digest.hexdigest()
 
 
-class Broken(Exception):
-    """A process died: one line."""
-
-
 class ResultCache:
     """Results in a folder, one file each, so that an interrupted run goes on where it was.
 
@@ -106,8 +97,7 @@ def carry_out(
 ) -> list[SeedResult]:
     """The results of ``tasks``, in their order. ``jobs``: processes, or tasks of the cluster at a time.
 
-    Raises Broken when a process dies, NoRay, ConfigError, OSError. Ctrl-C ends the runs; those that are
-    done are kept.
+    Raises PoolError, ConfigError, OSError. Ctrl-C ends the runs; those that are done are kept.
     """
     found = {number: kept.get(task) for number, task in enumerate(tasks)}
     missing = [number for number, result in found.items() if result is None]
@@ -123,23 +113,18 @@ def carry_out(
 
 
 def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
-    """(number, result) in order of completion. Uses spawn: the fork of a process with threads may hang."""
+    """(number, result) in order of completion."""
     if not tasks:
         return
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as scratch:
         notes = [Path(scratch) / str(number) for number in range(len(tasks))]
         go_on = Path(scratch) / GO_ON
         go_on.touch()
-        pool = ProcessPoolExecutor(
-            min(jobs, len(tasks)), multiprocessing.get_context("spawn"), obey_the_parent
-        )
-        try:
-            yield from _in_pool(pool, tasks, notes, on_progress)
-        except BrokenProcessPool:
-            raise Broken("a process died (out of memory?); lower --jobs") from None
-        finally:
-            go_on.unlink()  # cancels the runs in progress
-            pool.shutdown(wait=True, cancel_futures=True)
+        with process_pool(min(jobs, len(tasks))) as pool:
+            try:
+                yield from _in_pool(pool, tasks, notes, on_progress)
+            finally:
+                go_on.unlink()  # cancels the runs in progress, for which the pool waits
 
 
 def _in_pool(
@@ -168,7 +153,7 @@ def _noted(note: Path) -> int:
 
 def _in_cluster(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
     steps, batches = 0, (range(n, n + 1) for n in range(len(tasks)))
-    for number, found in enumerate(in_cluster(_batch, tasks, jobs, AHEAD, batches) if tasks else ()):
+    for number, found in enumerate(in_order(_batch, tasks, batches, jobs, RAY) if tasks else ()):
         steps += steps_of(tasks[number].job)
         on_progress(steps)
         yield number, found

@@ -12,16 +12,15 @@ import pytest
 pytestmark = pytest.mark.real_time
 
 POOL = """
-import multiprocessing, sys, time
-from concurrent.futures import ProcessPoolExecutor
-from emulator.results.child_processes import obey_the_parent
+import time
+from fthsdp.pool import process_pool
 
 if __name__ == "__main__":
-    pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), obey_the_parent)
-    pool.submit(time.sleep, 0).result()
-    pool.submit(time.sleep, 600)
-    print("up", flush=True)
-    time.sleep(600)
+    with process_pool(1) as pool:
+        pool.submit(time.sleep, 0).result()
+        pool.submit(time.sleep, 600)
+        print("up", flush=True)
+        time.sleep(600)
 """
 
 

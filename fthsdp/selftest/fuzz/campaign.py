@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
-from concurrent.futures.process import BrokenProcessPool
 from contextlib import ExitStack
 from functools import cache
 from itertools import count
 
-from emulator.results.child_processes import obey_the_parent
 from faultinject.fuzz import draw_case
-from fthsdp.validate.ray_engine import in_cluster
+from fthsdp.pool import LOCAL, in_order
 
 from .run import MOST_SECONDS, Verdict, judge, many
 
 BATCH = 8  # cases in one task: less than a second
-AHEAD = 3  # batches that wait for each process, so that none is idle while the first is slow
-LOCAL, RAY = ENGINES = ("local", "ray")
-
-
-class Broken(Exception):
-    """A worker process died. The message is one line."""
 
 
 def verdicts(
@@ -32,12 +21,12 @@ def verdicts(
 ) -> Iterator[Verdict]:
     """Verdicts of cases 0, 1, 2 and so on: ``schedules`` of them, or as many as end within ``seconds``.
 
-    The same for a seed whatever ``jobs`` and ``engine`` are. Raises Broken when a process dies, NoRay.
+    The same for a seed whatever ``jobs`` and ``engine`` are. Raises PoolError.
     """
     numbers = _batches(schedules, None if seconds is None else time.monotonic() + seconds)
-    if engine == RAY:
-        return in_cluster(_batch, seed, jobs, AHEAD, numbers)
-    return _here(seed, numbers) if jobs == 1 else _in_processes(seed, jobs, numbers)
+    if engine == LOCAL and jobs == 1:
+        return _here(seed, numbers)
+    return in_order(_batch, seed, numbers, jobs, engine)
 
 
 def _batches(schedules: int | None, end: float | None) -> Iterator[range]:
@@ -52,23 +41,6 @@ def _here(seed: int, batches: Iterator[range]) -> Iterator[Verdict]:
     with many() as ran:
         for numbers in batches:
             yield from judged(seed, numbers, ran)
-
-
-def _in_processes(seed: int, jobs: int, batches: Iterator[range]) -> Iterator[Verdict]:
-    """Uses spawn, because the fork of a process with threads may hang."""
-    pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), obey_the_parent)
-    waiting: deque[Future[list[Verdict]]] = deque()
-    try:
-        for numbers in batches:
-            waiting.append(pool.submit(_batch, seed, numbers))
-            if len(waiting) >= AHEAD * jobs:
-                yield from waiting.popleft().result()
-        while waiting:
-            yield from waiting.popleft().result()
-    except BrokenProcessPool:
-        raise Broken("a process of the campaign died (out of memory?); lower --jobs") from None
-    finally:
-        pool.shutdown(wait=True, cancel_futures=True)
 
 
 def _batch(seed: int, numbers: range) -> list[Verdict]:

@@ -17,9 +17,9 @@ from emulator.results.run_folder import write_atomic
 from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
 from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
-from fthsdp.validate.ray_engine import NoRay
+from fthsdp.pool import ENGINES, LOCAL, PoolError
 
-from .campaign import ENGINES, LOCAL, Broken, verdicts
+from .campaign import verdicts
 from .failure import FILES, smaller, write_failure
 from .replay import replay
 from .report import CampaignProgress, show
@@ -93,7 +93,7 @@ def fuzz(
         return _run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
-    except (Broken, NoRay) as error:
+    except PoolError as error:
         raise UserError(str(error)) from None
 
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 
-from emulator.results.child_processes import obey_the_parent
 from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError, to_write
+from fthsdp.pool import PoolError, process_pool
 from ftruntime.compiled import VARIABLE
 
 from .child import Hunted, confront, hunt
@@ -112,8 +110,8 @@ def hunt_all(
                 click.echo(f"{len(found)} of {len(chosen)}: {_one_line(hunted)}", err=True)
     except KeyboardInterrupt:
         interrupted = True
-    except BrokenProcessPool:
-        raise UserError("a process died (out of memory?); lower --jobs") from None
+    except PoolError as error:
+        raise UserError(str(error)) from None
     found.sort(key=lambda hunted: [mutant.name for mutant in chosen].index(hunted.name))
     _tell(chosen, found, as_json)
     if keep:
@@ -162,18 +160,14 @@ def _chosen(only: tuple[str, ...]) -> list[Mutant]:
 def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> Iterator[Hunted]:
     """Test each mutant in a fresh process, which imports its own protocol."""
     os.environ.pop(VARIABLE, None)  # a compiled core cannot be mutated
-    context = multiprocessing.get_context("spawn")
-    pool = ProcessPoolExecutor(search.jobs, context, obey_the_parent, max_tasks_per_child=1)
-    try:
+    with process_pool(search.jobs, tasks_each=1) as pool:
         sound: dict[int, int] = {}  # by small job: the states that were explored without a mutant
         for found in (_confront_each if witnesses_first else _search_each)(pool, chosen, search):
             job = found.witness.job if found.witness else None
             if job is not None and min(search.states, found.states) > sound.get(job, 0):
                 sound[job] = min(search.states, 2 * found.states)
-                _explore_unbent(context, sound[job], job)
+                _explore_unbent(sound[job], job)
             yield found
-    finally:
-        pool.shutdown(wait=True, cancel_futures=True)
 
 
 def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
@@ -197,12 +191,12 @@ def _search_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search
     yield from (future.result() for future in asked)
 
 
-def _explore_unbent(context: multiprocessing.context.SpawnContext, states: int, job: int) -> None:
+def _explore_unbent(states: int, job: int) -> None:
     """Raise UserError if a small job fails without a mutant, since every mutant would then seem caught."""
     # Imported late: it loads the protocol, which child processes must mutate before importing it.
     from .explored import caught_by_exploring
 
-    with ProcessPoolExecutor(1, context, obey_the_parent) as pool:
+    with process_pool(1) as pool:
         wrong = pool.submit(caught_by_exploring, states, job).result()[1]
     if wrong:
         raise UserError(f"explorations fail without any mutant ({wrong}): fix that first")
