@@ -75,16 +75,27 @@ def _arranged(
 
 def fault_of_kind(r: Random, kind: str, shape: JobShape, horizon: float, step_seconds: float) -> AnyFault:
     """A fault of this kind, valid for ``shape``, that begins within ``horizon`` seconds or so."""
-    cls = KINDS[kind]
-    names = {field.name for field in msgspec.structs.fields(cls)} & DRAW.keys()
-    aimed = {r.choice(AIMS.get(kind, cls.ONE_OF))} if cls.ONE_OF else set()
-    values = {name: DRAW[name](r, shape) for name in sorted(names - set(cls.ONE_OF) | aimed)}
-    if "groups" in aimed and "one_way" not in names:
-        values["groups"] = _apart(r, shape)
+    values = draw_fields(r, kind, shape)
     onset = _onset(r, horizon, step_seconds)
     if "rank" in values and "point" in onset and POINTS[onset["point"]].where != "rank":
         values["rank"] = (values["rank"][0], 0)  # others never reach it
-    return cls(**onset, **values)
+    return KINDS[kind](**onset, **values)
+
+
+def draw_fields(r: Random, kind: str, shape: JobShape) -> dict[str, Any]:
+    """The fields of a fault of this kind, without its onset; of alternative targets, one."""
+    cls = KINDS[kind]
+    names = {field.name for field in msgspec.structs.fields(cls)} & DRAW.keys()
+    parts_store = "one_way" in names  # other kinds with groups only part replicas from each other
+    aims = AIMS.get(kind, cls.ONE_OF)
+    if shape.replicas == 1:
+        impossible = ("link",) if parts_store else ("link", "groups")
+        aims = tuple(aim for aim in aims if aim not in impossible)
+    aimed = {r.choice(aims)} if aims else set()
+    values = {name: DRAW[name](r, shape) for name in sorted(names - set(cls.ONE_OF) | aimed)}
+    if "groups" in aimed and not parts_store:
+        values["groups"] = _apart(r, shape)
+    return values
 
 
 def _gone_before(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
