@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
-import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,10 +20,12 @@ from ftruntime.protocol.ids import Replica
 from ..config.settings import RunSettings
 from ..results.run_folder import PIDS, write_atomic
 from ..results.summary import peak_rss
-from ..workers.crew import ERROR, RunTotals, gently, last_line, part_path
+from ..workers.crew import ERROR, RunTotals, gently, last_line, meant_for_one_thread, part_path
 from ..workers.errors import WorkersError
 from .hub_side import HubSide
-from .link import LOOPBACK
+from .side import LOOPBACK
+from .worker import work
+from .worker_side import HubAddress
 
 REAPED_S = 1.0  # until a process that lost its connection is seen to have ended
 LEAVES_S = 2.0  # for a worker to exit after its Farewell
@@ -67,22 +68,20 @@ class HostProcess:
 class HostCrew:
     """All workers of a run. ``crossing``: what the emulation of the hub needs of them."""
 
-    def __init__(self, settings: RunSettings, log: Path, port: int) -> None:
-        self._settings, self._log, self._port = settings, log, port
+    def __init__(self, settings: RunSettings, log: Path) -> None:
+        self._settings, self._log = settings, log
         self._workers: dict[int, HostProcess] = {}
         self._spawn = multiprocessing.get_context("spawn")
         shares = [tuple(range(w, settings.replicas, settings.workers)) for w in range(settings.workers)]
         self.crossing = HubSide(
-            port, settings.speed, shares, settings.worker_timeout, self._start, self._bury
+            settings.port, settings.speed, shares, settings.worker_timeout, self._start, self._bury
         )
 
     def _start(self, number: int, replicas: tuple[Replica, ...], zero: float | None) -> HostProcess:
-        from .worker import work
-
         part = part_path(self._log, number)
         process = self._spawn.Process(
             target=work,
-            args=(self._settings, number, replicas, self._port, zero, part),
+            args=(self._settings, number, HubAddress(self.crossing.port, self.crossing.token), zero, part),
             name=f"worker {number}",
             daemon=True,
         )
@@ -140,34 +139,17 @@ class HostCrew:
                 worker.process.join(LEAVES_S)
             worker.end()
             whole_blocks(part_path(self._log, worker.number))
-        for link in list(self.crossing.running_links):
-            link.give_up(LEAVES_S)
+        self.crossing.close()
         self._log.with_name(PIDS).unlink(missing_ok=True)
 
 
 @contextmanager
 def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
     """The workers of a run against real time; they write their logs beside ``log``. Raises WorkersError."""
-    from ftruntime.stores.tcp.guarded import GuardedStore
-    from ftruntime.wire import Endpoint
-
-    from ..workers.crew import meant_for_one_thread
-    from ..workers.ports import free_port
-
-    os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # a name look-up may take 5 s without
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # hide warnings when the store closes at the end
-    port = settings.port or free_port()
     try:
-        store = GuardedStore(Endpoint(LOOPBACK, port), descendants=True)
-        store.serve(settings.worker_timeout)
+        team = HostCrew(settings, log)
     except OSError as error:
-        raise WorkersError(
-            f"port {LOOPBACK}:{port} cannot be had ({error.strerror or error}): choose another --port"
-        ) from None
-    team = HostCrew(settings, log, port)
-    try:
-        with meant_for_one_thread():
-            yield team
-    finally:
-        team.close()
-        store.close()
+        port, reason = f"{LOOPBACK}:{settings.port}", error.strerror or error
+        raise WorkersError(f"port {port} cannot be had ({reason}): choose another --port") from None
+    with contextlib.closing(team), meant_for_one_thread():
+        yield team

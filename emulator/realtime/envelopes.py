@@ -6,13 +6,14 @@ of all processes respect causality.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Incarnation, Replica, Round, Step
+from ftruntime.wire import decoder
 
 from ..job.commands import Command, Life, Report
 
@@ -57,11 +58,13 @@ class Reset(Envelope, frozen=True, array_like=True, tag=True):
     incarnation: Incarnation
 
 
-class Heartbeat(Envelope, frozen=True, array_like=True, tag=True):
-    """Keeps an idle connection from being taken for lost."""
-
-
 # -- from a worker to the hub ---------------------------------------------------------------------------
+
+
+class Listening(Envelope, frozen=True, array_like=True, tag=True):
+    """A worker's first message: other workers reach it at ``port``."""
+
+    port: int
 
 
 class Ready(Envelope, frozen=True, array_like=True, tag=True):
@@ -70,10 +73,8 @@ class Ready(Envelope, frozen=True, array_like=True, tag=True):
     peers: tuple[int, ...]
 
 
-class Stuck(Envelope, frozen=True, array_like=True, tag=True):
-    """The link to worker ``number`` was dropped because its send queue overflowed."""
-
-    number: int
+class Heartbeat(Envelope, frozen=True, array_like=True, tag=True):
+    """Keeps an idle worker from being taken for cut off."""
 
 
 class StoreRequest(Envelope, frozen=True, array_like=True, tag=True):
@@ -140,10 +141,11 @@ class Begin(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Peer(Envelope, frozen=True, array_like=True, tag=True):
-    """Worker ``number`` has ``replicas`` from now on."""
+    """Worker ``number`` has ``replicas`` from now on. Without ``port``, it is the one who dials."""
 
     number: int
     replicas: tuple[Replica, ...]
+    port: int | None = None
 
 
 class HubCommand(Envelope, frozen=True, array_like=True, tag=True):
@@ -171,10 +173,9 @@ class Finish(Envelope, frozen=True, array_like=True, tag=True):
 
 
 AnyEnvelope = (
-    RankMessage | Refused | Reset | Heartbeat | Ready | Stuck | StoreRequest | StoreWatch
+    RankMessage | Refused | Reset | Listening | Ready | Heartbeat | StoreRequest | StoreWatch
     | LeaderNote | HostReport | LifeEnded | Farewell
     | Begin | Peer | HubCommand | StoreAnswer | StoreChange | Finish
 )  # fmt: skip
 
-encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(list[AnyEnvelope]).decode
+decode = decoder(*get_args(AnyEnvelope))

@@ -7,6 +7,7 @@ are only logged as faults, to explain their consequences.
 from __future__ import annotations
 
 import itertools
+import secrets
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
@@ -78,7 +79,7 @@ class HubSide(Side):
         start: Callable[[int, tuple[Replica, ...], float | None], Worker],
         bury: Callable[[Any], object],
     ) -> None:
-        super().__init__(0, port, speed)
+        super().__init__(0, port, secrets.token_bytes(), speed)
         self._shares, self._seconds, self._start, self._bury = shares, seconds, start, bury
         self.workers: dict[int, Worker] = {}  # by number
         self.final_states: list[list[Any]] = []
@@ -87,6 +88,7 @@ class HubSide(Side):
         self._leaving = False
         self.gone: set[int] = set()  # workers that sent Farewell
         self._early: dict[tuple[Replica, ...], int] = {}  # workers that died before they had met the others
+        self._ports: dict[int, int] = {}  # of the workers that are connected
         self._ready: dict[int, tuple[int, ...]] = {}
         self._over: dict[Replica, int] = {}  # the last life of each that has ended
         self._stopped: dict[int, float] = {}  # since when each worker is stopped
@@ -132,16 +134,11 @@ class HubSide(Side):
             self.say(number, w.Begin(0.0, self.zero))
 
     def _connected(self, number: int) -> bool:
-        return set(self._ready.get(number, ())) >= set(self.workers) - {number}
+        return number in self._ports and set(self._ready.get(number, ())) >= set(self.workers) - {number}
 
     def _engage(self, number: int, replicas: tuple[Replica, ...]) -> None:
-        """Start a worker, and have it and all others connected."""
-        worker = self._start(number, replicas, self.zero)
-        self.connect(number)
-        for other in self.workers.values():
-            self.say(other.number, w.Peer(self.until, number, replicas))
-            self.say(number, w.Peer(self.until, other.number, other.replicas))
-        self.workers[number] = worker
+        self.workers[number] = self._start(number, replicas, self.zero)
+        self.expect(number)
 
     # -- dead and stopped workers ----------------------------------------------------------------------
 
@@ -157,6 +154,7 @@ class HubSide(Side):
                 self.job.kernel.at(self.until, self._stands, worker)
             elif not worker.stopped and worker.number in self._stopped:
                 since = self._stopped.pop(worker.number)
+                self.heard.pop(worker.number, None)  # the stop explains its silence so far
                 self.job.kernel.at(self.until, self._goes_on, (worker, since))
             if self.zero is not None and worker.number in self.workers:
                 self._listen(worker)
@@ -208,22 +206,19 @@ class HubSide(Side):
         worker = self.workers.pop(other, None)
         if worker is None:
             return
-        link = self.links.pop(other, None)
-        if link is not None:
-            link.close()
+        self.drop(other)
         self._bury(worker)
         self._stopped.pop(other, None)
+        has_met = self._ports.pop(other, None) is not None
         if other in self._cut:
             self._heard_again(worker)  # end its logged partition
         if self._leaving:
             return
-        self._early[worker.replicas] = 0 if other in self._ready else self._early.get(worker.replicas, 0) + 1
+        self._early[worker.replicas] = 0 if has_met else self._early.get(worker.replicas, 0) + 1
         if self.zero is None or self._early[worker.replicas] >= MOST_EARLY:
             raise WorkersError(f"worker {other} {worker.how} before it had met the others")
         self.job.kernel.at(self.until, self._died, worker)
         self._engage(next(self._numbers), worker.replicas)
-
-    stuck = lost
 
     def _died(self, worker: Worker, now: float) -> None:
         launcher = self.hub.launcher
@@ -267,13 +262,19 @@ class HubSide(Side):
         HEAR[type(envelope)](self, other, envelope)
 
     def connected(self, other: int) -> None:
-        """Nothing to do: the worker sends Ready once it is connected to all others."""
+        """Hang up on a worker that was replaced while its handshake was under way."""
+        if other not in self.workers:
+            self.drop(other)
+
+    def _listens(self, other: int, envelope: w.Listening) -> None:
+        """Introduce a worker to those that came before it. It dials them."""
+        for number, port in self._ports.items():
+            self.say(number, w.Peer(self.until, other, self.workers[other].replicas))
+            self.say(other, w.Peer(self.until, number, self.workers[number].replicas, port))
+        self._ports[other] = envelope.port
 
     def _is_ready(self, other: int, envelope: w.Ready) -> None:
         self._ready[other] = envelope.peers
-
-    def _is_stuck(self, other: int, envelope: w.Stuck) -> None:
-        self.lost(envelope.number)
 
     def _asked(self, other: int, envelope: w.StoreRequest) -> None:
         self.at(envelope, self._submit, (other, envelope))
@@ -324,6 +325,7 @@ class HubSide(Side):
     def _farewell(self, other: int, envelope: w.Farewell) -> None:
         self.farewells.append(envelope)
         self.gone.add(other)
+        self.drop(other)
 
     def _beat(self, other: int, envelope: w.Heartbeat) -> None:
         """Only its arrival matters."""
@@ -349,8 +351,8 @@ class HubSide(Side):
 
 
 HEAR: dict[type[Any], Callable[[HubSide, int, Any], None]] = {
+    w.Listening: HubSide._listens,
     w.Ready: HubSide._is_ready,
-    w.Stuck: HubSide._is_stuck,
     w.StoreRequest: HubSide._asked,
     w.StoreWatch: HubSide._watches,
     w.LeaderNote: HubSide._said,

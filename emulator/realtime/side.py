@@ -7,20 +7,22 @@ message. Flushing before sending ensures that a killed process has logged everyt
 from __future__ import annotations
 
 import abc
-import contextlib
 import math
-import queue
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
 
-from .envelopes import AnyEnvelope, Heartbeat, decode, encode
-from .link import Link
+from ftruntime.wire import Connection, Frame, Listener, Loop, PeerIdentity
+
+from .envelopes import AnyEnvelope, decode
 
 if TYPE_CHECKING:
     from ..emulation import Emulation
 
+LOOPBACK = "127.0.0.1"
+MOST_QUEUED = 256 << 20  # bytes for a process that does not read; beyond that, its link is reset
+PATIENCE = 60.0  # multiplies the time limits of a handshake, since the other process may be stopped
 LOOKS_EVERY_S = 0.05  # longest wait in a turn
 STOPPED_S = 0.5  # a process that is this late was paused: its overdue events are moved to now
 
@@ -29,21 +31,26 @@ class Side(abc.ABC):
     """One process of the run.
 
     number: of this process; 0 is the hub, and no number is given twice
+    port:   at which it listens; 0: any free one. Raises OSError if it is taken
+    token:  the secret of the run, without which no connection is accepted
     until:  virtual seconds before which everything has run
     interrupted: the run is to end before the next turn
     """
 
-    def __init__(self, number: int, port: int, speed: float) -> None:
-        self.number, self.port, self.speed = number, port, speed
+    def __init__(self, number: int, port: int, token: bytes, speed: float) -> None:
+        self.number, self.token, self.speed = number, token, speed
         self.zero: float | None = None  # of the monotonic clock, when the run began
         self.until = 0.0
         self.interrupted = False
         self.over = math.inf
-        self.links: dict[int, Link] = {}
-        self.running_links: WeakSet[Link] = WeakSet()  # closed ones too, while their threads live
-        self.heard: dict[int, float] = {}  # monotonic time of the last packet from each process
-        self._out: dict[int, list[AnyEnvelope]] = {}
-        self._inbox: queue.SimpleQueue[tuple[Link, bytes | None]] = queue.SimpleQueue()  # filled by links
+        self.links: dict[int, Connection] = {}
+        self.heard: dict[int, float] = {}  # monotonic time of the last message from each process
+        self._out: dict[int, list[AnyEnvelope]] = {}  # for each process that is connected, or expected
+        self._me = PeerIdentity("worker", "emulation", life=number)
+        self._loop = Loop()
+        self._loop.patience = PATIENCE
+        self._listener = Listener(self._loop, LOOPBACK, port, token, lambda: self._me, decode, self._met)
+        self.port = self._listener.endpoint.port
         self._flush: Callable[[], object] = lambda: None
 
     def attach(self, job: Emulation) -> None:
@@ -71,53 +78,64 @@ class Side(abc.ABC):
 
     # -- links ----------------------------------------------------------------------------------------
 
-    def connect(self, other: int, nth: int = 0) -> None:
-        link = Link(self.port, self.number, other, nth, lambda _, packet: self._inbox.put((link, packet)))
-        self.links[other] = link
-        self.running_links.add(link)
-        link.start()
+    def expect(self, other: int) -> None:
+        """Keep what is said to ``other`` until it is connected."""
+        self._out[other] = []
 
     def say(self, other: int, envelope: AnyEnvelope) -> None:
-        """Queue ``envelope``, to be sent at the end of the turn."""
-        self._out.setdefault(other, []).append(envelope)
-
-    def linked(self, other: int) -> bool:
-        link = self.links.get(other)
-        return link is not None and link.up
+        """Queue ``envelope`` for the end of the turn; drop it unless ``other`` is connected or expected."""
+        if other in self._out:
+            self._out[other].append(envelope)
 
     def turn(self) -> None:
         """Flush the log, send, and receive; wait if there is nothing to do."""
         self._flush()
         self._send()
-        wait = min(LOOKS_EVERY_S, self._wall_until(self.job.kernel.next_time))
-        with contextlib.suppress(queue.Empty):
-            self._hear(*(self._inbox.get(timeout=wait) if wait > 0 else self._inbox.get_nowait()))
-        for _ in range(self._inbox.qsize()):
-            self._hear(*self._inbox.get_nowait())
+        self._receive(min(LOOKS_EVERY_S, self._wall_until(self.job.kernel.next_time)))
 
     def _send(self) -> None:
-        for link in self.links.values():
-            if link.silent:
-                self.say(link.other, Heartbeat(self.until))
-        out, self._out = self._out, {}
-        for other, envelopes in out.items():
-            if other in self.links:
-                self.links[other].send(encode(envelopes))
+        for other, link in self.links.items():
+            link.send_all(map(Frame, self._out[other]))
+            self._out[other].clear()
 
-    def _hear(self, link: Link, packet: bytes | None) -> None:
-        other = link.other
-        if self.links.get(other) is not link:
-            return  # from a link that was dropped
+    def _receive(self, most_seconds: float) -> None:
+        alarm = self._loop.after(most_seconds, lambda: None)
+        self._loop.turn()
+        alarm.cancel()
+
+    def _met(self, link: Connection, who: PeerIdentity) -> None:
+        other = who.life
+        if other in self.links:  # only the other end has seen the reset of that link
+            self._broken(other, self.links[other])
+        link.room = MOST_QUEUED
+        link.on_message = partial(self._received, other)
+        link.on_lost = lambda reason: self._broken(other, link)
+        self.links[other] = link
+        self._out.setdefault(other, [])
+        self.connected(other)
+
+    def _received(self, other: int, envelope: AnyEnvelope, payload: object) -> None:
         self.heard[other] = time.monotonic()
-        if packet is None:
+        self.hear(other, envelope)
+
+    def _broken(self, other: int, link: Connection) -> None:
+        if self.links.get(other) is link:
+            self.drop(other)
+            self.lost(other)
+
+    def drop(self, other: int) -> None:
+        """Close the link with ``other``, if there is one, and forget what was to be sent."""
+        self._out.pop(other, None)
+        if other in self.links:
             self.links.pop(other).close()
-            self._out.pop(other, None)
-            (self.stuck if link.full else self.lost)(other)
-        elif packet:
-            for envelope in decode(packet):
-                self.hear(other, envelope)
-        else:
-            self.connected(other)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for other in list(self.links):
+            self.drop(other)
+        self._listener.close()
+        self._loop.stop()
+        self._loop.run()  # a stopped loop only closes its own descriptors
 
     def at(self, envelope: AnyEnvelope, handler: Callable[[Any, float], object], event: object) -> None:
         """Call ``handler(event, now)`` at the delivery time of ``envelope``."""
@@ -136,8 +154,3 @@ class Side(abc.ABC):
     @abc.abstractmethod
     def lost(self, other: int) -> None:
         """The link with ``other`` is lost."""
-
-    @abc.abstractmethod
-    def stuck(self, other: int) -> None:
-        """The link to ``other`` was dropped because its send queue overflowed. That process is unaware of
-        this (!), and will not reconnect."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import traceback
@@ -10,7 +9,7 @@ from pathlib import Path
 
 from faultinject import Schedule
 from ftruntime.log.eventlog import EventLog
-from ftruntime.protocol.ids import Replica
+from ftruntime.protocol.ledger import SampleRange
 
 from ..config.settings import RunSettings
 from ..emulation import Emulation
@@ -19,41 +18,32 @@ from ..results.summary import peak_rss
 from ..workers.crew import ERROR
 from ..workers.errors import WorkersError
 from .envelopes import Farewell
-from .worker_side import WorkerSide
+from .worker_side import HubAddress, WorkerSide
 
 FAREWELL_S = 2.0  # timeout for sending the last message
+WARM_SAMPLES = 64  # enough to draw each language
 
 
-def work(
-    settings: RunSettings,
-    number: int,
-    replicas: tuple[Replica, ...],
-    port: int,
-    zero: float | None,
-    path: Path,
-) -> None:
-    """Run ``replicas`` until the hub ends the run, or is gone. Never returns: gloo's threads do not
-    end by themselves, and waiting for them has no bound."""
+def work(settings: RunSettings, number: int, hub: HubAddress, zero: float | None, path: Path) -> None:
+    """Run the replicas that the hub starts here, until it ends the run or is gone."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # only the hub handles Ctrl-C
-    sys.setswitchinterval(0.001)  # receiving threads need the GIL promptly
-    status = 0
     try:
-        _work(settings, number, port, zero, path)
-    except WorkersError as error:
-        path.with_suffix(ERROR).write_text(f"{error}\n")
-        status = 1
-    except BaseException:
-        path.with_suffix(ERROR).write_text(traceback.format_exc())
-        status = 1
-    os._exit(status)
+        _work(settings, number, hub, zero, path)
+    except BaseException as error:
+        said = f"{error}\n" if isinstance(error, WorkersError) else traceback.format_exc()
+        path.with_suffix(ERROR).write_text(said)
+        sys.exit(1)
 
 
-def _work(settings: RunSettings, number: int, port: int, zero: float | None, path: Path) -> None:
+def _work(settings: RunSettings, number: int, hub: HubAddress, zero: float | None, path: Path) -> None:
     if line := check_descriptors(settings, first=False):
         raise WorkersError(line)
     log = EventLog(path)
-    side = WorkerSide(number, port, settings.speed, settings.ranks_per_replica, zero)
+    side = WorkerSide(number, hub, settings.speed, settings.ranks_per_replica, zero)
     job = Emulation(settings, Schedule(job=settings.shape()), log, crossing=side)
+    if not settings.corpus:
+        # Load the corpus's languages before connecting: later, the silence would be taken for a partition.
+        job.read((SampleRange(0, 0, WARM_SAMPLES),))
     try:
         job.run()
     finally:

@@ -7,23 +7,34 @@ killed, and silent while one is stopped.
 from __future__ import annotations
 
 import multiprocessing
+import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address, Position, Replica
+from ftruntime.wire import Dial, Endpoint
 
 from ..job import link_errors as broken_links
 from ..job.commands import SEES_DEATH_S, HubMessage, Life, Report
 from ..job.process import RING
 from . import envelopes as w
 from .remote_hub import RemoteHub
-from .side import Side
+from .side import LOOKS_EVERY_S, LOOPBACK, Side
 
 if TYPE_CHECKING:
     from ..emulation import Emulation
     from ..job.process_state import ProcessState
+
+BEATS_EVERY_S = 0.5
+
+
+class HubAddress(NamedTuple):
+    """What a worker needs to reach its hub."""
+
+    port: int
+    token: bytes
 
 
 class WorkerSide(Side):
@@ -35,21 +46,24 @@ class WorkerSide(Side):
 
     is_hub = False
 
-    def __init__(self, number: int, port: int, speed: float, ranks: int, zero: float | None) -> None:
-        super().__init__(number, port, speed)
+    def __init__(self, number: int, hub: HubAddress, speed: float, ranks: int, zero: float | None) -> None:
+        super().__init__(number, 0, hub.token, speed)
         self.positions: Sequence[Position] = range(ranks)
         self.zero = zero
         self.hub = RemoteHub(lambda envelope: self.say(0, envelope), lambda: self.job.kernel.now)
         self.where: dict[Replica, int] = {}
         self.finished = False
-        self._lost: dict[int, int] = {}  # how often the link with each other worker was lost
+        self._ports = {0: hub.port}  # of the processes that this one dials; the others dial it
         self._parent = multiprocessing.parent_process()
         self._reported_ready: tuple[int, ...] = ()
 
     def begin(self, job: Emulation) -> None:
         self.attach(job)
         job.elsewhere = self
-        self.connect(0)
+        self.expect(0)
+        self.say(0, w.Listening(self.until, self.port))
+        self._dial(0)
+        self._beat()
 
     def next(self, stop: float) -> tuple[float] | None:
         """What to run in the next turn; None when the run is over."""
@@ -61,17 +75,19 @@ class WorkerSide(Side):
         return (self.advance(),)
 
     def leave(self, envelope: w.AnyEnvelope, seconds: float) -> None:
-        """Send the final ``envelope`` to the hub; wait at most ``seconds`` until it is sent."""
-        if 0 in self.links:
-            self.links[0].send(w.encode([envelope]))
-            self.links[0].leave(seconds)
+        """Send the final ``envelope`` to the hub; wait at most ``seconds`` until the hub hangs up."""
+        self.say(0, envelope)
+        self._send()
+        limit = time.monotonic() + seconds
+        while 0 in self.links and time.monotonic() < limit:
+            self._receive(LOOKS_EVERY_S)
 
     # -- sending --------------------------------------------------------------------------------------
 
     def carry(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> bool:
         """Send a message to a rank of another replica; False if no reachable worker runs it."""
         number = self.where.get(to[0])
-        if number is None or not self.linked(number):
+        if number is None or number not in self.links:
             return False
         self.say(number, w.RankMessage(arrival, process.address, process.incarnation, to, message))  # type: ignore[arg-type]
         return True
@@ -99,13 +115,27 @@ class WorkerSide(Side):
 
     # -- links ---------------------------------------------------------------------------------------------
 
+    def _dial(self, other: int) -> None:
+        """Try until the link is up, or the hub has announced a replacement for ``other``."""
+
+        def failed(reason: str) -> None:
+            self._loop.after(LOOKS_EVERY_S, lambda: self._dial(other))
+
+        if other in self._ports:
+            endpoint = Endpoint(LOOPBACK, self._ports[other])
+            Dial(self._loop, endpoint, self.token, self._me, w.decode, self._met, failed)
+
+    def _beat(self) -> None:
+        self.say(0, w.Heartbeat(self.until))
+        self._loop.after(BEATS_EVERY_S, self._beat)
+
     def connected(self, other: int) -> None:
         self._look_ready()
 
     def _look_ready(self) -> None:
         """Send Ready once all announced peers are connected."""
         peers = tuple(sorted(set(self.where.values())))
-        if peers != self._reported_ready and self.linked(0) and all(self.linked(peer) for peer in peers):
+        if peers != self._reported_ready and all(peer in self.links for peer in peers):
             self._reported_ready = peers
             self.say(0, w.Ready(self.until, peers))
 
@@ -118,17 +148,7 @@ class WorkerSide(Side):
         if other == 0:
             self.finished = True  # the hub is gone
             return
-        if other in self.where.values():
-            self._lost[other] = self._lost.get(other, 0) + 1
-            self.connect(other, self._lost[other])
-        self._reset_ranks([replica for replica, number in self.where.items() if number == other])
-
-    def stuck(self, other: int) -> None:
-        """The hub puts another worker in its place."""
-        if other == 0:
-            self.finished = True
-            return
-        self.say(0, w.Stuck(self.until, other))
+        self._dial(other)
         self._reset_ranks([replica for replica, number in self.where.items() if number == other])
 
     def _reset_ranks(self, replicas: Sequence[Replica]) -> None:
@@ -145,27 +165,25 @@ class WorkerSide(Side):
         HEAR[type(envelope)](self, envelope)
 
     def _parcel(self, envelope: w.RankMessage) -> None:
-        job, time = self.job, max(envelope.time, self.until)
+        job, due = self.job, max(envelope.time, self.until)
         job.hosts.saw(envelope.source, envelope.incarnation)
         target, message = job.processes.get(envelope.to), envelope.message
         if target is None or not target.alive or not target.incarnation:
             number = self.where.get(envelope.source[0])
             if number is not None:
-                self.say(number, w.Refused(time, envelope.source, envelope.to, job.hosts.known(envelope.to)))
+                self.say(number, w.Refused(due, envelope.source, envelope.to, job.hosts.known(envelope.to)))
         elif type(message) is m.Chunk:
-            target.lane.at(time, target.chunk_handler, message)
+            target.lane.at(due, target.chunk_handler, message)
         else:
             at = target.lane.at if type(message) in RING else job.kernel.at
             handlers = {m.Tap: target.on_tap, m.RangeData: target.on_range}
-            at(time, handlers.get(type(message), target.handler), e.Received(envelope.source, message))
+            at(due, handlers.get(type(message), target.handler), e.Received(envelope.source, message))
 
     def _refused(self, envelope: w.Refused) -> None:
         process = self.job.processes.get(envelope.to)
         if process is not None:
-            time = max(envelope.time, self.until)
-            broken_links.refused_by(
-                process, envelope.peer[0], envelope.incarnation, time, self.job.kernel.now
-            )
+            due = max(envelope.time, self.until)
+            broken_links.refused_by(process, envelope.peer[0], envelope.incarnation, due, self.job.kernel.now)
 
     def _reset(self, envelope: w.Reset) -> None:
         (replica, position), job = envelope.address, self.job
@@ -176,13 +194,17 @@ class WorkerSide(Side):
                 self.at(envelope, process.handler, lost)
 
     def _peer(self, envelope: w.Peer) -> None:
-        for replica in envelope.replicas:
-            before = self.where.get(replica)
-            self.where[replica] = envelope.number
-            if before in self.links:  # of a worker that is gone: it may never have been connected
-                self.links.pop(before).close()
+        before = self.where.get(envelope.replicas[0])
+        self.where.update(dict.fromkeys(envelope.replicas, envelope.number))
+        if before is not None:
+            self._ports.pop(before, None)
+            if before in self.links:  # that worker is gone, but the reset has not come through
+                self.drop(before)
                 self._reset_ranks(envelope.replicas)
-        self.connect(envelope.number)
+        if envelope.port is not None:
+            self._ports[envelope.number] = envelope.port
+            self._dial(envelope.number)
+        self._look_ready()  # it may have dialled before it was announced
 
     def _begin(self, envelope: w.Begin) -> None:
         self.zero = envelope.zero
@@ -204,9 +226,6 @@ class WorkerSide(Side):
     def _finish(self, envelope: w.Finish) -> None:
         self.finished = True
 
-    def _beat(self, envelope: w.Heartbeat) -> None:
-        """Only its arrival matters."""
-
 
 HEAR: dict[type[Any], Callable[[WorkerSide, Any], None]] = {
     w.RankMessage: WorkerSide._parcel,
@@ -218,5 +237,4 @@ HEAR: dict[type[Any], Callable[[WorkerSide, Any], None]] = {
     w.StoreAnswer: WorkerSide._answered,
     w.StoreChange: WorkerSide._changed,
     w.Finish: WorkerSide._finish,
-    w.Heartbeat: WorkerSide._beat,
 }

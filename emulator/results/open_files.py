@@ -14,7 +14,6 @@ from ..config.settings import RunSettings
 OF_ONE = 24  # of one process alone: log, trace, schedule, libraries while they are loaded
 OF_THE_GATE = 4  # of the store's gate, which also triples the cost of each store connection
 OF_A_WORKER = 6  # pipes and connections of one more worker, seen from the first
-OF_A_HOST = 8  # the same against real time: a gloo device for each connection
 MOST = 1 << 16  # at most this many are opened as a test
 
 
@@ -33,13 +32,8 @@ def check_descriptors(settings: RunSettings, first: bool = True) -> str:
 
 
 def needed(settings: RunSettings, first: bool = True) -> int:
-    """Files that a process opens at most, measured over 2 to 8 workers. ``first``: it starts the others.
-
-    Against real time it serves a store, to which both sides of each connection of two processes connect.
-    """
+    """Files that a process opens at most, measured over 2 to 8 workers. ``first``: it starts the others."""
     workers = settings.workers
-    if settings.clock == "wall":
-        return OF_ONE + OF_A_HOST * workers + (OF_THE_GATE + workers * (3 * workers - 1) if first else 0)
     if workers == 1:
         return OF_ONE
     return OF_ONE + (OF_THE_GATE + OF_A_WORKER * workers if first else workers)

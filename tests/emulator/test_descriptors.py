@@ -9,17 +9,15 @@ import pytest
 from emulator.config.settings import RunSettings
 from emulator.results.open_files import check_descriptors, needed, too_few
 
-MEASURED = {  # files that the first process and another had open without the gate, by clock and workers
-    ("virtual", 2): (26, 15), ("virtual", 4): (34, 17), ("virtual", 8): (50, 21),
-    ("wall", 2): (39, 20), ("wall", 4): (69, 32), ("wall", 8): (154, 56),
-}  # fmt: skip
+# Files that the first process and another had open without the gate, by the number of workers.
+MEASURED = {2: (26, 15), 4: (34, 17), 8: (50, 21)}
 
 
-@pytest.mark.parametrize(("clock", "workers"), MEASURED)
-def test_the_estimate_of_descriptors_covers_the_measured_need(clock, workers):
-    settings = RunSettings(replicas=8, ranks_per_replica=8, clock=clock, workers=workers)
-    first, other = MEASURED[clock, workers]
-    first += 4 + 2 * (workers - 1) * (workers if clock == "wall" else 1)  # the gate, and two for a client
+@pytest.mark.parametrize("workers", MEASURED)
+def test_the_estimate_of_descriptors_covers_the_measured_need(workers):
+    settings = RunSettings(replicas=8, ranks_per_replica=8, workers=workers)
+    first, other = MEASURED[workers]
+    first += 4 + 2 * (workers - 1)  # the gate, and two for a client
     assert first <= needed(settings) <= first + 12
     assert other <= needed(settings, first=False) <= needed(settings)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import get_args, get_type_hints
 
+import msgspec
 import pytest
 
 import faultinject
@@ -41,7 +42,7 @@ def test_every_command_and_message_type_can_be_encoded():
 
 def test_commands_of_the_operator_are_decoded():
     sent = [w.HubCommand(1.0, command) for command in (c.AskToLeave((1, 0)), c.Detach(1))]
-    assert w.decode(w.encode(sent)) == sent
+    assert [w.decode(msgspec.msgpack.encode(envelope)) for envelope in sent] == sent
 
 
 def test_a_fault_at_a_point_of_a_rank_is_refused_in_real_time(tmp_path):

@@ -1,51 +1,61 @@
-"""Tests that a stalled worker is replaced when too many messages are queued for it."""
+"""Tests the links between the workers of a real-time run, over real sockets in one process."""
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from emulator.realtime import envelopes as w
-from emulator.realtime import link as links
-from emulator.realtime.hub_side import HubSide
-from emulator.realtime.worker_side import WorkerSide
+from emulator.realtime.worker_side import HubAddress, WorkerSide
+
+from .real_run import LIMIT_S
 
 
-def packed(side: Any, other: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """More waits for process ``other`` than may."""
-    monkeypatch.setattr(links, "MOST_WAITING", 100)
-    side.links[other] = link = links.Link(0, side.number, other, 0, lambda _, packet: heard.append(packet))
-    heard: list[bytes | None] = []
-    for _ in range(3):
-        link.send(b"." * 40)
-    assert heard == [None]
-    side._hear(link, None)
+@pytest.fixture
+def workers():
+    """Workers 1 and 2, of replicas 1 and 2. ``resets`` counts the resets that each has told its ranks of."""
+    both = [WorkerSide(number, HubAddress(0, b"a token of this test"), 1.0, 1, None) for number in (1, 2)]
+    for side in both:
+        side.job, side.resets = SimpleNamespace(kernel=SimpleNamespace(next_time=0.0)), []
+        side._reset_ranks = side.resets.append
+    both[0].hear(0, w.Peer(0.0, 2, (2,)))
+    both[1].hear(0, w.Peer(0.0, 1, (1,), both[0].port))
+    turn_until(lambda: all(side.links for side in both), *both)
+    yield both
+    for side in both:
+        side.close()
 
 
-def test_a_worker_reports_a_stuck_peer_to_the_hub_instead_of_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    side, connected = WorkerSide(1, 0, 1.0, 2, None), []
-    side.job, side.where = SimpleNamespace(processes={}), {3: 2}  # type: ignore[assignment]
-    monkeypatch.setattr(side, "connect", lambda *which: connected.append(which))
-    packed(side, 2, monkeypatch)
-    assert side._out == {0: [w.Stuck(0.0, 2)]} and not connected
+def turn_until(done, *sides):
+    limit = time.monotonic() + LIMIT_S
+    while not done():
+        assert time.monotonic() < limit
+        for side in sides:
+            side._send()
+            side._receive(0.001)
 
 
-def test_the_hub_replaces_a_stuck_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    started: list[tuple[int, tuple[int, ...]]] = []
-    buried: list[int] = []
+@pytest.mark.parametrize("stopped", [0, 1], ids=["acceptor", "dialer"])
+def test_the_link_to_a_worker_that_does_not_read_is_reset_and_comes_back(workers, stopped):
+    still, busy = workers[stopped], workers[1 - stopped]
+    first = busy.links[still.number]
+    first.room = 1 << 16
+    still.hear = lambda other, envelope: None
 
-    def start(number: int, replicas: tuple[int, ...], zero: float | None) -> Any:
-        started.append((number, replicas))
-        return SimpleNamespace(number=number, replicas=replicas, how="")
+    def overflowed():
+        busy.say(still.number, w.Ready(0.0, tuple(range(1 << 14))))
+        return busy.resets
 
-    side = HubSide(0, 1.0, [], 1.0, start, lambda worker: buried.append(worker.number))
-    side.job, side.zero = SimpleNamespace(kernel=SimpleNamespace(at=lambda *event: None)), 0.0  # type: ignore[assignment]
-    monkeypatch.setattr(side, "connect", lambda *which: None)
-    for replica in range(3):
-        side._engage(next(side._numbers), (replica,))
-    side.hear(1, w.Stuck(0.0, 2))
-    side.hear(3, w.Stuck(0.0, 2))
-    packed(side, 3, monkeypatch)
-    assert buried == [2, 3] and started[3:] == [(4, (1,)), (5, (2,))]
+    turn_until(overflowed, busy)
+    turn_until(lambda: still.resets and all(side.links for side in workers), *workers)
+    assert busy.links[still.number] is not first
+    assert (busy.resets, still.resets) == ([[still.number]], [[busy.number]])
+
+
+def test_a_worker_that_was_replaced_is_dialled_no_more(workers):
+    old, dialer = workers
+    dialer.hear(0, w.Peer(0.0, 3, (1,)))
+    assert dialer.resets == [(1,)] and not dialer.links and 1 not in dialer._ports
+    turn_until(lambda: old.resets, old)
