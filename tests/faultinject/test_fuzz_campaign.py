@@ -10,6 +10,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -23,13 +24,24 @@ from fthsdp.selftest.fuzz import command
 from fthsdp.selftest.fuzz.campaign import verdicts
 from fthsdp.selftest.fuzz.failure import smaller
 from fthsdp.selftest.fuzz.run import SLOW, STUCK, judge
-from tests.museum import mutants
+from ftruntime.protocol import recovery
 
 ROOT = Path(__file__).resolve().parents[2]
 SLICE = 120  # schedules of the suite; thousands are for ``fthsdp fuzz``
 SEED = 2026
 BENT = 5  # of seed 0: the first that a rollback without the state's own cursors breaks
 SMALL = 5  # the first that needs only as many faults as the two replicas that are all lost
+
+
+def cursors_of_the_head():
+    """Plant a bug in this process: a rollback keeps the cursors that the head had reached."""
+    target = recovery._target
+
+    def planted(config, head, promises, unreadable):
+        base, source = target(config, head, promises, unreadable)
+        return msgspec.structs.replace(base, ledger=head.plan.base.ledger), source
+
+    return patch.object(recovery, "_target", planted)
 
 
 def fuzz(*args):
@@ -74,7 +86,7 @@ def test_a_campaign_ends_when_its_time_is_over():
 def test_a_planted_bug_is_found_and_its_case_is_shrunk():
     """With the cursors of a rollback taken from the head, few of the faults and little of the job matter."""
     drawn = draw_case(0, SMALL)
-    with mutants.cursor_in_the_head():
+    with cursors_of_the_head():
         found = judge(drawn)
         small = smaller(drawn, found.labels, tries=20)
         assert set(judge(small).labels) & set(found.labels)
@@ -87,7 +99,7 @@ def test_a_planted_bug_is_found_and_its_case_is_shrunk():
 def test_a_failure_is_written_so_that_it_can_be_run_again(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(command, "smaller", partial(smaller, tries=4))
-    with mutants.cursor_in_the_head():
+    with cursors_of_the_head():
         result = fuzz("--schedules", BENT + 1, "--out", "mine", "--quiet")
         assert result.exit_code == 1, result.output
         told, again = result.stderr.splitlines()

@@ -13,12 +13,16 @@ from fthsdp.selftest.mutants.table import mutants
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Words before the mark -> mutants of table.toml, or functions of tests/museum/mutants.py.
+# Words before the mark -> mutants of table.toml, or of tests/museum/mutants.toml.
 MUTANTS = {
     "Equal lineage means equal bits": ("gradients-kept-over-an-apply", "contributes-from-any-base"),
-    "cursors that belong to the state": ("cursors-of-the-head", "cursor_in_the_head"),
-    "A CAS that is retried keeps its round": ("retry_takes_the_new_round", "settled_is_a_refusal"),
-    "never what it expects": ("record-before-it-is-true", "promises-on-reading", "promise_on_reading"),
+    "cursors that belong to the state": ("cursors-of-the-head",),
+    "A CAS that is retried keeps its round": ("retry-takes-the-new-round", "settled-is-a-refusal"),
+    "never what it expects": (
+        "record-before-it-is-true",
+        "promises-on-reading",
+        "promises-on-reading-a-recovery",
+    ),
     "a process that sees a later one exits": (
         "successor-is-not-noticed",
         "fenced-and-goes-on",
@@ -28,18 +32,13 @@ MUTANTS = {
     "however high its step": (
         "rollback-to-what-was-cut",
         "highest-step-is-the-base",
-        "highest_step_wins",
         "refuses-in-silence",
     ),
-    "the plan only lets replicas catch up": (
-        "no-catch-up-below-min",
-        "no_catch_up_below_min_replicas",
-    ),
+    "the plan only lets replicas catch up": ("no-catch-up-below-min",),
     "with a promise of every member in between": (
         "undecided-are-not-waited-for",
         "presumption-and-promises-gone",
         "promises-while-it-installs",
-        "promise_during_install",
     ),
     "newest head that any replica has seen": (
         "words-are-not-heeded",
@@ -54,10 +53,8 @@ MUTANTS = {
     ),
     "neighbour has acknowledged every chunk": (
         "yes-without-acknowledgement",
-        "yes_without_acknowledgement",
         "applied-and-not-served",
         "zeros-acknowledge-at-once",
-        "zeros_acknowledge_at_once",
     ),
     "trains without naming it": (
         "grows-without-waiting",
@@ -66,9 +63,9 @@ MUTANTS = {
     ),
     "even if nobody can read it": ("unreadable-counts-as-lost", "rollback-in-silence"),
     "computed what another replica has": ("contributes-without-proof", "any-result-agrees"),
-    "Only the head decides": ("timeout_decides",),
-    "gives up in two phases": ("gives-up-without-a-seal", "gives_up_without_seal"),
-    "which keep a frozen copy": ("frozen-too-late", "copies_when_asked"),
+    "Only the head decides": ("timeout-decides",),
+    "gives up in two phases": ("gives-up-without-a-seal",),
+    "which keep a frozen copy": ("frozen-too-late", "copies-when-asked"),
     "when all of its ranks have theirs": (
         "installed-before-staged",
         "held-round-across-a-gap",

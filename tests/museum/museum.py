@@ -1,24 +1,38 @@
-"""Replays the museum's schedules with their safeguards removed."""
+"""Replays a schedule of the museum without its safeguard: ``python -m tests.museum.museum FILE``.
+
+It needs a process of its own, because a mutant is applied before the protocol is imported.
+"""
 
 from __future__ import annotations
 
-from fthsdp.selftest.museum import Player, Schedule, Violation, violations_without
+import json
+import sys
+import tomllib
+from pathlib import Path
 
-from . import mutants
+from fthsdp.selftest.mutants.bend import bend
+from fthsdp.selftest.mutants.table import bent_sources, mutants
+
+OWN = mutants(str(Path(__file__).with_name("mutants.toml").resolve()))
+MUTANTS = {mutant.name: mutant for mutant in (*mutants(), *OWN)}
 
 
-def replay_mutated(schedule: Schedule) -> list[Violation]:
-    """Without its safeguard."""
-    player = Player(schedule.config)
-    with getattr(mutants, schedule.mutant)():
-        return violations_without(schedule, player)
+def violations(path: Path) -> dict[str, list[str]]:
+    """The kinds of violations under the schedule's mutant: with its faults, and in a job without any."""
+    bend(bent_sources(MUTANTS[tomllib.loads(path.read_text(encoding="utf-8"))["mutant"]]))
+    from fthsdp.selftest.museum import Player, read, violations_without
+
+    schedule = read(path)
+    disturbed = violations_without(schedule, Player(schedule.config))
+    calm = Player(schedule.config)
+    for replica in range(schedule.config.replicas):
+        calm.world.start(replica)
+    calm.finish()
+    return {
+        "disturbed": [violation.kind for violation in disturbed],
+        "undisturbed": [violation.kind for violation in calm.watcher.found],
+    }
 
 
-def undisturbed(schedule: Schedule) -> list[Violation]:
-    """A job without any fault, and without the safeguard: that alone must do no harm."""
-    player = Player(schedule.config)
-    with getattr(mutants, schedule.mutant)():
-        for replica in range(schedule.config.replicas):
-            player.world.start(replica)
-        player.finish()
-    return player.watcher.found
+if __name__ == "__main__":
+    print(json.dumps(violations(Path(sys.argv[1]))))

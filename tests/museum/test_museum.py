@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from fthsdp.selftest.museum import files, read, replay
+from fthsdp.selftest.mutants.table import bent_sources
 
-from .museum import replay_mutated, undisturbed
+from .museum import MUTANTS, OWN
 
 ROOT = Path(__file__).resolve().parents[2]
 FILES = files()
@@ -37,14 +41,17 @@ def test_each_museum_schedule_ends_without_a_violation(path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=named)
-def test_each_museum_schedule_fails_without_its_safeguard(path):
-    schedule = read(path)
-    assert schedule.violation in {violation.kind for violation in replay_mutated(schedule)}
+def test_removing_a_safeguard_breaks_its_schedule_and_no_job_without_faults(path):
+    command = [sys.executable, "-m", "tests.museum.museum", path]
+    found = json.loads(subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
+    assert read(path).violation in found["disturbed"]
+    assert found["undisturbed"] == []
 
 
-@pytest.mark.parametrize("path", FILES, ids=named)
-def test_removing_a_safeguard_is_harmless_without_the_schedules_faults(path):
-    assert undisturbed(read(path)) == []
+def test_every_schedule_has_a_mutant_that_fits_the_sources_and_none_is_left_over():
+    used = {read(path).mutant for path in FILES}
+    assert {mutant.name for mutant in OWN} <= used
+    assert all(bent_sources(MUTANTS[name]) for name in used)
 
 
 @pytest.mark.parametrize("path", FILES, ids=named)
