@@ -12,8 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from .compiled.binding import bound
-from .compiled.finder import CORE, LIBRARY, ROOT, STAMP, VARIABLE, CompiledCore, fingerprint
+from .compiled.finder import CORE, LIBRARY, ROOT, STAMP, VARIABLE, fingerprint
 
 # Skip libraries whose types the core does not need: torch alone would take a minute.
 MYPY = """\
@@ -34,7 +33,6 @@ def build(folder: Path, opt_level: str = "3") -> None:
     from setuptools import Distribution
     from setuptools.command.build_ext import build_ext
 
-    sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, CompiledCore)]
     folder = folder.resolve()
     stamp = folder / STAMP
     sources = fingerprint()
@@ -61,12 +59,9 @@ def build(folder: Path, opt_level: str = "3") -> None:
 
 
 def _sources(folder: Path) -> Path:
-    """Copy the packages to ``folder``, and rewrite the core's modules with ``bound``."""
+    """Copy the packages to ``folder``: in site-packages, mypy would take every library for our source."""
     for package in ("ftruntime", "emulator", "faultinject", "conformance"):
         shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in CORE:
-        file = folder.joinpath(*name.split(".")).with_suffix(".py")
-        file.write_text(bound(name, file.read_text(encoding="utf-8"), CORE), encoding="utf-8")
     return folder
 
 

@@ -18,7 +18,7 @@ VARIABLE = "FTHSDP_COMPILED"
 OFF = "off"
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("ftruntime/protocol", "ftruntime/log", "emulator", "faultinject")
-BUILDERS = ("ftruntime/compiled/binding.py", "ftruntime/build.py")
+BUILDER = "ftruntime/build.py"
 STAMP = "sources.sha256"
 LIBRARY = "fthsdp_core"  # one library holds the code of all modules
 
@@ -44,10 +44,10 @@ CORE = (
 
 
 def fingerprint(root: Path = ROOT) -> str:
-    """A digest of the core's sources, the packages that they depend on, and the build scripts."""
+    """A digest of the core's sources, the packages that they depend on, and the build script."""
     digest = hashlib.sha256()
     leant_on = [file for package in PACKAGES for file in sorted((root / package).rglob("*.py"))]
-    for file in [*leant_on, *(root / name for name in BUILDERS)]:
+    for file in [*leant_on, root / BUILDER]:
         content = file.read_bytes()
         digest.update(f"{file.relative_to(root).as_posix()} {len(content)}\n".encode())
         digest.update(content)
