@@ -7,8 +7,6 @@ on the number of workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from faultinject import AnyFault
@@ -105,4 +103,3 @@ class Left(HubMessage, frozen=True, array_like=True, tag=True):
 
 Command = Start | End | Inject | Detach | AskToLeave | AskToGrow | Forget
 Report = Died | Left
-Hear = Callable[[HubMessage, float], object]

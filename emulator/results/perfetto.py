@@ -39,7 +39,7 @@ class TraceWriter:
     takes the log's entries, for faults and rollbacks. Raises OSError when the disk fails.
     """
 
-    def __init__(self, path: Path, replicas: int, steps_name: str = "job") -> None:
+    def __init__(self, path: Path, replicas: int) -> None:
         self.path = path
         self._part = path.with_name(path.name + ".part")
         self._file = self._part.open("wb")
@@ -48,7 +48,7 @@ class TraceWriter:
         self._first = True
         self._ends: dict[tuple[int, str], list[float]] = {}  # when each lane of a name is free again
         self.events = 0
-        self._process(JOB, steps_name)
+        self._process(JOB, "job")
         for replica in range(replicas):
             self._process(replica, f"replica {replica}")
 

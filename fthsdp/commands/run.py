@@ -93,13 +93,18 @@ def _count_or_placeholder(context: click.Context, option: click.Parameter, text:
     "--calibrate", type=PATH, metavar="FILE", help="A profiler trace from a real GPU of this model."
 )
 @click.option(
-    "--expert-skew", type=click.FloatRange(1, 8), default=EXPERT_SKEW, show_default=True,
+    "--expert-skew",
+    type=click.FloatRange(1, 8),
+    default=EXPERT_SKEW,
+    show_default=True,
     help="The busiest eighth of a router's experts gets this multiple of its even share.",
-)  # fmt: skip
+)
 @click.option(
-    "--vary", multiple=True, metavar="NAME=A,B|NAME=LOW..HIGH",
+    "--vary",
+    multiple=True,
+    metavar="NAME=A,B|NAME=LOW..HIGH",
     help="Try these values for {NAME}, and list what fits. A range is searched for the largest.",
-)  # fmt: skip
+)
 @click.argument("command", nargs=-1, metavar="-- SCRIPT | -m MODULE | COMMAND [ARGUMENTS]")
 def run(**options: Any) -> int:
     """Run an unchanged CUDA training program without a GPU, and report its mistakes, memory and step time.

@@ -10,23 +10,21 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 
-torch = pytest.importorskip("torch")
-
-import torch.distributed.checkpoint as dcp  # noqa: E402
-
-from ftruntime.checkpoints import BadCheckpoint, newest  # noqa: E402
-from ftruntime.checkpoints.catalogue import WITHDRAWN, damage  # noqa: E402
-from ftruntime.checkpoints.runs import Run, last_saved, origin_of, run_of, write_run, write_skips  # noqa: E402
-from ftruntime.protocol.config import JobConfig, Origin  # noqa: E402
-from ftruntime.protocol.errors import ConfigError  # noqa: E402
-from ftruntime.protocol.head import Checkpoint  # noqa: E402
-from ftruntime.protocol.ledger import SampleRange  # noqa: E402
-from ftruntime.train.checkpoints import tensor_files  # noqa: E402
-from ftruntime.train.checkpoints.dcp_storage import TorchShelf  # noqa: E402
-from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks  # noqa: E402
-from ftruntime.train.state.trainee import TorchTrainee  # noqa: E402
-from tests.train.test_shelf import flat, trained  # noqa: E402
+from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints.catalogue import WITHDRAWN, damage
+from ftruntime.checkpoints.runs import Run, last_saved, origin_of, run_of, write_run, write_skips
+from ftruntime.protocol.config import JobConfig, Origin
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Checkpoint
+from ftruntime.protocol.ledger import SampleRange
+from ftruntime.train.checkpoints import tensor_files
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
+from ftruntime.train.state.trainee import TorchTrainee
+from tests.train.test_shelf import flat, trained
 
 
 class Saving:

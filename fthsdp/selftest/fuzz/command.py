@@ -12,7 +12,6 @@ from typing import Any
 import click
 import msgspec
 
-from emulator.results.interrupts import heeding
 from emulator.results.run_folder import write_atomic
 from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
@@ -21,6 +20,7 @@ from fthsdp.pool import ENGINES, LOCAL, PoolError
 
 from .campaign import verdicts
 from .failure import FILES, smaller, write_failure
+from .interrupts import heeding
 from .replay import replay
 from .report import CampaignProgress, show
 from .run import Verdict

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from emulator.results.interrupts import heeding
+from fthsdp.selftest.fuzz.interrupts import heeding
 
 
 @pytest.mark.slow
