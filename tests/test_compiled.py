@@ -108,7 +108,7 @@ def test_a_long_command_says_what_the_compiled_core_lacks(tmp_path, monkeypatch,
     monkeypatch.setenv("FTHSDP_CACHE", str(tmp_path))
     monkeypatch.delenv("FTHSDP_COMPILED")
     monkeypatch.setattr(core_cache, "WORTH_A_BUILD_S", 0)
-    monkeypatch.setattr(core_cache.compiled, "CORE", ())  # this process has imported it
+    monkeypatch.setattr(core_cache.finder, "CORE", ())  # this process has imported it
     monkeypatch.setitem(sys.modules, "mypyc", None)
     with core_cache.cached_core():
         pass
