@@ -43,7 +43,7 @@ COMMON_POINTS = [point for point in POINTS if point not in SHRINK_POINTS]
 
 
 def draw_faults(r: Random, shape: JobShape, step_seconds: float) -> tuple[AnyFault, ...]:
-    """A few faults that ``shape`` must survive, together as each by itself. At least one."""
+    """Draw a few faults, at least one, that a job of ``shape`` must survive together."""
     while True:
         kinds = [kind for kind in COMMON_KINDS if r.random() < KIND_ON] or [r.choice(COMMON_KINDS)]
         horizon = r.choice(HORIZONS)
@@ -74,7 +74,7 @@ def _arranged(
 
 
 def fault_of_kind(r: Random, kind: str, shape: JobShape, horizon: float, step_seconds: float) -> AnyFault:
-    """A fault of this kind, valid for ``shape``, that begins within ``horizon`` seconds or so."""
+    """Draw a fault of ``kind`` that is valid for ``shape`` and begins within about ``horizon`` seconds."""
     values = draw_fields(r, kind, shape)
     onset = _onset(r, horizon, step_seconds)
     if "rank" in values and "point" in onset and POINTS[onset["point"]].where != "rank":
@@ -83,7 +83,7 @@ def fault_of_kind(r: Random, kind: str, shape: JobShape, horizon: float, step_se
 
 
 def draw_fields(r: Random, kind: str, shape: JobShape) -> dict[str, Any]:
-    """The fields of a fault of this kind, without its onset; of alternative targets, one."""
+    """Draw the fields of a fault of ``kind``, apart from its onset. Of alternative targets, draw one."""
     cls = KINDS[kind]
     names = {field.name for field in msgspec.structs.fields(cls)} & DRAW.keys()
     parts_store = "one_way" in names  # other kinds with groups only part replicas from each other
@@ -99,7 +99,7 @@ def draw_fields(r: Random, kind: str, shape: JobShape) -> dict[str, Any]:
 
 
 def _gone_before(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
-    """A replica that is started by an operator was taken out by one."""
+    """Put a ``ScaleDown`` before each ``ScaleUp``, since an operator can only add a removed replica."""
     found: list[AnyFault] = []
     for fault in drawn:
         if isinstance(fault, ScaleUp):
@@ -121,13 +121,13 @@ def _onset(r: Random, horizon: float, step_seconds: float) -> dict[str, Any]:
 
 
 def _cluster(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
-    """The same faults close to one of them: at nearly its time, or in phases of nearly its step."""
+    """Move the onsets of the faults close to that of a random one of them, in time or in steps."""
     first = r.choice(drawn)
     return [_near(r, first, fault) for fault in drawn]
 
 
 def _on_its_way_back(r: Random, drawn: list[AnyFault], shape: JobShape, horizon: float) -> list[AnyFault]:
-    """A replica crashes, and the other faults wait until one fetches, or is about to join."""
+    """Add a crash, and delay the ``drawn`` faults until a replica fetches the state or is about to join."""
     returning = _rank(r, shape)
     crash = Crash(rank=returning, at=round(r.uniform(0.0, horizon), 1))
     phases = (Phase.FETCH, Phase.JOIN)
@@ -140,8 +140,8 @@ def _on_its_way_back(r: Random, drawn: list[AnyFault], shape: JobShape, horizon:
 
 
 def _around_a_commit(r: Random, shape: JobShape, horizon: float, step_seconds: float) -> list[AnyFault]:
-    """Several replicas lose each other, the store, or their lives while one step is being committed: some
-    know of the commit then and some do not. What a rollback may take back is decided there."""
+    """Draw crashes, hangs and lost connections that all strike while one step is being committed. Only some
+    replicas then learn of the commit, which tests what a rollback may discard."""
     step = r.randint(0, int(horizon / step_seconds))
     kinds = r.choices(PARTING, k=r.randint(2, shape.replicas + 1))
     drawn = [fault_of_kind(r, kind, shape, horizon, step_seconds) for kind in kinds]
@@ -157,7 +157,7 @@ def _at_commit(r: Random, fault: AnyFault, step: int) -> AnyFault:
 
 
 def _all_from_storage(r: Random, shape: JobShape) -> list[AnyFault]:
-    """Everybody dies when there may be a checkpoint, of which a shard is spoilt, or more."""
+    """Damage shards of a checkpoint and crash all replicas, late enough that a checkpoint may exist."""
     at = round(r.uniform(100.0, 240.0), 1)
     spoilt = r.sample(range(shape.ranks_per_replica), r.randint(1, shape.ranks_per_replica))
     damages = r.choices(get_args(Damage), k=len(spoilt))
@@ -177,7 +177,7 @@ def _near(r: Random, first: AnyFault, fault: AnyFault) -> AnyFault:
 
 
 def _seconds(r: Random, shape: JobShape) -> float:
-    """Shorter than a chunk's time-out, about a round's, or longer than a lease."""
+    """Draw a duration that is below a chunk's timeout, near a round's timeout, or longer than a lease."""
     return round(r.uniform(*r.choice(((0.1, 5.0), (5.0, 60.0), (60.0, 200.0)))), 1)
 
 

@@ -50,7 +50,7 @@ def _batch(seed: int, numbers: range) -> list[Verdict]:
 def judged(
     seed: int, numbers: Iterable[int], ran: Callable[[], None], seconds: float = MOST_SECONDS
 ) -> Iterator[Verdict]:
-    """Verdicts of the cases ``numbers``, in this process. ``ran``: what ``many`` yields."""
+    """Run the cases ``numbers`` in this process and yield their verdicts, calling ``ran`` after each."""
     for number in numbers:
         yield judge(draw_case(seed, number), seconds)
         ran()

@@ -196,7 +196,7 @@ def _keep_one(out: Path, seed: int, failure: Verdict, worth: bool, display: Camp
 def _tell(
     tally: Tally, found: dict[str, Any], wall: float, commands: dict[int, str], out: Path, as_json: bool
 ) -> None:
-    """The report on standard output, failures on standard error."""
+    """Print the campaign's report on standard output, and its failures on standard error."""
     if as_json:
         click.echo(json.dumps({**found, "out": str(out)}))
     else:

@@ -143,7 +143,7 @@ def _check(schedules: int, states: int, jobs: int, seed: int) -> None:
 
 
 def _chosen(only: tuple[str, ...]) -> list[Mutant]:
-    """Raises UserError for an unknown name, or a mutant that no longer matches the source."""
+    """Return the mutants named in ``only``, or all. Raises UserError for an unknown or outdated one."""
     table = {mutant.name: mutant for mutant in mutants()}
     for name in only:
         if name not in table:
