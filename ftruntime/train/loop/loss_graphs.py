@@ -71,7 +71,10 @@ def _divides(node: Any, divisor: int) -> bool:
     if type(node).__name__ != "DivBackward0" or node.next_functions[1][0] is not None:
         return False
     other = node._saved_other
-    if (isinstance(other, Tensor) and not other.is_cpu) or not bool(other == divisor):
+    if isinstance(other, Tensor) and other.is_cpu:
+        # Under a dispatch mode, as that of a flop counter, no operator takes a saved Python number.
+        other = other.tolist()
+    if isinstance(other, Tensor) or other != divisor:
         return False
     return not all(map(_is_sum, _terms(node.next_functions[0][0], (*COMBINING, "MulBackward0"))))
 
