@@ -30,7 +30,8 @@ from .trial import Trial
 class Campaign:
     """Runs trials until they are done or ``seconds`` have passed, and adds up their reports."""
 
-    def __init__(self, cases: int | Case, seed: int, seconds: float, shrinks: bool) -> None:
+    def __init__(self, cases: int | Case, seed: int, seconds: float, shrinks: bool, only: list[str]) -> None:
+        self._only = only
         self._cases = cases
         self._seed = seed
         self._end_s = time.monotonic() + seconds
@@ -38,6 +39,7 @@ class Campaign:
         self._running: set[Trial] = set()
         self._lock = threading.Lock()
         self.total = Report()
+        self.kinds: Counter[str] = Counter()
         self.jobs: Counter[bool] = Counter()  # by whether they passed
 
     def run(self, drawn: list[Recipe], at_a_time: int, first: int) -> None:
@@ -70,12 +72,13 @@ class Campaign:
             trial = Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
             self._running.add(trial)
         with contextlib.closing(trial), contextlib.suppress(Stopped):  # the cases that have ended count
-            trial.run_trial(self._cases, self._seed + number, self._shrinks)
+            trial.run_trial(self._cases, self._seed + number, self._shrinks, self._only)
         lines += [f"  {line}" for failure in trial.report.failures for line in failure.lines()]
         with self._lock:
             self._running.discard(trial)
             click.echo("\n".join(lines))
             self.total.add(trial.report)
+            self.kinds += trial.kinds
             self.jobs[not trial.report.failures] += 1
 
 
@@ -88,7 +91,8 @@ class Campaign:
 @click.option("--jobs", type=click.IntRange(1, 256), default=6, help="Training jobs at a time.")
 @click.option("--shrink/--no-shrink", default=True, help="Make each failing case simpler.")
 @click.option("--recipe", multiple=True, metavar="JSON", help="Test this job instead of drawn ones.")
-@click.option("--having", metavar="FIELD=A,B", help="Test only the drawn jobs that have one of these values.")
+@click.option("--having", multiple=True, metavar="FIELD=A,B", help="Test only the jobs with such a value.")
+@click.option("--only", default="", metavar="KIND,KIND", help="Draw only these kinds of faults.")
 @click.option("--faults", metavar="JSON|FILE", help="Run this one case instead of drawn ones.")
 def main(**options: Any) -> None:
     """Draw training jobs, run them under faults with fthsdp's runtime, and compare with a plain loop.
@@ -102,21 +106,22 @@ def main(**options: Any) -> None:
     except (msgspec.MsgspecError, ScheduleError) as error:
         raise click.UsageError(str(error)) from None
     drawn = given or draw_recipes(options["recipes"], options["seed"], available_clusters())
-    if options["having"]:
-        name, _, values = options["having"].partition("=")
+    for having in options["having"]:
+        name, _, values = having.partition("=")
         drawn = [recipe for recipe in drawn if str(getattr(recipe, name, None)) in values.split(",")]
         if not drawn:
-            raise click.UsageError(
-                f"no drawn job has {options['having']}: write a field of a recipe, as layout=tp"
-            )
+            raise click.UsageError(f"no drawn job has {having}: write a field of a recipe, as layout=tp")
     began_s = time.monotonic()
-    campaign = Campaign(cases, options["seed"], 60 * options["minutes"], options["shrink"])
+    only = [kind for kind in options["only"].split(",") if kind]
+    campaign = Campaign(cases, options["seed"], 60 * options["minutes"], options["shrink"], only)
     try:
         campaign.run(drawn, options["jobs"], options["first"])
     finally:
         total = campaign.total
         seconds = time.monotonic() - began_s
         click.echo("\n".join(total.table()))
+        for kind, count in sorted(campaign.kinds.items()):
+            click.echo(f"{count} cases {kind}")
         click.echo(
             f"{campaign.jobs[False]} of {campaign.jobs.total()} jobs and {total.failed_cases} of "
             f"{total.cases} cases failed; in {total.unstruck_cases} a fault never struck. "

@@ -32,7 +32,7 @@ def samples(recipe: Recipe) -> tuple[Tensor, Tensor]:
 
 
 def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
-    losses = functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="none")
+    losses = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="none")
     return (losses * (targets.flatten() >= IGNORED_BELOW)).sum()
 
 
@@ -125,7 +125,7 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     layers = OrderedDict[str, Any](
         embed=nn.Embedding(VOCABULARY, WIDTH),
         up=nn.Linear(WIDTH, 2 * WIDTH),
-        act=nn.Tanh(),
+        act=nn.Sequential(nn.Tanh(), nn.Dropout(0.2)) if recipe.has("dropout") else nn.Tanh(),
         special=special.get(recipe.model, nn.Identity)(),
         down=nn.Linear(2 * WIDTH, WIDTH),
         head=nn.Linear(WIDTH, VOCABULARY, bias=False),

@@ -43,6 +43,7 @@ SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar", "ftar_in_
 # Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
 INTERPRETED: Final = "ftar_interpreted"
 SCHEDULES: Final = ("constant", "function", "scheduler")
+NUMERICS: Final = (*["exact"] * 3, "dropout", "bfloat16", "noise", "all")
 CHOICES: Final = {
     "model": MODELS,
     "optimizer": OPTIMIZERS,
@@ -52,6 +53,7 @@ CHOICES: Final = {
     "habit": HABITS,
     "schedule": SCHEDULES,
     "sums": (*SUMS, INTERPRETED),
+    "numerics": NUMERICS,
 }
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {},
@@ -90,6 +92,8 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
              logs and shares values, ``phases`` first trains only the head, and ``early_stop`` ends the job;
              with ``break`` all replicas leave their loops; ``own_gradients`` hands its gradients to a ``Job``
     hasty:   its timeouts are short enough for a test to wait for them
+    numerics: ``dropout``, autocast to ``bfloat16``, ``noise`` in the last bits of every kernel's result, or
+             ``all`` three. The plain loop can repeat only an ``exact`` job
     """
 
     model: str = "mlp"
@@ -108,6 +112,7 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     hasty: bool = False
     offload: bool = False
     audit: bool = False
+    numerics: str = "exact"
     config: dict[str, Any] = {}
 
     def __post_init__(self) -> None:
@@ -126,6 +131,9 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     @property
     def has_nodes(self) -> bool:
         return self.cluster in ("nodes", "spare")
+
+    def has(self, numerics: str) -> bool:
+        return self.numerics in (numerics, "all")
 
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -161,7 +169,17 @@ class _Decks:
 def draw_recipes(count: int, seed: int, clusters: Sequence[str] = CLUSTERS) -> list[Recipe]:
     """Draw jobs that the Trainer's manual allows. A longer campaign begins with those of a shorter one."""
     decks = _Decks(seed)
-    return [_draw(decks, clusters) for _ in range(count)]
+    of_numerics = _Decks(-1 - seed)
+    return [_with_numerics(_draw(decks, clusters), of_numerics) for _ in range(count)]
+
+
+def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
+    # These need equal bits from two computations: the two settings, and ranks that each train a copy.
+    needs_equal_bits = recipe.config.keys() & {"recompute_every", "duplicate_every"} or "tp" in recipe.layout
+    excluded = ["noise", "all"] if needs_equal_bits else []
+    if recipe.cluster == "gpu":
+        excluded = ["bfloat16", "noise", "all"]
+    return msgspec.structs.replace(recipe, numerics=decks.draw("numerics", NUMERICS, but=excluded))
 
 
 def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
@@ -181,7 +199,8 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     )
     plain = split or data == "source"
     counts = (1,) if cluster == "none" else (2,) if shrinks or cluster not in ("local", "gpu") else ()
-    replicas = draw("replicas", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
+    # In one deck, the jobs that must have two replicas would take every two, and leave the others none.
+    replicas = draw(f"replicas of {counts}", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
     never = [*CHANGES, "edited_rate"] * (cluster in ("none", "torchrun", "warm"))
     never += ["edited_rate"] * (replicas == 1)
     never += ["own_gradients"] * (layout != "single" or data in ("epochs", "list", "damaged"))

@@ -9,6 +9,8 @@ import os
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +29,7 @@ from ftruntime.train.job import Job
 
 from . import parts
 from .data import data_arguments
+from .noise import NoisyKernels
 from .recipe import BATCH, EXPORTED, PLAIN_DATA, STEPS, Recipe
 
 EVALUATION_S: Final = 0.3
@@ -175,25 +178,38 @@ class Script:
                     self._evaluate_with_average(LONG_EVALUATION_S if self._one_is_away else EVALUATION_S)
             if recipe.habit == "metrics" and step.due(every=5):
                 self._job.share(validation=float(step.number))
-            if recipe.data == "source":
-                for batch in step.batches(of=BATCH) if recipe.max_norm else [step.samples]:
-                    rows = torch.tensor([list(sample) for sample in batch])
-                    inputs, targets = (rows.cuda() if recipe.cluster == "gpu" else rows).chunk(2, 1)
-                    parts.summed_loss(self._model(inputs), targets).backward()
-            elif recipe.habit == "own_gradients":
-                self._submit_gradients(step)
-            else:
-                for inputs, targets in step:
-                    self._train_on(step, inputs, targets)
+            self._compute(step)
         if self._job.is_main:
             print(EXPORTED, flush=True)
+
+    def _compute(self, step: Any) -> None:
+        recipe = self._recipe
+        if recipe.data == "source":
+            for batch in step.batches(of=BATCH) if recipe.max_norm else [step.samples]:
+                rows = torch.tensor([list(sample) for sample in batch])
+                inputs, targets = (rows.cuda() if recipe.cluster == "gpu" else rows).chunk(2, 1)
+                with self._numerics():
+                    parts.summed_loss(self._model(inputs), targets).backward()
+        elif recipe.habit == "own_gradients":
+            self._submit_gradients(step)
+        else:
+            for inputs, targets in step:
+                with self._numerics():
+                    self._train_on(step, inputs, targets)
+
+    @contextmanager
+    def _numerics(self) -> Iterator[None]:
+        noise = NoisyKernels() if self._recipe.has("noise") else nullcontext()
+        with noise, torch.autocast("cpu", torch.bfloat16, enabled=self._recipe.has("bfloat16")):
+            yield
 
     def _submit_gradients(self, step: Any) -> None:
         """Compute a step's gradients without the Trainer, as a framework does."""
         self._model.zero_grad()
         for inputs, targets in step:
-            loss = parts.summed_loss(self._model(inputs), targets)
-            loss.backward()
+            with self._numerics():
+                loss = parts.summed_loss(self._model(inputs), targets)
+                loss.backward()
             step.record(loss.detach(), weight=parts.weight_of(self._recipe, targets))
         step.submit({name: param.grad for name, param in self._model.named_parameters()})
 

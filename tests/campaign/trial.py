@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from fthsdp.crashtest.history import History, history_of
 from fthsdp.crashtest.job import CrashTestJob
 from fthsdp.crashtest.judge import SPOILS_A_STEP, Verdict, newest_save, why_unfinished
 from fthsdp.crashtest.log import TestFault
+from fthsdp.crashtest.operator import OF_NODES
 from fthsdp.crashtest.run import Run
 from fthsdp.crashtest.servers import Servers
 from fthsdp.crashtest.session import CrashTest
@@ -31,6 +33,7 @@ PACKAGE: Final = "tests.campaign"
 PATIENCE_S: Final = 30.0
 LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step on a full disk
 LONG_PAUSE_S: Final = 5.0  # more than twice the hasty ``timeouts.chunk``
+REFUSAL: Final = re.compile("is not admitted|computes? other gradients")
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
 
 ENDING: Final = ("job_killed", "launcher_killed", "notice", "order", "live_page", *NEED_CHECKPOINTS)
@@ -52,8 +55,8 @@ IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
 TELLING: Final[dict[str, tuple[str, ...]]] = {
     "tcp": ("store_restart", "live_page", "order"),
     "etcd": ("store_restart", "live_page", "order"),
-    "nodes": ("bad_node", "launcher_killed", "node_lost"),
-    "spare": ("node_lost", "drain", "launcher_killed"),
+    "nodes": ("bad_node", "launcher_killed", "node_lost", "gpu_broken"),
+    "spare": ("node_lost", "drain", "launcher_killed", "bad_node", "gpu_broken"),
     "torchrun": ("crash",),
     "warm": ("crash",),
 }
@@ -65,6 +68,13 @@ EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
 }
 
 
+def false_refusals(run: Run) -> list[Finding]:
+    """Every life runs the job's program on a host that computes rightly. A refused one would only be started
+    again, and a job that is taken for erratic compares nothing, so no other check shows either."""
+    lines = run.output.read_text(errors="replace").splitlines()
+    return [Finding(Aspect.END, None, line) for line in lines if REFUSAL.search(line)][:1]
+
+
 class Trial(CrashTest):
     """Tests the job of ``recipe``. ``folder`` is an empty one, which gets a link to this package."""
 
@@ -72,6 +82,7 @@ class Trial(CrashTest):
         self.recipe = recipe
         if not (folder / "tests").exists():
             (folder / "tests").symlink_to(Path(__file__).resolve().parents[1])
+        self.kinds: Counter[str] = Counter()  # cases, by what they can show
         self._is_right_undisturbed = True  # otherwise each case would only repeat that failure
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
         shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
@@ -84,10 +95,13 @@ class Trial(CrashTest):
         )
         super().__init__(job, servers, say)
 
-    def run_trial(self, cases: int | Case, seed: int, shrinks: bool = True) -> None:
-        """Run the job undisturbed, and then the given case or so many drawn ones."""
+    def run_trial(
+        self, cases: int | Case, seed: int, shrinks: bool = True, only: Collection[str] = ()
+    ) -> None:
+        """Run the job undisturbed, and then the given case or so many drawn ones, of the kinds ``only``
+        if any are given."""
         try:
-            self._is_right_undisturbed = self.prepare(runs=1)
+            self._is_right_undisturbed = self.prepare(runs=2 if self.recipe.has("noise") else 1)
         except ConfigError:  # the report has the failure
             return
         menu = self._menu()
@@ -95,6 +109,10 @@ class Trial(CrashTest):
             self.try_cases([cases])
         elif self.recipe.habit == "edited_rate":
             self.try_cases([EDITED] * bool(cases))
+        elif only:
+            menu = self.menu(only, set(SUPPORTED) - set(menu.kinds))
+            drawn = menu.cases(cases, seed, seed) if menu.kinds else []
+            self.try_cases([self._fitted(case) for case in drawn], menu=menu if shrinks else None)
         elif cases and menu.kinds:
             telling = self.menu(self._telling_kinds() or menu.kinds, set(SUPPORTED) - set(menu.kinds))
             count = min(len(self._telling_kinds()), -(-cases // 2)) if telling.kinds else 0
@@ -159,13 +177,23 @@ class Trial(CrashTest):
         history = history_of(run.records)
         expected = EXPECTED.get(self.recipe.habit, ())
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
+        if self.recipe.habit != "edited_rate":
+            verdict.findings += false_refusals(run)
+        self._count_kinds(run)
         if verdict.findings or not (self._is_right_undisturbed and history.steps):
             return verdict
         verdict.findings = self._miscounted(run, history)
-        if not (verdict.findings or any(isinstance(fault, SPOILS_A_STEP) for fault in run.faults)):
+        is_spoilt = any(isinstance(fault, SPOILS_A_STEP) for fault in run.faults)
+        if self.recipe.numerics == "exact" and not (verdict.findings or is_spoilt):
             verdict.findings = self._unlike_plain_loop(history)
         verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
+
+    def _count_kinds(self, run: Run) -> None:
+        if run.faults and self.recipe.replicas > 1:
+            self.kinds[f"of several replicas with the numerics {self.recipe.numerics}"] += 1
+        if self.recipe.has_nodes and any(each.has(OF_NODES) for each in run.submissions):
+            self.kinds["with a lasting fault of a host, after which no healthy one may be excluded"] += 1
 
     def _bad_ending(self, run: Run, steps: int) -> Iterator[Finding]:
         """Check that the last step is saved, unless the script left its loop, and that one rank is main."""
