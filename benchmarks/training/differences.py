@@ -1,18 +1,22 @@
 """Restarts one replica of a running job with one difference after another, and notes what the job says.
 
-    python -m benchmarks.training.differences
+    python -m benchmarks.training.differences [--torchft-python PATH]
 
 The job has two replicas of two ranks with FSDP, dropout and two microbatches, under ``fthsdp launch``. Each
-difference is a real edit of a file, which is undone afterwards. The table goes into ``differences.md``.
+difference is a real edit of a file, which is undone afterwards. The table goes into ``differences.md``. With
+the interpreter of an environment that has torchft, the first two differences are tried under torchft too.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import json
 import os
 import random
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +25,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from benchmarks.comparison.jobs import lighthouse
 from benchmarks.pages import write_measured
 
 SCRIPT = """
@@ -130,10 +135,12 @@ class Difference(NamedTuple):
 
 
 EDITED = "recipe.py has changed"
+MOVED = "embed.weight is float32[16, 16] cut along 1"
 HOST = "either its host computes wrongly, or the script has state that is not in state="
+REMEDY = re.compile(r"[;:] undo|; it is to be|; if replicas|\. To train|; with a ramp")
 DIFFERENCES = [
     Difference("the loss, in an imported module", "recipe.py", "smoothing=0.0", "smoothing=0.01", EDITED),
-    Difference("the placement of shards", "train.py", "Shard(0)", "Shard(param.ndim - 1)", "the layout"),
+    Difference("the placement of shards", "train.py", "Shard(0)", "Shard(param.ndim - 1)", MOVED),
     Difference("an activation", "recipe.py", "F.gelu", "F.silu", EDITED),
     Difference("a constant of the model", "recipe.py", "temperature = 1.0", "temperature = 1.01", EDITED),
     Difference("only the backward pass", "recipe.py", "kernels.norm(x)", "kernels.norm(x.detach())", EDITED),
@@ -169,6 +176,17 @@ DIFFERENCES = [
 ]
 
 
+def write_files(folder: Path, files: dict[str, str]) -> None:
+    (folder / "site-packages").mkdir(parents=True, exist_ok=True)
+    for name, text in (FILES | files).items():
+        (folder / name).write_text(text)
+
+
+def variables(folder: Path) -> dict[str, str]:
+    path = os.pathsep.join([str(folder / "site-packages"), str(Path.cwd())])
+    return os.environ | {"PYTHONDONTWRITEBYTECODE": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
+
+
 class Job:
     """A job in ``folder``, whose ``files`` replace those of ``FILES``."""
 
@@ -176,17 +194,15 @@ class Job:
         self, folder: Path, replicas: int = 2, ranks: int = 2, files: dict[str, str] | None = None
     ) -> None:
         self.folder = folder
-        (folder / "site-packages").mkdir(parents=True, exist_ok=True)
-        for name, text in (FILES | (files or {})).items():
-            (folder / name).write_text(text)
+        write_files(folder, files or {})
         self._log = folder / "output"
         self._is_refused = False
-        variables = os.environ | {"PYTHONDONTWRITEBYTECODE": "1", "OMP_NUM_THREADS": "1"}
-        variables["PYTHONPATH"] = os.pathsep.join([str(folder / "site-packages"), str(Path.cwd())])
         shape = ["--replicas", str(replicas), "--ranks", str(ranks), "--tries", "1"]
         command = [sys.executable, "-m", "fthsdp", "launch", *shape, "--", "train.py", "settings.json"]
         with self._log.open("w") as log:
-            self.process = subprocess.Popen(command, cwd=folder, env=variables, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                command, cwd=folder, env=variables(folder), stdout=log, stderr=log
+            )
 
     def said(self, since: int = 0) -> str:
         return self._log.read_text()[since:]
@@ -235,18 +251,61 @@ class Job:
         self.process.wait(60)
 
 
+def under_torchft(python: str, difference: Difference, folder: Path) -> str:
+    """Let a replica with ``difference`` join a running one, and describe their tenth step together."""
+    write_files(folder, {"train.py": Path(__file__).with_name("differences_torchft.py").read_text()})
+    server, address = lighthouse(python, 1, 0)
+    processes = [server]
+
+    def start(replica: int) -> Iterator[list]:
+        """Return the steps that the replica commits, each with its number of replicas and its weights."""
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        for rank in (1, 0):
+            command = [python, "train.py", json.dumps([replica, rank, port, address])]
+            options = {"cwd": folder, "env": variables(folder), "stdout": subprocess.PIPE, "text": True}
+            with (folder / f"errors-{replica}-{rank}").open("w") as errors:
+                processes.append(subprocess.Popen(command, stderr=errors, **options))
+        return (json.loads(line) for line in processes[-1].stdout if line.startswith("["))
+
+    try:
+        running = start(0)
+        next(running)
+        file = folder / difference.file
+        file.write_text(file.read_text().replace(difference.old, difference.new, 1))
+        joining = start(1)
+        together = 0
+        for step, replicas, weights in running:
+            if replicas == 2:
+                theirs = next(own for number, _, own in joining if number == step)
+                together += 1
+                if together == 10:
+                    most = max(abs(one - other) for one, other in zip(weights, theirs, strict=True))
+                    return "admitted" + (f"; after ten steps weights differ by {most:.2g}" if most else "")
+        raise RuntimeError((folder / "errors-0-0").read_text()[-4000:])
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
 def main() -> None:
-    rows = ["| difference | outcome | what the job says |", "|---|---|---|"]
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--torchft-python", metavar="PATH")
+    python = parser.parse_args().torchft_python
+    of_torchft = {}
+    for difference in DIFFERENCES[:2] if python else ():
+        with tempfile.TemporaryDirectory() as folder:
+            of_torchft[difference] = under_torchft(python, difference, Path(folder))
+    rows = ["| difference | torchft | fthsdp | what fthsdp says |", "|---|---|---|---|"]
     with tempfile.TemporaryDirectory() as folder, contextlib.closing(Job(Path(folder))) as job:
         job.wait(lambda: "@step 3 2" in job.said())
         for difference in DIFFERENCES:
             refusal = job.restart(difference)
             is_right = difference.named in refusal and bool(refusal) == bool(difference.named)
             outcome = ("refused" if refusal else "admitted") + ("" if is_right else ", **wrongly**")
-            said = re.split(
-                r"; undo|; it is to be| while the job runs|; if replicas|\. To train|; with a ramp", refusal
-            )[0]
-            rows.append(f"| {difference.title} | {outcome} | {said} |")
+            said = REMEDY.split(refusal)[0]
+            rows.append(f"| {difference.title} | {of_torchft.get(difference, '')} | {outcome} | {said} |")
             print(rows[-1], flush=True)
     write_measured(Path(__file__).with_suffix(".md"), "\n".join(rows))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
-from ftruntime.protocol.proof import Result
+from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
 
 from .process_faults import save_fails
@@ -62,7 +62,7 @@ def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> N
     if process.address[1] == 0:
         device = process.device
         is_other = process.faults is not None and process.faults.other_program
-        sketch = (-1.0 if is_other else 1.0,)
+        sketch = packed_sketch([[-1.0 if is_other else 1.0]])
         result = Result(device.step, device.lineage, ranges, True, None, sketch, state=0)
         process.job.kernel.at(done, process.handler, e.Sketched(result, tried))
 

@@ -56,11 +56,12 @@ class Run(msgspec.Struct, frozen=True):
                  run of a release that did not record this
     number:      how many runs came before this one in the same folder
     began_with:  the name of the other job's checkpoint with which the job's first run began, if any
-    model:       a digest of the names, shapes and types of the state's tensors at all ranks
-    feed:        the constants with which the data is dealt (``FeedState``). With these and ``model``, a
+    model:       release 0.2's digest of the state's names, shapes and types; now ``program`` has them
+    feed:        the constants with which the data is dealt (``FeedState``). With these and ``program``, a
                  process can join the run without reading its initial state
     job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
-    program:     the code, data and initial weights; None for a run of a release that did not record them
+    program:     the code, data, tensors and initial weights; None for a run of a release that did not
+                 record them
     """
 
     config: JobConfig

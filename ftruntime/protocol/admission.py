@@ -10,7 +10,8 @@
     does not      holds the base    If a holder is not admitted, its ranks compute the common samples twice.
                                     The next plan admits those that agree with the reference (``vetting.py``).
 
-A script that disagrees with itself has no results to compare, so its description alone admits a life.
+A script that disagrees with itself has no results to compare, so its description alone admits a life. That
+is also so if its results depend on the replica. Once two replicas have agreed, they are known not to.
 """
 
 from __future__ import annotations
@@ -26,18 +27,20 @@ from .effects import Effect, Exit, Note
 from .head import Head, Status
 from .ids import Lineage, MemberId, Round
 from .messages import Prove
-from .plan import Kind, Plan
+from .plan import Kind
 from .planner import Members
-from .proof import UNKNOWN, Proof, Result, is_erratic, noise_of
+from .proof import Proof, Result, Standard, apart
 from .record import Record
 from .task import Attest
 from .vetting import (
     Claim,
+    are_twins,
+    common_claims,
     common_ranges,
     is_unproven,
-    median_noise,
     objection,
-    unprovable,
+    objection_to_description,
+    reference_among,
     witness_of,
 )
 
@@ -45,6 +48,11 @@ AGREEMENTS_AFTER_DOUBT: Final = 2
 ERRATIC: Final = (
     "the script computes other gradients each time for the same samples, so a returning replica is "
     "admitted only if its source files and arguments are the job's"
+)
+VARIES: Final = (
+    "replicas with the same source files and arguments compute other gradients for the same samples, so a "
+    "returning one is admitted only if its files and arguments are the job's. That is right if the script "
+    "seeds or weighs by the replica's number; if not, a host, its copy of the data, or state= is at fault"
 )
 UNDO: Final = "undo that and revive it (fthsdp tell), or start the whole job again"
 SUSPECTS: Final = (
@@ -65,14 +73,25 @@ class Admission:
     """One leader's part in the admission of lives. ``proof`` is for its record, or None if it has no part."""
 
     __slots__ = (
-        "_config", "_first_round", "_has_disagreed", "_heard", "_looks_ahead", "_needed", "_own", "_trial",
-        "_tried", "_witness", "proof",
-    )  # fmt: skip
+        "_config",
+        "_first_round",
+        "_has_disagreed",
+        "_heard",
+        "_looks_ahead",
+        "_needed",
+        "_own",
+        "_round",
+        "_trial",
+        "_tried",
+        "_witness",
+        "proof",
+    )
 
     def __init__(self, config: JobConfig) -> None:
         self._config = config
         self.proof = Proof() if config.prove and config.replicas > 1 else None
         self._first_round: Round = 0  # that was open when this life came
+        self._round: Round = 0  # that is open now
         self._heard: dict[Lineage, Claim] = {}  # the witnesses' newest results, oldest first
         self._needed = 1  # agreements
         self._has_disagreed = False
@@ -88,53 +107,78 @@ class Admission:
         return other
 
     def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Take in what the head and the records say about a life that is not admitted."""
-        if self.proof is None or self.proof.admitted or head.status is not Status.RUNNING:
+        """Take in what the head and the records say about this life and its script."""
+        if self.proof is None or head.status is not Status.RUNNING:
+            return
+        if self.proof.admitted:
+            self._learn_from_others(head, members)
             return
         self._first_round = self._first_round or head.round
-        records = members.live_records(head)
+        self._round = head.round
         own = members.record(me)
         if me in head.plan.contributors:
-            self._found(head.plan, me, records, out)
+            self._admit_as_founder(head, me, members, out)
         elif own is not None and head.plan.kind is Kind.TRAIN:
-            self._listen(head, own, records, out)
+            self._listen(head, own, members.live_records(head), out)
         elif own is not None and not head.finished:
             self._leave_if_job_waits(head, own, members, out)
 
-    def _found(self, plan: Plan, me: MemberId, records: list[Record], out: list[Effect]) -> None:
-        """The plan has admitted this life. The job's noise is what its contributors have measured."""
+    def _learn_from_others(self, head: Head, members: Members) -> None:
+        """A life that began alone does not know whether replicas agree. The next one finds that out, and this
+        one must remember it, since it may be the only one left when a third comes."""
         assert self.proof is not None
-        others = [r.proof for r in records if r.proof and r.member != me and r.member in plan.contributors]
-        noise = median_noise([proof.noise for proof in (self.proof, *others)])
-        if me == plan.contributors[0] and is_erratic(noise, self.proof.coarse):
-            out.append(Note("erratic", plan.round, ERRATIC))
-        self._admit(noise, self.proof.coarse)
+        if not self.proof.standard.is_settled:
+            settled = _settled_standard(members.live_records(head))
+            self.proof = replace(self.proof, standard=settled or self.proof.standard)
+
+    def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
+        """A plan has admitted this life. It takes the standard of the other contributors if they have one,
+        and otherwise derives it from their results, as the plan has done."""
+        assert self.proof is not None
+        plan = head.plan
+        records = [record for record in members.live_records(head) if record.member in plan.contributors]
+        if (settled := _settled_standard(records)) is not None:
+            standard = settled
+        elif claims := common_claims(self._config, head, plan.base, records):
+            standard = reference_among(claims).standard
+        else:
+            standard = self.proof.standard
+        if me == plan.contributors[0] and standard.is_erratic:
+            out.append(Note("erratic", plan.round, VARIES if standard.varies else ERRATIC))
+        self._admit(standard)
 
     def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
         """Keep the witness's result. If no results will come, let the descriptions decide."""
-        assert self.proof is not None
         contributors = [record for record in records if record.member in head.plan.contributors]
         witness = witness_of(self._config, head.plan, contributors)
-        proof = Proof() if witness is None or witness.proof is None else witness.proof
-        if witness is not None and not is_erratic(proof.noise, proof.coarse):
-            if not self.proof.doubts and compared(own.description, witness.description).edits:
-                self._doubt()
-            if (result := proof.result) and result.sketch:
-                # A shrunk witness always gives whole steps, and never a state.
-                if not self.proof.doubts or result.state is not None or witness.layout is not None:
-                    self._heard[result.lineage] = Claim(witness, result, proof.noise)
-            if len(self._heard) > self._config.catch_up.window:
-                del self._heard[next(iter(self._heard))]
-            self._witness = witness.member
+        theirs = Proof() if witness is None or witness.proof is None else witness.proof
+        if witness is not None and not theirs.standard.is_erratic:
+            self._hear(own, witness, theirs)
             self._compare(out)
+            return
         # A record may be that of a job which was stopped, until the job has shown that it trains.
-        elif len(contributors) == len(head.plan.contributors) and head.end.round >= self._first_round:
-            other = witness or contributors[0]
-            found = compared(own.description, other.description)
-            if reason := "; ".join(found.conflicts) or unprovable(found.edits):
-                _refuse(reason, own, other, out)
-            else:
-                self._admit(proof.noise, proof.coarse)
+        is_training = len(contributors) == len(head.plan.contributors) and head.end.round >= self._first_round
+        if not is_training:
+            return
+        other = witness or contributors[0]
+        if reason := objection_to_description(compared(own.description, other.description)):
+            _refuse(reason, own, other, out)
+        else:
+            self._admit(theirs.standard)
+
+    def _hear(self, own: Record, witness: Record, theirs: Proof) -> None:
+        assert self.proof is not None
+        self._witness = witness.member
+        if not self.proof.doubts and compared(own.description, witness.description).edits:
+            self._doubt()
+        result = theirs.result
+        if result is None or not result.sketch:
+            return
+        # After a doubt only a whole step counts. That comes with a state, unless the witness is shrunk.
+        if not self.proof.doubts or result.state is not None or witness.layout is not None:
+            self._heard[result.lineage] = Claim(witness, result, theirs.standard)
+        if len(self._heard) > self._config.catch_up.window:
+            del self._heard[next(iter(self._heard))]
 
     def _leave_if_job_waits(self, head: Head, own: Record, members: Members, out: list[Effect]) -> None:
         """Exit if this life disagrees, and the job cannot train a step that would give it another chance."""
@@ -155,9 +199,9 @@ class Admission:
         self._own = None
         self._heard = {}
 
-    def _admit(self, noise: float, coarse: bool) -> None:
+    def _admit(self, standard: Standard) -> None:
         assert self.proof is not None
-        self.proof = Proof(True, self.proof.result, noise, coarse)
+        self.proof = Proof(True, self.proof.result, standard)
         self._heard = {}
 
     def order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
@@ -166,6 +210,7 @@ class Admission:
         if self.proof is None or self._trial is not None or not is_going:
             return None
         order = None
+        # A round that trains nothing is the time for the common samples.
         if head.plan.kind is Kind.CATCH_UP and held == head.plan.base.lineage:
             order = self._common_order(head, members)
         elif head.plan.kind is Kind.TRAIN and not self.proof.admitted and held != self._tried:
@@ -201,7 +246,8 @@ class Admission:
             return None
         self._tried = held
         doubts = self.proof.doubts
-        return Prove(ranges, 2 if self._has_disagreed else 1, doubts, early=claim is None and not doubts)
+        passes = 2 if self._has_disagreed else 1  # two show this host's own noise
+        return Prove(ranges, passes, with_state=doubts, early=claim is None and not doubts)
 
     def awaits_witness(self, head: Head, held: Lineage) -> bool:
         """Whether to keep the state ``held`` until the next commit, since the result of the round that it has
@@ -213,7 +259,7 @@ class Admission:
 
     def attests(self, head: Head, me: MemberId, members: Members) -> Attest:
         """Return what this replica should publish of its work in the open round."""
-        if self.proof is None or not head.plan.catchers or is_erratic(self.proof.noise, self.proof.coarse):
+        if self.proof is None or not head.plan.catchers or self.proof.standard.is_erratic:
             return Attest.NOTHING
         catchers = [members.record(catcher.member) for catcher in head.plan.catchers]
         waiting = [
@@ -239,13 +285,14 @@ class Admission:
             self._trial = trial._replace(results=results)
             return
         self._trial = None
-        noise = noise_of(*results) if len(results) > 1 else UNKNOWN
+        noise = apart(*results).parts if len(results) > 1 else ()
+        measured = Standard(noise, result.coarse)
         if trial.is_common and self.proof.admitted:
             self.proof = replace(self.proof, result=result)
         elif trial.is_common:
-            self.proof = replace(self.proof, result=result, noise=noise, coarse=result.coarse)
+            self.proof = replace(self.proof, result=result, standard=measured)
         elif own is not None and not self.proof.admitted:
-            self._own = Claim(own, result, noise)
+            self._own = Claim(own, result, measured)
             self._compare(out)
 
     def _compare(self, out: list[Effect]) -> None:
@@ -265,15 +312,28 @@ class Admission:
         """A first disagreement may be the witness's fault, or the step is more than its microbatches."""
         assert self.proof is not None
         reason = objection(own, theirs)
-        if reason and self._has_disagreed:
-            _refuse(reason, own.record, theirs.record, out)
-        elif reason:
+        known = theirs.standard if theirs.standard.noise else own.standard
+        if not reason:
+            self._needed -= 1
+            if not self._needed:
+                self._admit(replace(known, confirmed=True))
+        elif not self._has_disagreed:
             self._has_disagreed = True
             self._doubt()
-        elif self._needed > 1:
-            self._needed -= 1
+        elif (
+            not theirs.standard.confirmed and own.standard.is_steady and are_twins(own.record, theirs.record)
+        ):
+            # The witness began alone, so this is the tie of two that start together.
+            out.append(Note("erratic", self._round, VARIES))
+            self._admit(replace(known, varies=True))
         else:
-            self._admit(own.noise if theirs.noise == UNKNOWN else theirs.noise, own.result.coarse)
+            _refuse(reason, own.record, theirs.record, out)
+
+
+def _settled_standard(records: list[Record]) -> Standard | None:
+    """Return what an admitted life among ``records`` knows of whether replicas agree, if any knows it."""
+    admitted = (record.proof for record in records if record.proof is not None and record.proof.admitted)
+    return next((proof.standard for proof in admitted if proof.standard.is_settled), None)
 
 
 def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
@@ -282,6 +342,6 @@ def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
     is_edited = bool(found.edits)
     if is_edited:
         reason += f"; {UNDO}"
-    elif not (found.conflicts or found.upgrades):
+    elif not (found.conflicts or found.samples or found.surroundings):
         reason += f"; {SUSPECTS}"
     out.append(Exit(f"it is not admitted: {reason}", restart=not is_edited, suspect=not is_edited))

@@ -7,6 +7,7 @@ Its key ``config`` holds the ``JobConfig``, its key ``script`` may hold further 
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -22,6 +23,10 @@ FOLLOWING: Final = ("ftar.buckets", "ftar.chunk_bytes", "catch_up.ranges")
 SHOWN: Final = 60  # characters of a value
 LAYOUT: Final = "the layout"  # the setting that says which part of each tensor lies at which rank
 NAMED: Final = 3  # files or buffers in a message
+# Replicas of one job may each have their own value of such an option.
+OWN_OPTION: Final = re.compile(
+    r"((?:^|[-_. ])(?:seed|rank|replica|(?:replica|log|out|output).?(?:id|dir))[= ])\S+"
+)
 
 
 class Program(msgspec.Struct, frozen=True):
@@ -35,6 +40,13 @@ class Program(msgspec.Struct, frozen=True):
     files:      digests of its own source files, and of the files of settings that its arguments name
     constants:  digests of the buffers that are in no state_dict, such as rotary frequencies
     weights:    a digest of sampled elements of the initial parameters
+    main:       the name of the file that was started
+    variables:  digests of the environment variables that its source files name
+    tensors:    the type, shape and placement of the state's tensors; names that differ only in numbers share
+                an entry
+    parts:      the names of the parts of a sketch (``proof.py``)
+    order:      a digest of the size, order and seed of the data
+    own_data:   whether its own code makes the samples, and so may augment them differently in each replica
     """
 
     arguments: str = ""
@@ -45,10 +57,18 @@ class Program(msgspec.Struct, frozen=True):
     files: dict[str, str] = {}
     constants: dict[str, str] = {}
     weights: str = ""
+    main: str = ""
+    variables: dict[str, str] = {}
+    tensors: dict[str, str] = {}
+    parts: tuple[str, ...] = ()
+    order: str = ""
+    own_data: bool = False
 
     def edits(self, of_job: Program) -> list[str]:
         """Name the differences in code and arguments."""
         found = []
+        if self.main and of_job.main and self.main != of_job.main:
+            found.append(f"the script is {self.main} and was {of_job.main}")
         if files := differing(self.files, of_job.files):
             found.append(f"{some(files)} {'has' if len(files) == 1 else 'have'} changed")
         if self.arguments != of_job.arguments:
@@ -62,6 +82,17 @@ class Program(msgspec.Struct, frozen=True):
         names = differing(self.versions, of_job.versions)[:NAMED]
         return [f"{name} is {self.versions[name]} and was {of_job.versions[name]}" for name in names]
 
+    def surroundings(self, of_job: Program) -> list[str]:
+        """Name the differences in libraries and environment variables."""
+        names = differing(self.variables, of_job.variables)[:NAMED]
+        return self.upgrades(of_job) + [f"the variable {name} has another value" for name in names]
+
+    def other_tensor(self, of_job: Program) -> str:
+        """Name a tensor with another type, shape or placement, as the end of a sentence; "" if none has."""
+        for name in differing(self.tensors, of_job.tensors):
+            return f", since {name} is {self.tensors[name]}, and was {of_job.tensors[name]}"
+        return ""
+
 
 class _Described(msgspec.Struct):
     script: dict[str, str] | None = None
@@ -71,14 +102,18 @@ class _Described(msgspec.Struct):
 class Differences(NamedTuple):
     """Names how the description of a life differs from that of another.
 
-    conflicts:  in layout or data, with which no life may join, whatever it computes
-    edits:      in code or arguments, which may leave the computation as it is
-    upgrades:   in the versions of libraries
+    conflicts:     in layout or data, with which no life may join, whatever it computes
+    samples:       in data that the script's own code makes; a conflict unless results depend on the replica
+    edits:         in code or arguments, which may leave the computation as it is
+    surroundings:  in libraries or environment variables
+    is_known:      whether both describe their program
     """
 
     conflicts: Sequence[str] = ()
+    samples: Sequence[str] = ()
     edits: Sequence[str] = ()
-    upgrades: Sequence[str] = ()
+    surroundings: Sequence[str] = ()
+    is_known: bool = False
 
     @property
     def is_same(self) -> bool:
@@ -87,16 +122,36 @@ class Differences(NamedTuple):
 
 @lru_cache(maxsize=256)
 def compared(own: bytes, theirs: bytes) -> Differences:
-    """Compare two descriptions. What only one of them has is no difference."""
-    if own == theirs or not (own and theirs):
+    """Compare the descriptions of two replicas. What only one of them has is no difference."""
+    here = _decoded(own)
+    there = _decoded(theirs)
+    program = here.program
+    of_job = there.program
+    if program is None or of_job is None:
         return Differences()
-    here, there = (msgspec.json.decode(unpacked(one), type=_Described) for one in (own, theirs))
-    if here.program is None or there.program is None:
-        return Differences()
-    conflicts = [f"{name} has other content" for name in differing(here.program.data, there.program.data)[:1]]
+    conflicts: list[str] = []
+    samples: list[str] = []
+    if names := differing(program.data, of_job.data):
+        (samples if program.own_data else conflicts).append(f"{names[0]} has other content")
     if here.script and there.script and LAYOUT in differing(here.script, there.script):
-        conflicts.append(f"{LAYOUT} is {here.script[LAYOUT]} here and {there.script[LAYOUT]} in the job")
-    return Differences(conflicts, here.program.edits(there.program), here.program.upgrades(there.program))
+        layouts = f"{here.script[LAYOUT]} here and {there.script[LAYOUT]} in the job"
+        conflicts.append(f"{LAYOUT} is {layouts}{program.other_tensor(of_job)}")
+    edits = _without_own_options(program).edits(_without_own_options(of_job))
+    return Differences(conflicts, samples, edits, program.surroundings(of_job), is_known=True)
+
+
+def _without_own_options(program: Program) -> Program:
+    return msgspec.structs.replace(program, arguments=OWN_OPTION.sub(r"\1*", program.arguments))
+
+
+def part_name(description: bytes, part: int) -> str:
+    """Return " in " and the name of a part of a sketch, or "" if ``description`` has none."""
+    names = (_decoded(description).program or Program()).parts
+    return f" in {names[part]}" if part < len(names) else ""
+
+
+def _decoded(description: bytes) -> _Described:
+    return msgspec.json.decode(unpacked(description), type=_Described) if description else _Described()
 
 
 def differing(own: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:

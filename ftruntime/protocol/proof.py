@@ -1,26 +1,46 @@
 """Defines what a replica publishes about its computations, and when two of them agree (design 3.13).
 
 Equal programs give equal gradients for equal samples on an equal state, apart from rounding. A *sketch* is a
-short linear image of a gradient, so the distance of two sketches estimates that of the gradients.
+short linear image of a gradient, so the distance of two sketches estimates that of the gradients. It has a
+*part* for each tensor, or in a large model for a few neighbouring ones, and each part is judged by itself.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Final
+import struct
+from collections.abc import Iterable, Sequence
+from itertools import zip_longest
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from .ids import Lineage, Step
 from .ledger import SampleRange
 
-UNKNOWN: Final = -1.0  # a noise that was not measured
+# For each part, the distance between two computations of one result by one process; empty if unknown.
+Noise: TypeAlias = tuple[float, ...]
 FARTHEST: Final = 2.0  # the distance of opposite gradients
-# The tolerated distances, for float32 and for a computation with fewer bits.
-SAME_ORDER: Final = (1e-4, 1e-2)  # if both add up in the same order
-OTHER_ORDER: Final = (2e-3, 1e-1)  # if not; a script whose own noise is above this does not repeat itself
 NOISE_MARGIN: Final = 4  # two honest replicas are at most this many times the noise apart
-NOISE_GROWTH: Final = 10  # how much the noise may grow as gradients shrink; more is a fault of the host
+NOISE_GROWTH: Final = 2.5  # how much the noise may grow as gradients shrink; more is a fault of the host
+
+
+class Floors(NamedTuple):
+    """The distances that rounding may cause in one part (benchmarks/training/differences.md).
+
+    same_order:   if both replicas add up in the same order
+    other_order:  if not. A script whose own noise is above this does not repeat itself
+    one_tensor:   if other kernels may also tip a choice, as that of an expert. The whole gradient is then
+                  held to ``other_order``
+    """
+
+    same_order: float
+    other_order: float
+    one_tensor: float
+
+
+FLOAT32: Final = Floors(1e-4, 2e-3, 2e-3)
+FEWER_BITS: Final = Floors(1e-2, 1e-1, 5e-1)
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True):
@@ -28,9 +48,10 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
 
     whole:   whether ``ranges`` were all samples of its attempt, and not only the first microbatch
     loss:    the mean loss, for messages, if the loop reports a finite one
-    sketch:  empty if the gradient is not finite
+    sketch:  the ``packed_sketch``, or empty if the gradient is not finite
     coarse:  whether it has computed with fewer bits than float32 has. A witness does not look
     state:   a checksum of sampled elements of the state, if that was asked for
+    tuned:   whether the process may have chosen its kernels by timing them
     """
 
     step: Step
@@ -38,9 +59,39 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
     ranges: tuple[SampleRange, ...]
     whole: bool
     loss: float | None
-    sketch: tuple[float, ...]
+    sketch: tuple[bytes, ...]
     coarse: bool = False
     state: int | None = None
+    tuned: bool = False
+
+
+class Standard(msgspec.Struct, frozen=True, array_like=True):
+    """What is known of how well a script agrees with itself.
+
+    coarse:     whether ``noise`` was measured with fewer bits than float32 has
+    confirmed:  whether two replicas have agreed, so that results do not depend on the replica
+    varies:     whether replicas with equal descriptions have disagreed, and no majority showed a faulty one
+    """
+
+    noise: Noise = ()
+    coarse: bool = False
+    confirmed: bool = False
+    varies: bool = False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it is known if replicas agree."""
+        return self.confirmed or self.is_erratic
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether rounding explains the noise of every part."""
+        return max(self.noise, default=0.0) <= floors(self.coarse).other_order
+
+    @property
+    def is_erratic(self) -> bool:
+        """Whether the script disagrees with itself by more than rounding explains."""
+        return self.varies or usual(self.noise) > floors(self.coarse).other_order
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True):
@@ -48,44 +99,75 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
 
     admitted:  whether this life may contribute
     result:    its newest result that others may compare with theirs
-    noise:     the distance between two computations of one result by this script, or ``UNKNOWN``
-    coarse:    whether that was measured with fewer bits than float32 has
+    standard:  the job's if it is admitted, and before that what it has measured itself
     doubts:    whether it was edited or has disagreed once, and so asks for the results of whole steps
     """
 
     admitted: bool = False
     result: Result | None = None
-    noise: float = UNKNOWN
-    coarse: bool = False
+    standard: Standard = Standard()
     doubts: bool = False
 
 
-def distance(one: Result, other: Result) -> float:
-    """Return the distance of two gradients as a share of the longer one."""
-    if not (one.sketch and other.sketch):
-        return FARTHEST if one.sketch or other.sketch else 0.0
-    longer = max(math.hypot(*one.sketch), math.hypot(*other.sketch))
-    return math.dist(one.sketch, other.sketch) / longer if longer else 0.0
+class Apart(NamedTuple):
+    """The distance of two gradients as a share of the longer one, in the ``whole`` and in their ``parts``."""
+
+    whole: float
+    parts: tuple[float, ...]
 
 
-def noise_of(first: Result, second: Result) -> float:
-    """Return the noise that two computations of one result show. Gradients of zeros show nothing."""
-    return distance(first, second) if any(first.sketch) or any(second.sketch) else UNKNOWN
+def packed_sketch(parts: Iterable[Sequence[float]]) -> tuple[bytes, ...]:
+    return tuple(struct.pack(f"<{len(sums)}f", *sums) for sums in parts)
 
 
-def is_erratic(noise: float, coarse: bool) -> bool:
-    """Return whether a script with ``noise`` disagrees with itself by more than rounding explains."""
-    return noise > OTHER_ORDER[coarse]
+def apart(one: Result, other: Result) -> Apart:
+    """Compare two sketches.
+
+    A part counts as at least as long as the usual one. Some gradients are zero but for rounding, as that of a
+    bias before a normalisation, and those of two honest replicas have nothing in common.
+    """
+    if [len(part) for part in one.sketch] != [len(part) for part in other.sketch]:
+        return Apart(FARTHEST, (FARTHEST,))
+    pairs = [(_sums(mine), _sums(theirs)) for mine, theirs in zip(one.sketch, other.sketch, strict=True)]
+    distances = [math.dist(*pair) for pair in pairs]
+    lengths = [max(math.hypot(*mine), math.hypot(*theirs)) for mine, theirs in pairs]
+    least = usual(lengths)
+    if not least:
+        return Apart(0.0, ())
+    shares = (distance / max(length, least) for distance, length in zip(distances, lengths, strict=True))
+    return Apart(math.hypot(*distances) / math.hypot(*lengths), tuple(shares))
 
 
-def joint_noise(of_job: float, own: float) -> float:
+def _sums(part: bytes) -> tuple[float, ...]:
+    return struct.unpack(f"<{len(part) // 4}f", part)
+
+
+def usual(values: Iterable[float]) -> float:
+    """Return the median of the ``values`` that are not zero. Tensors without a gradient say nothing."""
+    found = sorted(value for value in values if value)
+    return found[len(found) // 2] if found else 0.0
+
+
+def floors(coarse: bool) -> Floors:
+    return FEWER_BITS if coarse else FLOAT32
+
+
+def joint_noise(of_job: Noise, own: Noise) -> Noise:
     """Return the noise to allow for. A host that computes at random must not excuse itself by that (!)."""
-    if of_job == UNKNOWN:
-        return max(own, 0.0)
-    return max(of_job, min(own, NOISE_GROWTH * of_job))
+    if not of_job:
+        return own
+    pairs = zip_longest(_evened(of_job), own, fillvalue=0.0)
+    return tuple(max(known, min(measured, NOISE_GROWTH * known)) for known, measured in pairs)
 
 
-def tolerance(noise: float, coarse: bool, same_order: bool) -> float:
-    """Return the largest distance of two honest replicas."""
-    floors = SAME_ORDER if same_order and not noise else OTHER_ORDER
-    return floors[coarse] + NOISE_MARGIN * noise
+def farthest_excess(distances: Sequence[float], floor: float, noise: Noise) -> int | None:
+    """Return the part that is farthest apart among those that ``floor`` and ``noise`` do not explain."""
+    pairs = enumerate(zip_longest(distances, _evened(noise), fillvalue=0.0))
+    unexplained = [part for part, (distance, own) in pairs if distance > floor + NOISE_MARGIN * own]
+    return max(unexplained, key=distances.__getitem__, default=None)
+
+
+def _evened(noise: Noise) -> Noise:
+    """Give each part at least the usual noise, since in one measurement a part may have been lucky."""
+    least = usual(noise)
+    return tuple(max(part, least) for part in noise)

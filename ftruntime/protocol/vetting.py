@@ -2,7 +2,7 @@
 
 While a job trains, one contributor is the *witness*: it publishes what it computes anyway. While nobody
 trains, all holders of the base compute the same samples twice, and one of them is the *reference*. It is an
-admitted life if there is one, and otherwise the first with which most of the others agree.
+admitted life if there is one, and otherwise one with which most of the others agree.
 """
 
 from __future__ import annotations
@@ -10,68 +10,162 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from .batch import Ranges, deal, sample_count
 from .config import JobConfig
-from .description import compared
+from .description import Differences, compared, part_name
 from .head import Head
 from .ids import MemberId
 from .plan import Base, Plan
-from .proof import UNKNOWN, Proof, Result, distance, is_erratic, joint_noise, tolerance
+from .proof import (
+    NOISE_MARGIN,
+    Result,
+    Standard,
+    apart,
+    farthest_excess,
+    floors,
+    joint_noise,
+    usual,
+)
 from .record import Record
 from .skips import Gaps
 
 
 class Claim(NamedTuple):
-    """Says that the life with ``record`` has computed ``result``, and measured ``noise``."""
+    """Says that the life with ``record`` has computed ``result``, and what it knows of the script."""
 
     record: Record
     result: Result
-    noise: float
+    standard: Standard
 
 
 def objection(own: Claim, theirs: Claim) -> str:
     """Return why the life that claims ``own`` must not train with the other one, or "" if it may."""
     found = compared(own.record.description, theirs.record.description)
-    if found.conflicts:
-        return "; ".join(found.conflicts)
-    if found.edits and len({own.result.state, theirs.result.state} - {None}) > 1:
-        step = own.result.step
+    # Gradients of zeros show no noise, so the job may have begun without knowing its own.
+    is_measured = bool(theirs.standard.noise)
+    if theirs.standard.is_erratic or (own.standard.is_erratic and not is_measured):
+        return objection_to_description(found)
+    if found.conflicts or found.samples:
+        return "; ".join([*found.conflicts, *found.samples])
+    states = (own.result.state, theirs.result.state)
+    if found.edits and None not in states and states[0] != states[1]:
         other = theirs.record.member.replica
-        return "; ".join(
-            [f"its updates lead to another state at step {step} than replica {other}'s", *found.edits]
-        )
-    noise = joint_noise(theirs.noise, own.noise)
-    coarse = own.result.coarse
-    if is_erratic(own.noise if theirs.noise == UNKNOWN else theirs.noise, coarse):
-        return unprovable(found.edits)
-    if found.edits and theirs.noise != UNKNOWN and theirs.record.proof is not None:
-        coarse &= theirs.record.proof.coarse  # an edit must not earn a wider tolerance by using fewer bits
-    # With few bits, kernels that each process chooses for itself differ visibly. Only an edit is worth the
-    # risk of taking that for another program.
-    is_shrunk = own.record.layout is not None or theirs.record.layout is not None
-    same_order = not (is_shrunk or found.upgrades or own.noise > 0) and bool(found.edits or not coarse)
-    apart = distance(own.result, theirs.result)
-    if apart <= tolerance(noise, coarse, same_order):
+        reason = f"its updates lead to another state at step {own.result.step} than replica {other}'s"
+        return "; ".join([reason, *found.edits])
+    part = _disagreeing_part(own, theirs, found)
+    if part is None:
         return ""
-    return "; ".join([_disagreement(own, theirs, apart), *found.edits, *found.upgrades])
+    return "; ".join([_disagreement(own, theirs, part), *found.edits, *found.surroundings])
 
 
-def unprovable(edits: Sequence[str]) -> str:
+def objection_to_description(found: Differences) -> str:
     """Return the objection to a life that only its description can admit, or "" if there is none."""
-    return f"its results cannot be compared with the job's, and {'; '.join(edits)}" if edits else ""
+    if found.conflicts or not found.edits:
+        return "; ".join(found.conflicts)
+    return f"its results cannot be compared with the job's, and {'; '.join(found.edits)}"
 
 
-def _disagreement(own: Claim, theirs: Claim, apart: float) -> str:
+def _disagreeing_part(own: Claim, theirs: Claim, found: Differences) -> int | None:
+    """Return a part in which the two gradients are farther apart than honest ones are, or None."""
+    of_job = theirs.standard
+    coarse = own.result.coarse
+    if found.edits and of_job.noise:
+        coarse &= of_job.coarse  # an edit must not earn a wider tolerance by using fewer bits
+    tolerated = floors(coarse)
+    noise = joint_noise(of_job.noise, own.standard.noise)
+    distance = apart(own.result, theirs.result)
+
+    is_shrunk = own.record.layout is not None or theirs.record.layout is not None
+    has_other_kernels = is_shrunk or bool(found.surroundings)
+    is_noisy = any(noise) or any(own.standard.noise)
+    # With few bits, any other order of a sum shows, and a description does not list all its causes. Only an
+    # edit is worth the risk of taking that for another program.
+    if not (has_other_kernels or is_noisy or (coarse and not found.edits)):
+        return farthest_excess(distance.parts, tolerated.same_order, noise)
+
+    # Other kernels give another result, but the same one each time. A faulty host does not repeat itself.
+    repeats = bool(own.standard.noise) and (
+        farthest_excess(own.standard.noise, tolerated.other_order, of_job.noise) is None
+    )
+    is_close = distance.whole <= tolerated.other_order + NOISE_MARGIN * usual(noise)
+    if (has_other_kernels or own.result.tuned) and repeats and is_close:
+        return farthest_excess(distance.parts, tolerated.one_tensor, noise)
+    return farthest_excess(distance.parts, tolerated.other_order, noise)
+
+
+def _disagreement(own: Claim, theirs: Claim, part: int) -> str:
+    step = own.result.step
     who = f"replica {own.record.member.replica}"
     other = f"replica {theirs.record.member.replica}"
-    gap = f"{100 * apart:.3g}% apart" if own.result.sketch and theirs.result.sketch else "not both finite"
+    gap = "not both finite"
+    if own.result.sketch and theirs.result.sketch:
+        share = apart(own.result, theirs.result).parts[part]
+        gap = f"{100 * share:.3g}% apart{part_name(own.record.description, part)}"
     losses = [f"{claim.result.loss:.4g}" for claim in (own, theirs) if claim.result.loss is not None]
     if len(set(losses)) < 2:
-        return f"at step {own.result.step} the gradients of {who} and {other} for the same samples are {gap}"
+        return f"at step {step} the gradients of {who} and {other} for the same samples are {gap}"
     return (
-        f"at step {own.result.step} {who} computes a loss of {losses[0]} where {other} had {losses[1]}, and "
-        f"their gradients are {gap}"
+        f"at step {step} {who} computes a loss of {losses[0]} where {other} had {losses[1]}, and their "
+        f"gradients are {gap}"
     )
+
+
+def are_twins(one: Record, other: Record) -> bool:
+    """Return whether two lives are known to run the same script in the same surroundings."""
+    found = compared(one.description, other.description)
+    return found.is_known and not (found.conflicts or found.edits or found.surroundings)
+
+
+def reference_among(claims: Sequence[Claim]) -> Claim:
+    """Return the claim that sets the standard for new lives, none of which has more right than another.
+
+    If one has a majority, the others are wrong. Otherwise the most frequent program is the job's, and if its
+    own lives have no majority either, its results depend on the replica, as with a seed for each.
+    """
+    steady = [claim for claim in claims if claim.standard.is_steady]
+    if 2 * len(steady) >= len(claims):  # the script repeats itself, so the others' hosts are at fault
+        claims = steady
+    chosen = _most_agreed(claims)
+    if not _has_majority(chosen, claims):
+        programs: list[list[Claim]] = []
+        for claim in claims:
+            known = next((twins for twins in programs if are_twins(claim.record, twins[0].record)), None)
+            if known is None:
+                programs.append([claim])
+            else:
+                known.append(claim)
+        claims = max(programs, key=len)
+        chosen = _most_agreed(claims)
+    has_majority = _has_majority(chosen, claims)
+    standard = replace(chosen.standard, confirmed=has_majority and len(claims) > 1, varies=not has_majority)
+    return chosen._replace(standard=standard)
+
+
+def _most_agreed(claims: Sequence[Claim]) -> Claim:
+    """Return a claim of the majority if there is one, and in a tie of two the first, with their usual noise.
+
+    This is Boyer and Moore's vote, which compares each claim once.
+    """
+    standard = _median_standard(claims)
+    candidate = claims[0]
+    lead = 0
+    for claim in claims:
+        if not lead:
+            candidate = claim._replace(standard=standard)
+        lead += -1 if objection(claim, candidate) else 1
+    return candidate
+
+
+def _has_majority(reference: Claim, claims: Sequence[Claim]) -> bool:
+    return 2 * sum(not objection(claim, reference) for claim in claims) > len(claims)
+
+
+def _median_standard(claims: Sequence[Claim]) -> Standard:
+    """Return what the middle one of ``claims`` has measured. Of two the noisier counts."""
+    measured = sorted((claim.standard for claim in claims), key=lambda one: (usual(one.noise), one.noise))
+    return measured[len(measured) // 2]
 
 
 def witness_of(config: JobConfig, plan: Plan, records: Sequence[Record]) -> Record | None:
@@ -99,6 +193,18 @@ def common_ranges(config: JobConfig, head: Head, base: Base) -> Ranges:
     return Gaps(base.ledger, head.steering.skips).around({0: dealt[0]})[0]
 
 
+def common_claims(config: JobConfig, head: Head, base: Base, records: Sequence[Record]) -> list[Claim]:
+    """Return the claims in ``records`` that are about the common samples on the state ``base``."""
+    claims = [
+        Claim(record, record.proof.result, record.proof.standard)
+        for record in records
+        if record.proof is not None and record.proof.result is not None
+    ]
+    at_base = [claim for claim in claims if claim.result.lineage == base.lineage and claim.result.whole]
+    ranges = common_ranges(config, head, base) if at_base else ()
+    return [claim for claim in at_base if claim.result.ranges == ranges]
+
+
 class Founding:
     """The comparison of the live ``records`` that hold ``base``, of which nobody has trained a step yet.
 
@@ -116,26 +222,12 @@ class Founding:
         self._head = head
         self._unwell = unwell
         self._records = records
-        self._holders = [r for r in records if r.holds(base.lineage) and r.ready and r.member not in unwell]
+        ready = [r for r in records if r.holds(base.lineage) and r.ready and r.member not in unwell]
         # A life that is not admitted can only pause within the computation that the others wait for.
-        self._holders = [r for r in self._holders if not r.paused or is_unproven(head, r)]
-        self.claims: dict[MemberId, Claim] = {}
-        if any(self._result_at(base, record) for record in records):
-            ranges = common_ranges(config, head, base)
-            for record in self._holders:
-                result = self._result_at(base, record)
-                if (
-                    record.proof is not None
-                    and result is not None
-                    and result.whole
-                    and result.ranges == ranges
-                ):
-                    self.claims[record.member] = Claim(record, result, record.proof.noise)
-
-    @staticmethod
-    def _result_at(base: Base, record: Record) -> Result | None:
-        result = (record.proof or Proof()).result
-        return result if result is not None and result.lineage == base.lineage else None
+        self._holders = [r for r in ready if not r.paused or is_unproven(head, r)]
+        self.claims = {
+            claim.record.member: claim for claim in common_claims(config, head, base, self._holders)
+        }
 
     @property
     def is_wanted(self) -> bool:
@@ -161,18 +253,12 @@ class Founding:
                 return self.claims[record.member]
         if any(record.proof is not None and record.member in training for record in admitted):
             return None
-        best = None
-        most = 0
-        noise = median_noise([claim.noise for claim in self.claims.values()])
-        for claim in self.claims.values():
-            if all(compared(claim.record.description, other.description).is_same for other in admitted):
-                candidate = claim._replace(noise=noise)
-                if (count := len(self.agreeing(candidate))) > most:
-                    best = candidate
-                    most = count
-            if 2 * most > len(self.claims):
-                break
-        return best
+        allowed = [
+            claim
+            for claim in self.claims.values()
+            if all(compared(claim.record.description, other.description).is_same for other in admitted)
+        ]
+        return reference_among(allowed) if allowed else None
 
     def agreeing(self, reference: Claim | None) -> list[MemberId]:
         """Return the members to whose claims ``reference`` has no objection."""
@@ -191,8 +277,3 @@ class Founding:
         if len({*well, *agreeing}) < min_replicas and not is_tested:
             return well  # nor does this round train, so that a new life can take over from one that hangs
         return [member for member in able if member not in unproven or member in agreeing]
-
-
-def median_noise(noises: Sequence[float]) -> float:
-    """Return the noise of a job whose replicas have measured ``noises``. Of two, the larger counts."""
-    return sorted(noises)[len(noises) // 2] if noises else UNKNOWN

@@ -190,7 +190,7 @@ class RankProcess:
         program = None
         if resumes:
             more[LAYOUT] = layout_of(trainee, self._layout)
-            program = ScriptProgram(me, trainee, script.buffers, self._feed.sample(me.position))
+            program = ScriptProgram(me, trainee, script.buffers, self._feed)
         self._resumption = Resumption(
             me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, program, self.phase
         )

@@ -6,28 +6,30 @@ import pytest
 
 from ftruntime.protocol.description import Program, packed
 from ftruntime.protocol.ids import MemberId
-from ftruntime.protocol.proof import UNKNOWN, Proof, Result
+from ftruntime.protocol.proof import Result, Standard, packed_sketch
 from ftruntime.protocol.record import Held, Record, Stance
 from ftruntime.protocol.shrink import ShrunkLayout
-from ftruntime.protocol.vetting import Claim, objection
+from ftruntime.protocol.vetting import Claim, objection, reference_among
 
 EDITED = {"files": {"model/loss.py": "new"}}
+UPGRADED = {"versions": {"torch": "3"}}
+COARSE = {"coarse": True}
+LENGTHS = {"embed": 10.0, "hidden": 1.0, "out": 1.0, "bias": 1e-9}  # the last is zero but for rounding
 
 
-def claim(replica, off=0.0, noise=0.0, coarse=False, loss=2.87, layout=None, **program):
-    program = {"files": {"model/loss.py": "old"}, "data": {"sample 5": "a"}, **program}
+def claim(replica, off=0.0, noise=0.0, coarse=False, loss=2.87, layout=None, tuned=False, **program):
+    """``off`` is the error of the gradient of ``hidden``. ``noise`` is that of all parts, if known."""
+    usual = {"files": {"model/loss.py": "old"}, "data": {"sample 5": "a"}, "versions": {"torch": "2"}}
+    program = Program(**usual | {"main": "train.py", "variables": {"SIGN": "+"}} | program, parts=(*LENGTHS,))
+    held = Held(7, "state", ())
+    description = packed({"program": program})
     record = Record(
-        MemberId(replica, 1),
-        Held(7, "state", ()),
-        1,
-        1,
-        Stance.RUNNING,
-        True,
-        layout=layout,
-        description=packed({"program": Program(**program)}),
-        proof=Proof(coarse=coarse),
+        MemberId(replica, 1), held, 1, 1, Stance.RUNNING, True, layout=layout, description=description
     )
-    return Claim(record, Result(7, "state", (), True, loss, () if off is None else (1.0, off), coarse), noise)
+    sums = [(10.0, 0.0), (1.0, off), (1.0, 0.0), (1e-9 * replica, 1e-9)]
+    sketch = () if off is None else packed_sketch(sums)
+    result = Result(7, "state", (), True, loss, sketch, coarse, tuned=tuned)
+    return Claim(record, result, Standard(() if noise is None else (noise,) * len(sums), coarse))
 
 
 @pytest.mark.parametrize(
@@ -35,10 +37,12 @@ def claim(replica, off=0.0, noise=0.0, coarse=False, loss=2.87, layout=None, **p
     [
         ({"off": 1e-5, **EDITED}, {}),
         ({"off": 1e-3, "layout": ShrunkLayout((1,), 0.5, 1)}, {}),
-        ({"off": 0.05, "coarse": True}, {"coarse": True}),
-        ({"off": 0.3, "coarse": True, "noise": 0.1}, {"coarse": True, "noise": 0.02}),
+        ({"off": 0.06, **COARSE}, COARSE),
+        ({"off": 0.3, "noise": 0.1, **COARSE}, {"noise": 0.02, **COARSE}),
+        ({"off": 0.3, **UPGRADED, **COARSE}, COARSE),
+        ({"off": 0.3, "tuned": True, **COARSE}, COARSE),
         ({"off": 9.0}, {"noise": 0.5}),
-        ({"off": 9.0, "noise": 0.5}, {"noise": UNKNOWN}),
+        ({"off": 9.0, "noise": 0.5}, {"noise": None}),
     ],
 )
 def test_rounding_and_a_scripts_own_noise_are_no_objection(own, of_job):
@@ -48,15 +52,51 @@ def test_rounding_and_a_scripts_own_noise_are_no_objection(own, of_job):
 @pytest.mark.parametrize(
     ("own", "of_job", "words"),
     [
-        ({"off": 1e-3}, {}, "the gradients of replica 2 and replica 0 for the same samples are 0.1% apart"),
+        ({"off": 1e-3}, {}, "replica 2 and replica 0 for the same samples are 0.1% apart in hidden"),
         ({"off": 1.0, "loss": 3.91, **EDITED}, {}, "3.91 where replica 0 had 2.87, and their gradients"),
-        ({"off": 0.05, "coarse": True, **EDITED}, {"coarse": True}, "; model/loss.py has changed"),
-        ({"off": 5e-3, "coarse": True, **EDITED}, {}, "; model/loss.py has changed"),
+        ({"off": 0.05, **COARSE, **EDITED}, COARSE, "; model/loss.py has changed"),
+        ({"off": 5e-3, **COARSE, **EDITED}, {}, "; model/loss.py has changed"),
         ({"off": 0.5, "noise": 0.5}, {"noise": 1e-7}, "apart"),
+        ({"off": 0.15, **COARSE}, COARSE, "apart in hidden"),
+        ({"off": 0.3, "noise": 0.3, "tuned": True, **COARSE}, COARSE, "apart in hidden"),
+        ({"off": 0.3, "noise": None, "tuned": True, **COARSE}, COARSE, "apart in hidden"),
+        ({"off": 1.0, "variables": {"SIGN": "-"}}, {}, "the variable SIGN has another value"),
         ({"off": None}, {}, "not both finite"),
         ({"data": {"sample 5": "b"}}, {}, "sample 5 has other content"),
+        ({"data": {"sample 5": "b"}, "own_data": True}, {}, "sample 5 has other content"),
         ({"arguments": "--lr 2"}, {"noise": 0.5, "arguments": "--lr 1"}, "have '--lr 2' for '--lr 1'"),
     ],
 )
 def test_an_objection_names_what_differs(own, of_job, words):
     assert words in objection(claim(2, **own), claim(0, **of_job))
+
+
+AUGMENTED = [{"own_data": True, "data": {"sample 5": digest}} for digest in "ab"]
+
+
+@pytest.mark.parametrize(
+    ("lives", "admitted", "varies"),
+    [
+        ([{}, {}], [0, 1], False),
+        ([{"off": 1}, {}, {}], [1, 2], False),
+        ([{"off": 1, "noise": 0.3}, {}], [1], False),
+        ([{}, {"off": 1}], [0, 1], True),
+        ([{}, {"off": 1}, {"off": 2}], [0, 1, 2], True),
+        ([{}, {"off": 1}, {}, {"off": 1}], [0, 1, 2, 3], True),
+        ([{"arguments": "--seed 0"}, {"off": 1, "arguments": "--seed 1"}], [0, 1], True),
+        ([{"arguments": "--lr 0"}, {"off": 1, "arguments": "--lr 1"}], [0], False),
+        (AUGMENTED, [0, 1], True),
+        ([{"off": 3, **EDITED}, {}, {"off": 1}], [1, 2], True),
+        ([{}, {"off": 1, **EDITED}], [0], False),
+        ([{}, {"off": 1, **UPGRADED}], [0], False),
+        ([{}, {"off": 1, "main": "other.py"}], [0], False),
+        ([{}, {"off": 1, "variables": {"SIGN": "-"}}], [0], False),
+        ([{}, {"off": 1, "data": {"sample 5": "b"}}], [0], False),
+    ],
+)
+def test_lives_that_start_together_may_differ_only_if_one_script_does_so_in_most(lives, admitted, varies):
+    claims = [claim(replica, **life) for replica, life in enumerate(lives)]
+    reference = reference_among(claims)
+    assert [replica for replica, own in enumerate(claims) if not objection(own, reference)] == admitted
+    assert reference.standard.varies == varies
+    assert reference.standard.confirmed == (len(admitted) > 1 and not varies)

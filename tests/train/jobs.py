@@ -169,7 +169,7 @@ def habits():
     torch.save(model.state_dict(), f"begin-{name}.pt")
     for step in with_a_kill(Trainer.steps, job, 16):
         for x, y in step:
-            weight = 1 + int(100 * x.abs().sum()) % 4
+            weight = 1 + job.me.replica + 2 * job.me.position
             step.backward(loss_of(model, x, y), weight=weight)
             torch.save((x, y, weight), f"batch-{step.number}-{name}.pt")
     torch.save((model.state_dict(), ema.state_dict(), [u._asdict() for u in updates]), f"end-{name}.pt")

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import re
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
+import torch
 
-from benchmarks.training.differences import DIFFERENCES, FILES, Difference, Job
+from benchmarks.training.differences import DIFFERENCES, Difference, Job
+
+from .running import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 BY_TITLE = {difference.title: difference for difference in DIFFERENCES}
 NOTHING = BY_TITLE["nothing"]
 LOG_LINE = BY_TITLE["a new log line"]
-
-
-def settings(**more):
-    return {"settings.json": json.dumps(json.loads(FILES["settings.json"]) | more)}
 
 
 @pytest.fixture(scope="module")
@@ -52,13 +52,49 @@ def test_a_returning_replica_is_refused_with_the_cause_or_else_admitted(job, tit
         assert job.said(since).count("@discarded 1") == 2 * 3
 
 
-def test_with_bfloat16_and_noise_only_the_faulty_one_of_three_first_lives_is_refused(tmp_path):
-    hosts = {"host-0": "flaky", "host-1": "last bits", "host-2": "last bits"}
-    with closing(Job(tmp_path, 3, 1, hosts | settings(bfloat16=True))) as job:
-        job.wait(lambda: "replica 0, life 0: away" in job.said())
-        assert re.search(r"rank 0/0 .* is not admitted: .*either its host computes wrongly", job.said())
-        assert job.restart(LOG_LINE) == ""
-        assert set(re.findall(r"@step \d+ (\d)", job.said())) <= {"1", "2"}
+@pytest.fixture(scope="module")
+def forked(tmp_path_factory):
+    """The folder of the jobs of ``admission_jobs.py``, which one process runs to import torch only once."""
+    folder = tmp_path_factory.mktemp("forked")
+    names = ["faulty_hosts", "augmented", "late", "named_losses", "pipeline", "swapped_axes"]
+    command = [sys.executable, "-m", "tests.train.admission_jobs", str(folder), *names]
+    subprocess.run(command, cwd=ROOT, timeout=900, check=True)
+    return folder
+
+
+def output(folder):
+    text = (folder / "output").read_text()
+    assert (folder / "status").read_text() == "0", text
+    return text
+
+
+def test_in_bfloat16_a_host_that_is_off_in_one_layer_is_refused_and_noise_in_the_last_bits_is_not(forked):
+    text = output(forked / "faulty_hosts")
+    refusals = re.findall(
+        r"(?m)^rank 1/0 .* is not admitted: .*apart in (\S+); .*its host computes wrongly", text
+    )
+    assert refusals == ["2.weight"] * 3, text
+    assert set(re.findall(r"life (\d) trains", text)) == {"1", "4"}
+
+
+@pytest.mark.parametrize(("name", "starts"), [("augmented", 2), ("late", 1)])
+def test_a_script_that_seeds_by_replica_is_told_once_at_each_start_and_trains(forked, name, starts):
+    text = output(forked / name)
+    assert len(re.findall(r"(?m)^replica \d: .*weighs by the replica's number", text)) == starts, text
+    assert "not admitted" not in text and "not the job's" not in text
+
+
+@pytest.mark.parametrize("name", ["named_losses", "pipeline"])
+def test_a_proof_takes_one_of_three_microbatches(forked, name):
+    text = output(forked / name)
+    attempts = re.findall(r"proves attempt (\d+)", text)
+    assert attempts and len(attempts) == len(set(attempts)), text
+
+
+def test_a_stopped_job_continues_with_swapped_axes_as_if_it_had_not_stopped(forked):
+    folders = [forked / "swapped_axes" / name for name in ("swapped", "undisturbed")]
+    assert "the job continues at step 2" in output(folders[0])
+    torch.testing.assert_close(*(torch.load(folder / "weights.pt") for folder in folders))
 
 
 def test_a_script_that_disagrees_with_itself_is_told_once_and_then_held_to_its_files(tmp_path):

@@ -27,7 +27,7 @@ class RandomBatches(Feed):
     def __init__(self, draw: Callable[[], Any], batch_size: int, *, seed: int = 0) -> None:
         if batch_size < 1:
             raise ConfigError(f"batch_size is {batch_size}: it must be at least 1")
-        self._draw = draw
+        self._draw = self.maker = draw
         self.batch = batch_size
         self._seed = seed
 

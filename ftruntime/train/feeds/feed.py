@@ -77,6 +77,7 @@ class Feed(ABC):
     batch:  samples in one microbatch of one rank; 0 if the data does not define it
     state:  saved with the state of the job, and loaded before ``configure``
     until:  nothing is prefetched for this step or later ones; 0 means no limit
+    maker:  the script's dataset, source or function that makes what ``sample`` hashes
 
     ``takes_fillers`` is false if the loop usually reports several microbatches together, so that it could
     not leave a filler out.
@@ -85,6 +86,7 @@ class Feed(ABC):
     batch = 0
     state: FeedState | None = None
     until = 0
+    maker: object = None
     takes_fillers = True
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:

@@ -48,6 +48,7 @@ class IndexedFeed(Feed):
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
         self._loader = loader
+        self.maker = loader.dataset
         self._limit = DamageLimit(max_damaged)
         self._order = order_of(loader)
         self.batch = batch = 1 if self._order.of_batches else batch

@@ -25,7 +25,7 @@ class SourceFeed(Feed):
     """``whole_batch`` is the source's ``batch_size``, the samples of a rank in a step, or else 0."""
 
     def __init__(self, source: SampleSource, max_damaged: int) -> None:
-        self._source = source
+        self._source = self.maker = source
         self.whole_batch: int = getattr(source, "batch_size", 0)
         self._limit = DamageLimit(max_damaged)
         self._thread = ThreadPoolExecutor(1, "fthsdp-data")

@@ -22,7 +22,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .forms import Attempt, LoopForm
 from .gather_waits import GatherWaits
 from .shared_values import SharedValues
-from .sketch import Sketch
+from .sketch import Sketch, parts_of
 from .step import Step
 
 
@@ -38,6 +38,7 @@ class Body:
         self.gradients = form.collector(self.model, self.groups, trainee.place, layout, trainee.losses)
         self._waits: GatherWaits | None = None
         self._for_second_pass: list[Batch] | None = None
+        self._parts: list[list[str]] = []  # of a sketch, once one is wanted
         self.shared = SharedValues()
         trainee.on_contributed = self.shared.committed
         self._attempted = -1  # the step that the body last ran for
@@ -99,16 +100,15 @@ class Body:
     @contextmanager
     def attesting(self, work: Work, step: Step) -> Iterator[None]:
         """Report the result of the block, which runs and completes ``step``, if the driver wants it."""
-        parts = work.parts if isinstance(work, JointWork) else [work]
-        if parts[0].attest is None:
+        works = work.parts if isinstance(work, JointWork) else [work]
+        if works[0].attest is None:
             yield
             return
-        totals = self._form.totals
-        sketch = Sketch(
-            parts, step, self._trainee.place, self._layout, len(totals.bucket_bytes) if totals else 0
-        )
+        self._parts = self._parts or parts_of(self._trainee)
+        totals = len(self._form.totals.bucket_bytes) if self._form.totals else 0
+        sketch = Sketch(works, step, self._trainee, self._layout, self._parts, totals)
         if work.attests_state:  # never of joint work, since a shrunk replica holds its state in other parts
-            sketch.add_state(self._trainee)
+            sketch.add_state()
         first = work.ranges[0]
         size = self._feed.batch * self._layout.batch_ranks
         if work.attests_early and first.count >= size and self._feed.is_trained(first.stream, first.start):

@@ -297,22 +297,26 @@ class Gradients(SubmittedGradients):
         self._first_step = False
         self._being_read = {}
 
-    def so_far(self) -> list[tuple[int, int, Tensor, Number]] | None:
+    def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
         """Return pieces whose sum over all ranks is that of the buckets, if the step were to end now."""
         work = self._work
         assert work is not None
-        if self.losses or self._layout.stages > 1 or any(sharded.unreduced() for sharded in self._sharded):
+        if any(sharded.unreduced() for sharded in self._sharded):
             return None
         scales = self._scales_of(work) or {}
-        found: list[tuple[int, int, Tensor, Number]] = [
-            (bucket, 0, self._floats(work, bucket), scales.get(bucket, 1.0)) for bucket in self._being_read
-        ]
-        for bucket, group in enumerate(self._groups):
-            for param, start, _ in group.pieces if group.module is None else ():
-                # Each of the ranks over which the bucket is summed will have this gradient.
-                ranks = math.prod(len(dim.ranks) for dim in self._layout.outside(param) if dim.name != "tp")
-                if param.grad is not None:
-                    found.append((bucket, start, _flat_gradient(param), self._unit * ranks))
+        found: list[tuple[Tensor, Tensor, Number]] = []
+        for bucket in range(self.buckets):
+            group = self._groups[bucket % len(self._groups)]
+            is_in_bucket = self.losses is not None or bucket in self._being_read
+            for param, start, numel in group.pieces:
+                # Outside FSDP, each of the ranks over which the bucket is yet to be summed will have this.
+                unsummed = self._layout.outside(param) if group.module is None else []
+                ranks = math.prod(len(dim.ranks) for dim in unsummed if dim.name != "tp")
+                if is_in_bucket:
+                    flat = self._floats(work, bucket)[start : start + numel]
+                    found.append((param, flat, scales.get(bucket, 1.0) * ranks))
+                elif group.module is None and param.grad is not None:
+                    found.append((param, _flat_gradient(param), self._unit * ranks))
         return found
 
     def _check(self) -> None:

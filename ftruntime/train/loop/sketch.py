@@ -1,7 +1,7 @@
 """Reduces the gradient of an attempt to a few numbers, which another replica compares with its own.
 
-A sketch adds up every ``LANES``-th element of all buckets at all ranks. It is linear, so it does not matter
-at which rank a sample was computed, or whether a bucket was already summed over the ranks (design 3.13).
+For each tensor, a sketch adds up every ``STRIDE``-th element at all ranks. It is linear, so it does not
+matter at which rank a sample was computed, or whether a bucket was already summed over them (design 3.13).
 """
 
 from __future__ import annotations
@@ -11,60 +11,81 @@ import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ftruntime.driver import Work
-from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.protocol.proof import Result
+from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
 from ftruntime.train.model.bucket_groups import sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.replica_collectives import replica_digest
+from ftruntime.train.model.replica_collectives import distinct, replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.torch_internals import has_compiled
 
 from .loss_graphs import before_backward, has_coarse_nodes
 from .loss_scale import Number
 from .step import Step, WeightedStep
 from .submitted import SubmittedGradients
 
-LANES: Final = 61  # a prime, since the gradients of a row or column often add up to zero
-SHIFT: Final = 7  # lanes from one bucket to the next
+STRIDE: Final = 61  # a prime, since the gradients of a row or column often add up to zero
+LANES: Final = 16  # the sums of a stride are folded into so many, which give a distance to about a fifth
+MOST_PARTS: Final = 64  # which keeps a sketch at 4 kB
+Addend: TypeAlias = tuple[int, Tensor]  # a part, and the sums of one tensor in it
+
+
+def parts_of(trainee: TorchTrainee) -> list[list[str]]:
+    """Return the names of the tensors in each part of a sketch. All ranks of the replica must call it."""
+    own = {trainee.content.param_names[piece.param] for group in trainee.groups for piece in group.pieces}
+    names = sorted({name for held in distinct(sorted(own)) for name in held.value})
+    count = min(len(names), MOST_PARTS)
+    return [names[len(names) * part // count : len(names) * (part + 1) // count] for part in range(count)]
 
 
 class Sketch:
-    """Reports the result of one attempt, whose ``parts`` are its work at each position of this process.
+    """Reports the result of one attempt, whose ``works`` are its work at each position of this process.
 
-    All ranks of the replica use it together. ``totals`` is the number of buckets that follow the gradients.
+    All ranks of the replica use it together. ``parts`` is what ``parts_of`` has returned, and ``totals`` the
+    number of buckets that follow the gradients.
     """
 
     def __init__(
-        self, parts: Sequence[Work], step: Step, place: ComputeMemory, layout: ReplicaLayout, totals: int
+        self,
+        works: Sequence[Work],
+        step: Step,
+        trainee: TorchTrainee,
+        layout: ReplicaLayout,
+        parts: list[list[str]],
+        totals: int,
     ) -> None:
-        self._parts = parts
+        self._works = works
         self._step = step
-        self._place = place
+        self._trainee = trainee
+        self._place = trainee.place
         self._layout = layout
-        self._lanes: dict[tuple[int, int], Tensor] = {}  # by part and bucket
+        self._parts = len(parts)
+        self._part_of = {name: part for part, names in enumerate(parts) for name in names}
+        self._addends: dict[tuple[int, int], list[Addend]] = {}  # by work and bucket
         self._is_reported = False
         self._state: int | None = None
         self._precisions: list[bool] = []  # whether each backward pass was coarse
-        for number, part in enumerate(parts):
-            part.before_ready = partial(self._add, number, len(part.grads) - totals)
+        for number, work in enumerate(works):
+            work.before_ready = partial(self._add, number, len(work.grads) - totals)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Note the precision of the backward passes in the block. On a GPU, even float32 may be coarse."""
-        is_looked_for = self._parts[0].discarded and self._place.on_cpu
+        is_looked_for = self._works[0].discarded and self._place.on_cpu
         looking = before_backward(lambda root: self._precisions.append(has_coarse_nodes(root)))
         with looking if is_looked_for else nullcontext():
             yield
 
-    def add_state(self, trainee: TorchTrainee) -> None:
+    def add_state(self) -> None:
         """Let the result have a checksum of the state, by which other hooks and optimizers show."""
+        trainee = self._trainee
         trainee.state()  # waits for copies of offloaded tensors
         samples = (sampled_elements(t) for t in trainee.tensors if type(t) in (Tensor, torch.nn.Parameter))
         flat = [sample.view(torch.uint8).to(self._place.device) for sample in samples]
@@ -75,60 +96,73 @@ class Sketch:
         """Sketch a finished bucket, and return the event after which the all-reduce may overwrite it."""
         if self._is_reported or bucket >= buckets:
             return event
-        part = self._parts[number]
-        flat = self._place.tensor(part.grads[bucket]).view(torch.float32)
-        self._lanes[number, bucket] = _lanes(bucket, 0, flat, (part.scales or {}).get(bucket, 1.0))
+        work = self._works[number]
+        flat = self._place.tensor(work.grads[bucket]).view(torch.float32)
+        scale = (work.scales or {}).get(bucket, 1.0)
+        # The trainee has the groups of one position after another. Named losses may repeat the buckets.
+        count = len(self._trainee.groups) // len(self._works)
+        pieces = self._trainee.groups[number * count + bucket % count].pieces
+        self._addends[number, bucket] = [
+            self._addend(param, flat[start : start + numel], scale) for param, start, numel in pieces
+        ]
         return self._place.mark()
+
+    def _addend(self, param: Tensor, flat: Tensor, factor: Number) -> Addend:
+        """Return the sketch of ``flat`` x ``factor``, which is this rank's gradient of ``param``."""
+        rest = len(flat) % STRIDE
+        sums = flat[: len(flat) - rest].view(-1, STRIDE).sum(0, dtype=torch.float32)
+        sums[:rest] += flat[len(flat) - rest :]
+        return self._part_of[self._trainee.content.param_names[param]], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
         """Report the first microbatch, which has ``ranges``, if it ``is_separate`` from the others at all
         ranks. Otherwise ``report`` will report the whole attempt. Returns whether the rest is of no use."""
         pieces = gradients.so_far()
-        self._report((_lanes(*piece) for piece in pieces or ()), ranges, is_separate and pieces is not None)
-        return self._is_reported and self._parts[0].discarded
+        addends = (self._addend(*piece) for piece in pieces or ())
+        self._report(addends, ranges, is_separate and pieces is not None)
+        return self._is_reported and self._works[0].discarded
 
     def report(self) -> None:
         """Report the whole attempt, once all buckets are ready, unless its first microbatch was reported."""
         if not self._is_reported:
-            self._report((self._lanes[key] for key in sorted(self._lanes)), None, True)
-        for part in self._parts:
-            part.before_ready = None
+            self._report(
+                (addend for key in sorted(self._addends) for addend in self._addends[key]), None, True
+            )
+        for work in self._works:
+            work.before_ready = None
 
-    def _report(self, lanes: Iterable[Tensor], ranges: Ranges | None, is_valid: bool) -> None:
+    def _report(self, addends: Iterable[Addend], ranges: Ranges | None, is_valid: bool) -> None:
+        """Sum over the ranks, and give the result to the drivers unless it is not valid at some rank."""
         layout = self._layout
-        sums = torch.zeros(LANES + 4, device=self._place.device)
-        for addend in lanes:
-            sums[:LANES] += addend
+        sums = torch.zeros(self._parts + 1, 4 * LANES, device=self._place.device)
+        for part, addend in addends:
+            sums[part, :STRIDE] += addend
+        sums = sums.view(-1, 4, LANES).sum(1)
+        others = sums[-1]  # four more values travel in the last row, which saves a collective
         if isinstance(self._step, WeightedStep):
-            sums[LANES] = self._step.tally.loss if layout.counts_loss else 0.0
-            sums[LANES + 1] = self._step.tally.weight if layout.counts_weight else 0.0
-        sums[LANES + 2] = float(any(self._precisions) or not self._precisions)
-        sums[LANES + 3] = float(not is_valid)
+            others[0] = self._step.tally.loss if layout.counts_loss else 0.0
+            others[1] = self._step.tally.weight if layout.counts_weight else 0.0
+        others[2] = float(any(self._precisions) or not self._precisions)
+        others[3] = float(not is_valid)
         if layout.ranks > 1:
             dist.all_reduce(sums)
-        *sketch, loss, weight, coarse, invalid = sums.tolist()
+        *sketch, (loss, weight, coarse, invalid, *_) = sums.tolist()
         if invalid:
             return
         self._is_reported = True
-        work = self._parts[0]
+        first = self._works[0]
+        is_finite = all(math.isfinite(value) for part in sketch for value in part)
         result = Result(
-            step=work.step,
-            lineage=work.base,
-            ranges=ranges or work.ranges,
+            step=first.step,
+            lineage=first.base,
+            ranges=ranges or first.ranges,
             whole=ranges is None,
             loss=loss / weight if weight and math.isfinite(loss / weight) else None,
-            sketch=tuple(sketch) if all(map(math.isfinite, sketch)) else (),
+            sketch=packed_sketch(sketch) if is_finite else (),
             coarse=coarse > 0,
             state=self._state,
+            tuned=has_compiled() or not self._place.on_cpu,
         )
-        for part in self._parts:
-            assert part.attest is not None
-            part.attest(result)
-
-
-def _lanes(bucket: int, start: int, flat: Tensor, factor: Number) -> Tensor:
-    """Return the sketch of ``flat`` x ``factor``, which lies in ``bucket`` from element ``start`` on."""
-    rest = len(flat) % LANES
-    lanes = flat[: len(flat) - rest].view(-1, LANES).sum(0, dtype=torch.float32)
-    lanes[:rest] += flat[len(flat) - rest :]
-    return lanes.roll((start + SHIFT * bucket) % LANES) * factor
+        for work in self._works:
+            assert work.attest is not None
+            work.attest(result)

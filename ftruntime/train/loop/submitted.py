@@ -166,9 +166,9 @@ class SubmittedGradients:
         """Refuse ``step.backward``, since a framework runs its own passes."""
         raise ConfigError("step.backward is for a Trainer: run backward, then step.record and step.submit")
 
-    def so_far(self) -> list[tuple[int, int, Tensor, Number]] | None:
+    def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
         """Return the gradients of the passes so far, or None if they cannot be told yet. Each piece has its
-        bucket, its offset there, its elements and a factor. All ranks must call it."""
+        parameter, its elements and a factor. All ranks must call it."""
         return None
 
     def set_last(self, last: bool) -> None:

@@ -21,7 +21,7 @@ import contextlib
 import itertools
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -47,7 +47,7 @@ from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check
-from ftruntime.protocol.description import LAYOUT, packed, some, unpacked
+from ftruntime.protocol.description import LAYOUT, Program, packed, some, unpacked
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
@@ -79,14 +79,14 @@ class Found(NamedTuple):
     run:      the description of the head's run, if this host can read one
     running:  whether another replica has a lease
     stored:   whether the run has a state in its storage, to which it could go back
-    agreed:   whether the replicas of a stopped run all made the same initial weights; None if it had only one
+    programs: what each replica's last life in the run has said of its script
     """
 
     head: Head | None = None
     run: Run | None = None
     running: bool = False
     stored: bool = False
-    agreed: bool | None = None
+    programs: Mapping[int, Program] = {}
 
 
 class Resumption:
@@ -122,7 +122,7 @@ class Resumption:
         self.joins = False
         self.stateless = False
         self.description = b""  # set by ``record``
-        self._model = _model_digest(trainee) if looks else ""
+        self._older_model = _older_model_digest(trainee) if looks else ""
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
             head, run, running, *_ = self._found
@@ -193,8 +193,9 @@ class Resumption:
             run = _published(head, live) or self._described(head, noted, view.records)
             if not running and (run is None or run.config.on_unreadable == "wait"):
                 self._refuse_older_store(head)
-            agreed = None if running else _weights_agree(head, view.records)
-            return Found(head, run, running, running and self._has_stored_state(head), agreed)
+            published = _all_published(head, view.records)
+            programs = {replica: one.program for replica, one in published if one.program is not None}
+            return Found(head, run, running, running and self._has_stored_state(head), programs)
         if noted is None or not me.life:
             return Found()
         # Either the store has lost the head and others may be about to rebuild it, or the job never began.
@@ -283,6 +284,18 @@ class Resumption:
     def _has_layout_of(self, run: Run) -> bool:
         return (run.script or {}).get(LAYOUT) == self._script.values.get(LAYOUT)
 
+    def _has_tensors_of(self, run: Run) -> bool:
+        """Whether the state is known to have the names, shapes and types of that of ``run`` at every rank."""
+        if self._program is None or run.program is None or not run.program.tensors:
+            return run.model == self._older_model
+        return run.program.tensors == self._program.own.tensors and self._has_layout_of(run)
+
+    def _other_tensor(self, run: Run | None) -> str:
+        """Return the end of a sentence that names a tensor which another layout has moved, or ""."""
+        if self._program is None or run is None or run.program is None or self._has_layout_of(run):
+            return ""
+        return self._program.own.other_tensor(run.program)
+
     # -- the three ways to start -------------------------------------------------------------------
 
     def _begin(self) -> None:
@@ -330,12 +343,8 @@ class Resumption:
         self._began_with = run.began_with or self._began_with
         self._set_origin(run.config.origin)
         self.config = replace(self.config, random_key=run.config.random_key)
-        if (
-            stored
-            and head is not None
-            and head.end.step > run.config.origin.step
-            and run.model == self._model
-        ):
+        has_trained = head is not None and head.end.step > run.config.origin.step
+        if stored and has_trained and self._has_tensors_of(run):
             self.stateless = True  # loading and hashing the initial state would only delay the catch-up
         elif run.config.origin.ledger and not loaded:
             self._load_initial_state(run)
@@ -345,8 +354,9 @@ class Resumption:
         replica = self._me.replica
         if changes := self._changes(run, Kind.UPDATE):
             raise MisfitError(
-                f"replica {replica} would change {listed(changes)} while the job runs: undo that and revive "
-                "it (fthsdp tell), or stop the job and start all replicas with the new settings"
+                f"replica {replica} would change {listed(changes)} while the job runs"
+                f"{self._other_tensor(run)}: undo that and revive it (fthsdp tell), or stop the job and "
+                "start all replicas with the new settings"
             )
         if (changes := self._changes(run, Kind.SHARED)) and self._me.position == 0:
             say(f"replica {replica} does not change {listed(changes)} until the whole job starts again")
@@ -357,7 +367,7 @@ class Resumption:
         me = self._me
         script = self._script
         own = self._is_own(path)
-        if own and (run is None or run.model != self._model):
+        if own and (run is None or not self._has_tensors_of(run)):
             refuse_other_model(self._trainee, path, NEW_JOB)
         recorded_layout = None if run is None else (run.script or {}).get(LAYOUT)
         if (
@@ -366,8 +376,8 @@ class Resumption:
             and recorded_layout not in (None, script.values[LAYOUT])
         ):
             raise MisfitError(
-                f"the layout was {recorded_layout} and is {script.values[LAYOUT]}, and a Job's shards cannot "
-                "be cut anew: go on with the same ranks and layout"
+                f"the layout was {recorded_layout} and is {script.values[LAYOUT]}{self._other_tensor(run)}, "
+                "and a Job's shards cannot be cut anew: go on with the same ranks and layout"
             )
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
         all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
@@ -410,7 +420,7 @@ class Resumption:
         inherits = run.began_with or self._phase.earlier or self._me.begin_with
         if inherits or self._program is None or run.program is None or not self._has_layout_of(run):
             return
-        self._program.refuse_other_job(run.program, self._found.agreed)
+        self._program.refuse_other_job(run.program, self._found.programs)
 
     def _set_origin(self, origin: Origin) -> None:
         if origin != Origin():
@@ -427,13 +437,13 @@ class Resumption:
         me = self._me
         path = self._folder(run.config) / INITIAL
         try:
-            if run.model != self._model:
+            if not self._has_tensors_of(run):
                 refuse_other_model(self._trainee, path, NEW_JOB)
             load_state(self._trainee, path, me.position, me.ranks, all_buffers=True)
         except BadCheckpoint as error:
             if not needed:
                 return False
-            if run.model != self._model:  # or the run, of an earlier release, does not say
+            if not self._has_tensors_of(run):  # or the run, of an earlier release, does not say
                 raise ConfigError(
                     f"replica {me.replica} needs the job's initial state: restore {error}"
                 ) from None
@@ -449,16 +459,20 @@ class Resumption:
     def check_data(self, data_digest: str) -> None:
         """Refuse data on which the job in this folder was not trained."""
         run = self._previous
+        if self._program is not None:
+            self._program.own = replace(self._program.own, order=data_digest)
         if run is None or self._program is None:
             return
-        if not run.config.initial_digest.endswith(data_digest):
+        # Before runs had a program, the digest of the data was only kept as the end of the lineage's root.
+        order = run.program.order if run.program and run.program.order else run.config.initial_digest
+        if not order.endswith(data_digest):
             raise ConfigError(
                 "the data (its size, content, order or seed) is not the job's, and cannot change; with a "
                 "ramp or Repeated, the order also depends on their settings, the replicas and the batch. "
                 + OTHER_DATA
             )
         if run.program is not None:
-            self._program.refuse_other_data(run.program, self._found.running)
+            self._program.refuse_other_data(run.program, self._found.programs, self._found.running)
 
     @property
     def branched_at(self) -> int:
@@ -521,9 +535,16 @@ class Resumption:
                 f"replica {me.replica}: the job has saved no step, and begins anew with other weights or data"
             )
         own = replace(config, replaces="")
-        described = Run(own, self._script.values, self._number, self._began_with, self._model, feed)
         program = self._program.announced(run.program if run else None, self.joins) if self._program else None
-        described = replace(described, job_id=self.job_id, program=program)
+        described = Run(
+            own,
+            self._script.values,
+            self._number,
+            self._began_with,
+            feed=feed,
+            job_id=self.job_id,
+            program=program,
+        )
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None or keeps:
@@ -546,24 +567,19 @@ def _has_runs(checkpoints: Path) -> bool:
 
 def _published(head: Head, records: Iterable[Record]) -> Run | None:
     """Return the description of the run of ``head`` that a Trainer has put into one of ``records``."""
-    return next(_all_published(head, records), None)
+    return next((run for _, run in _all_published(head, records)), None)
 
 
-def _all_published(head: Head, records: Iterable[Record]) -> Iterator[Run]:
+def _all_published(head: Head, records: Iterable[Record]) -> Iterator[tuple[int, Run]]:
     for record in records:
         with contextlib.suppress(zlib.error, msgspec.MsgspecError):
             run = msgspec.json.decode(unpacked(record.description), type=Run)
             if run.script is not None and head.job in run.config.digests():
-                yield run
+                yield record.member.replica, run
 
 
-def _weights_agree(head: Head, records: Iterable[Record]) -> bool | None:
-    """Return whether the scripts of all ``records`` made the same weights, or None if there are not two."""
-    weights = [run.program.weights for run in _all_published(head, records) if run.program is not None]
-    return len(set(weights)) == 1 if len(weights) > 1 else None
-
-
-def _model_digest(trainee: TorchTrainee) -> str:
+def _older_model_digest(trainee: TorchTrainee) -> str:
+    """Return what release 0.2 stored as ``Run.model``."""
     parts = [(part.name, tuple(part.tensor.shape), part.tensor.dtype) for part in trainee.content.parts]
     return replica_digest(repr((parts, len(trainee.content.values))).encode())
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 import platform
 import re
 import shlex
 import sys
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,8 @@ from torch.distributed.tensor import DTensor
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds import Feed
+from ftruntime.train.loop.sketch import parts_of
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import local, sampled_elements
@@ -38,42 +41,52 @@ NEW_JOB: Final = "to begin another job, give another folder and store"
 OTHER_DATA: Final = (
     "To train on other data, begin a job in another folder, perhaps with a checkpoint of this (--begin-with)"
 )
-SETTINGS_FILES: Final = (
-    ".yaml",
-    ".yml",
-    ".toml",
-    ".json",
-    ".gin",
-)  # count as source if an argument names one
+# These count as source if an argument names one.
+SETTINGS_FILES: Final = (".yaml", ".yml", ".toml", ".json", ".gin")
 MOST_FILE_BYTES: Final = 1 << 20
 CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
 # A description is stored, so it must not hold the value of an option such as --hf-token.
 SECRET: Final = re.compile(r"((?:^|[-_. ])(?:token|key|secret|password)[= ])\S+", re.IGNORECASE)
+READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
+# These are secret, or say where a process runs, and so rightly differ between replicas.
+UNSHARED_VARIABLE: Final = re.compile(
+    r"^(FTHSDP|SLURM|TORCHELASTIC)_|TOKEN$|KEY|SECRET|PASSWORD|RANK|REPLICA|INDEX|ID$|HOST|NODE|ADDR|PORT|DEVICE"
+    r"|SEED|WORLD|DIR|PATH|HOME"
+)
 
 
 class ScriptProgram:
     """Describes the script that has made ``trainee`` in ``own``, before any state is loaded.
 
-    All ranks of the replica must construct it together. ``data`` is what ``Feed.sample`` has returned.
+    All ranks of the replica must construct it together, before they configure ``feed``.
     """
 
-    def __init__(
-        self, me: Environment, trainee: TorchTrainee, buffers: Buffers, data: dict[str, str]
-    ) -> None:
+    def __init__(self, me: Environment, trainee: TorchTrainee, buffers: Buffers, feed: Feed) -> None:
         self._me = me
         self._buffers = buffers
-        files, versions = _modules()
-        versions["the processor"] = _processor(trainee.device)
-        arguments = SECRET.sub(r"\1*", shlex.join(sys.argv[1:]))
-        draws = f"{zlib.crc32(_bytes(torch.get_rng_state())):08x}"
-        params = [
-            param for param in trainee.content.param_names if type(local(param)) is Tensor
-        ]  # not quantised
-        self.own = Program(
-            *of_first_rank((arguments, versions, torch.initial_seed(), draws, data)),
-            files=of_replica(files | _settings_files()),
+        samples = feed.sample(me.position)
+        sources, versions = _modules()
+        files = {name: _digest(text) for name, text in (sources | _settings_files()).items()}
+        main = getattr(sys.modules.get("__main__"), "__file__", None)
+        own = Program(
+            arguments=SECRET.sub(r"\1*", shlex.join(sys.argv[1:])),
+            versions=versions | {"the processor": _processor(trainee.device)},
+            seed=torch.initial_seed(),
+            draws=f"{zlib.crc32(_bytes(torch.get_rng_state())):08x}",
+            data=samples,
+            main=Path(main or "").name,
+            variables=_variables(sources.values()),
+            own_data=_is_own_code(feed.maker),
+        )
+        # Quantised parameters have no elements that could be sampled.
+        params = [param for param in trainee.content.param_names if type(local(param)) is Tensor]
+        self.own = replace(
+            of_first_rank(own),
+            files=of_replica(files),
             constants=of_replica(buffers.digests()),
             weights=replica_digest(b"".join(_bytes(sampled_elements(param)) for param in params)),
+            tensors=of_replica(_tensors(trainee)),
+            parts=tuple(_span(names) for names in parts_of(trainee)),
         )
 
     def edited_constants(self, of_job: Program | None) -> list[str]:
@@ -103,7 +116,7 @@ class ScriptProgram:
             return own
         tell = say if self._me.position == 0 else lambda line: None
         who = f"replica {self._me.replica}"
-        if news := own.edits(of_job) + own.upgrades(of_job):
+        if news := own.edits(of_job) + own.surroundings(of_job):
             unused = "; the weights that it makes are not used" if own.weights != of_job.weights else ""
             tell(f"{who} differs from the job's last start: {'; '.join(news)}{unused}")
         own = replace(own, data=of_job.data | own.data)  # this start may have had time for fewer samples
@@ -113,18 +126,28 @@ class ScriptProgram:
             tell(f"{who} computes other values for buffer {some(constants)}, and gets the job's")
         return replace(own, constants=of_job.constants)
 
-    def refuse_other_data(self, of_job: Program, is_running: bool) -> None:
+    def refuse_other_data(
+        self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
+    ) -> None:
         """Raise ConfigError if a sample differs. While the job runs, this host alone may have another copy
-        of the data, so that another life is worth trying."""
-        if other := differing(self.own.data, of_job.data):
+        of the data, so that another life is worth trying. ``of_replicas`` are their last lives' programs."""
+        data = of_job.data
+        if self.own.own_data and of_replicas:
+            # The script may augment differently in each replica, unless two have shown that it does not.
+            first, *others = of_replicas.values()
+            varies = any(differing(first.data, other.data) for other in others)
+            if varies or (is_running and not others):
+                data = of_replicas.get(self._me.replica, Program()).data
+        if other := differing(self.own.data, data):
             reason = (
                 f"the data is not the job's, and cannot change: {other[0]} has other content. {OTHER_DATA}"
             )
             raise ConfigError(reason) if is_running else MisfitError(reason)
 
-    def refuse_other_job(self, of_job: Program, replicas_agreed: bool | None) -> None:
+    def refuse_other_job(self, of_job: Program, of_replicas: Mapping[int, Program]) -> None:
         """Raise MisfitError if the script is meant to begin with other weights than the job did."""
-        if self._is_other_job(of_job, replicas_agreed):
+        weights = [program.weights for program in of_replicas.values()]
+        if self._is_other_job(of_job, len(set(weights)) == 1 if len(weights) > 1 else None):
             edits = "".join(f", and {edit}" for edit in self.own.edits(of_job))
             raise MisfitError(
                 f"the script begins with other weights than the job in this folder{edits}: {NEW_JOB}; to "
@@ -176,6 +199,36 @@ def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
     ]
 
 
+def _tensors(trainee: TorchTrainee) -> dict[str, str]:
+    """Describe the tensors of this rank's state. Layers and experts share an entry, which keeps it short."""
+    alike: dict[str, dict[str, str]] = {}
+    for part in trainee.content.parts:
+        alike.setdefault(re.sub(r"\d+", "*", part.name), {})[part.name] = _described(part.tensor)
+    found = {"the room for plain values": f"{len(trainee.content.values)} bytes"}
+    for pattern, members in alike.items():
+        name, text = next(iter(members.items()))
+        if len(members) == 1:
+            found[name] = text
+        else:
+            found[pattern] = f"{text} in the first of {len(members)} ({_digest(repr(members).encode())})"
+    return found
+
+
+def _described(tensor: Tensor) -> str:
+    """Return the type, shape and placement of ``tensor`` in words that are the same at every rank."""
+    cuts = []
+    if isinstance(tensor, DTensor):
+        for placement, dim in zip(tensor.placements, dims_of(tensor.device_mesh), strict=True):
+            if len(dim.ranks) > 1 and hasattr(placement, "dim"):
+                ranks = f"{len(dim.ranks)} ranks that are {dim.ranks[1] - dim.ranks[0]} apart"
+                cuts.append(f" cut along {placement.dim} over {ranks}")
+    return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}{' and'.join(cuts)}"
+
+
+def _span(names: list[str]) -> str:
+    return names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"
+
+
 def _bytes(tensor: Tensor) -> bytes:
     return tensor.cpu().view(torch.uint8).numpy().tobytes()
 
@@ -187,9 +240,9 @@ def _processor(device: torch.device) -> str:
     return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
 
 
-def _modules() -> tuple[dict[str, str], dict[str, str]]:
-    """Return digests of the imported files that are not installed, and the versions of the libraries."""
-    files: dict[str, str] = {}
+def _modules() -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the text of the imported files that are not installed, and the versions of the libraries."""
+    files: dict[str, bytes] = {}
     versions = {"Python": platform.python_version()}
     for name, attributes in _imported():
         file = attributes.get("__file__")
@@ -200,8 +253,26 @@ def _modules() -> tuple[dict[str, str], dict[str, str]]:
         elif isinstance(file, str) and file.endswith(".py"):
             # The path from the package's root is the same on every host, and in every release.
             depth = 1 + name.count(".") + file.endswith("__init__.py")
-            files |= _digest("/".join(Path(file).parts[-depth:]), Path(file))
+            files |= _read("/".join(Path(file).parts[-depth:]), Path(file))
     return files, versions
+
+
+def _variables(sources: Iterable[bytes]) -> dict[str, str]:
+    """Return digests of the environment variables that ``sources`` read by name."""
+    names = {name.decode() for text in sources for name in READ_VARIABLE.findall(text)}
+    shared = sorted(name for name in names if not UNSHARED_VARIABLE.search(name))
+    return {name: _digest(os.fsencode(os.environ.get(name, ""))) for name in shared}
+
+
+def _is_own_code(maker: object) -> bool:
+    """Return whether a function or an object of a class in the script's own files makes the samples."""
+    name = getattr(maker, "__module__", "")
+    if is_own_module(name, getattr(sys.modules.get(name), "__file__", None)):
+        return True
+    inner = (
+        getattr(maker, key, None) for key in ("dataset", "transform")
+    )  # as of a Subset or an ImageFolder
+    return any(_is_own_code(one) for one in inner if one is not None and one is not maker)
 
 
 def _imported() -> Iterator[tuple[str, dict[str, object]]]:
@@ -211,18 +282,22 @@ def _imported() -> Iterator[tuple[str, dict[str, object]]]:
             yield name, object.__getattribute__(module, "__dict__")
 
 
-def _settings_files() -> dict[str, str]:
-    found: dict[str, str] = {}
+def _settings_files() -> dict[str, bytes]:
+    found: dict[str, bytes] = {}
     for word in sys.argv[1:]:
         path = Path(word.rpartition("=")[2])
         if path.suffix in SETTINGS_FILES:
-            found |= _digest(path.name, path)
+            found |= _read(path.name, path)
     return found
 
 
-def _digest(name: str, path: Path) -> dict[str, str]:
-    """Return the digest of a file under ``name``, or nothing if it cannot be read."""
+def _read(name: str, path: Path) -> dict[str, bytes]:
+    """Return the content of a file under ``name``, or nothing if it cannot be read."""
     with contextlib.suppress(OSError, ValueError):
         if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
-            return {name: hashlib.blake2b(path.read_bytes(), digest_size=4).hexdigest()}
+            return {name: path.read_bytes()}
     return {}
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.blake2b(content, digest_size=4).hexdigest()
