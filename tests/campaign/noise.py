@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any, Final
 
 import torch
@@ -26,6 +27,8 @@ class NoisyKernels(TorchDispatchMode):
         result = func(*args, **(kwargs or {}))
         if type(result) is not Tensor or not result.is_floating_point() or not _computes(func, args):
             return result
+        if _is_the_runtimes():
+            return result
         draws = torch.rand(result.shape, generator=self._generator, device="cpu").to(result.device) * 2 - 1
         if result.dtype == torch.float32:
             return result.mul_(1 + LAST_BITS * draws)
@@ -33,6 +36,17 @@ class NoisyKernels(TorchDispatchMode):
         # that to one element in thousands; one in 16 is harsher, and reaches these small tensors.
         last_place = torch.finfo(result.dtype).eps
         return result.copy_(result.float() * (1 + last_place * draws.sign() * (draws.abs() < 1 / 16)))
+
+
+def _is_the_runtimes() -> bool:
+    """Return whether the runtime has called the kernel for itself. Its guards compare two norms of a tensor,
+    which are equal on a GPU too."""
+    frame = sys._getframe(2)
+    while frame.f_back and (name := frame.f_globals.get("__name__", "")).startswith("torch."):
+        if name.startswith("torch.autograd"):  # a kernel of the backward pass
+            return False
+        frame = frame.f_back
+    return bool(frame.f_globals.get("__name__", "").startswith("ftruntime."))
 
 
 def _computes(func: Any, args: Any) -> bool:
