@@ -297,6 +297,7 @@ def main() -> None:
     for difference in DIFFERENCES[:2] if python else ():
         with tempfile.TemporaryDirectory() as folder:
             of_torchft[difference] = under_torchft(python, difference, Path(folder))
+        print(f"torchft, {difference.title}: {of_torchft[difference]}", flush=True)
     rows = ["| difference | torchft | fthsdp | what fthsdp says |", "|---|---|---|---|"]
     with tempfile.TemporaryDirectory() as folder, contextlib.closing(Job(Path(folder))) as job:
         job.wait(lambda: "@step 3 2" in job.said())

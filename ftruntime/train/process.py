@@ -190,7 +190,9 @@ class RankProcess:
         program = None
         if resumes:
             more[LAYOUT] = layout_of(trainee, self._layout)
-            program = ScriptProgram(me, trainee, script.buffers, self._feed)
+            program = ScriptProgram(
+                me, trainee, script.buffers, self._feed.sample(me.position), self._feed.maker
+            )
         self._resumption = Resumption(
             me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, program, self.phase
         )

@@ -17,12 +17,13 @@ from ftruntime.seams import Ranges
 from ftruntime.train.feeds import Batch, Feed
 from ftruntime.train.model.bucket_groups import Group
 from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.runs.script_program import parts_of
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .forms import Attempt, LoopForm
 from .gather_waits import GatherWaits
 from .shared_values import SharedValues
-from .sketch import Sketch, parts_of
+from .sketch import Sketch
 from .step import Step
 
 

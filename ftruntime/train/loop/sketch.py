@@ -22,7 +22,7 @@ from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
 from ftruntime.train.model.bucket_groups import sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.replica_collectives import distinct, replica_digest
+from ftruntime.train.model.replica_collectives import replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.torch_internals import has_compiled
 
@@ -33,16 +33,7 @@ from .submitted import SubmittedGradients
 
 STRIDE: Final = 61  # a prime, since the gradients of a row or column often add up to zero
 LANES: Final = 16  # the sums of a stride are folded into so many, which give a distance to about a fifth
-MOST_PARTS: Final = 64  # which keeps a sketch at 4 kB
 Addend: TypeAlias = tuple[int, Tensor]  # a part, and the sums of one tensor in it
-
-
-def parts_of(trainee: TorchTrainee) -> list[list[str]]:
-    """Return the names of the tensors in each part of a sketch. All ranks of the replica must call it."""
-    own = {trainee.content.param_names[piece.param] for group in trainee.groups for piece in group.pieces}
-    names = sorted({name for held in distinct(sorted(own)) for name in held.value})
-    count = min(len(names), MOST_PARTS)
-    return [names[len(names) * part // count : len(names) * (part + 1) // count] for part in range(count)]
 
 
 class Sketch:

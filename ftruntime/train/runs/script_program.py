@@ -22,13 +22,11 @@ from torch.distributed.tensor import DTensor
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.feeds import Feed
-from ftruntime.train.loop.sketch import parts_of
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout, dims_of
-from ftruntime.train.model.replica_collectives import of_first_rank, replica_digest
+from ftruntime.train.model.replica_collectives import distinct, of_first_rank, replica_digest
 from ftruntime.train.model.shards import ShardLayout
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.objects import same
@@ -44,6 +42,7 @@ OTHER_DATA: Final = (
 # These count as source if an argument names one.
 SETTINGS_FILES: Final = (".yaml", ".yml", ".toml", ".json", ".gin")
 MOST_FILE_BYTES: Final = 1 << 20
+MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
 CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
 # A description is stored, so it must not hold the value of an option such as --hf-token.
 SECRET: Final = re.compile(r"((?:^|[-_. ])(?:token|key|secret|password)[= ])\S+", re.IGNORECASE)
@@ -58,13 +57,14 @@ UNSHARED_VARIABLE: Final = re.compile(
 class ScriptProgram:
     """Describes the script that has made ``trainee`` in ``own``, before any state is loaded.
 
-    All ranks of the replica must construct it together, before they configure ``feed``.
+    All ranks of the replica must construct it together. ``samples`` and ``maker`` are those of its ``Feed``.
     """
 
-    def __init__(self, me: Environment, trainee: TorchTrainee, buffers: Buffers, feed: Feed) -> None:
+    def __init__(
+        self, me: Environment, trainee: TorchTrainee, buffers: Buffers, samples: dict[str, str], maker: object
+    ) -> None:
         self._me = me
         self._buffers = buffers
-        samples = feed.sample(me.position)
         sources, versions = _modules()
         files = {name: _digest(text) for name, text in (sources | _settings_files()).items()}
         main = getattr(sys.modules.get("__main__"), "__file__", None)
@@ -76,7 +76,7 @@ class ScriptProgram:
             data=samples,
             main=Path(main or "").name,
             variables=_variables(sources.values()),
-            own_data=_is_own_code(feed.maker),
+            own_data=_is_own_code(maker),
         )
         # Quantised parameters have no elements that could be sampled.
         params = [param for param in trainee.content.param_names if type(local(param)) is Tensor]
@@ -169,6 +169,14 @@ class ScriptProgram:
             return replicas_agreed
         is_seeded = own.seed == of_job.seed or max(own.seed, of_job.seed) < CHOSEN_SEED
         return is_seeded and bool(own.edits(of_job))
+
+
+def parts_of(trainee: TorchTrainee) -> list[list[str]]:
+    """Return the names of the tensors in each part of a sketch. All ranks of the replica must call it."""
+    own = {trainee.content.param_names[piece.param] for group in trainee.groups for piece in group.pieces}
+    names = sorted({name for held in distinct(sorted(own)) for name in held.value})
+    count = min(len(names), MOST_PARTS)
+    return [names[len(names) * part // count : len(names) * (part + 1) // count] for part in range(count)]
 
 
 def layout_of(trainee: TorchTrainee, layout: ReplicaLayout) -> str:

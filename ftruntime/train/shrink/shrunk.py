@@ -110,7 +110,8 @@ class ShrunkProcess(RankProcess):
         )
         joint = JointTrainee(trainee, self._link)
         trainees = {position: PositionTrainee(joint, position) for position in self._positions}
-        program = ScriptProgram(me, trainee, self._script.buffers, self._feed).own
+        samples = self._feed.sample(me.position)
+        program = ScriptProgram(me, trainee, self._script.buffers, samples, self._feed.maker).own
         self._description = packed({"config": self.config, "program": program})
         self._load_initial_state(trainees, shelf)
         self._prepare_feed()
