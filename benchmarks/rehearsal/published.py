@@ -71,8 +71,8 @@ class Run(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def use(self) -> str:
-        """What its time is for. Only the coefficient ``sustained`` is fitted to a time."""
-        return "**fitted**" if self.fitted == "sustained" else "judged"
+        """What its time is for."""
+        return "**fitted**" if self.fitted else "judged"
 
     def on_network(self, costs: Costs) -> Costs:
         return msgspec.structs.replace(costs, network_gbps=self.network_gbps or costs.network_gbps)

@@ -2,6 +2,10 @@
 
 Segments belong to one stream, are split by best fit, and stay reserved until memory runs out. So
 fragmentation counts, and a freed block is reused as early as on a GPU. Addresses are those of host pages.
+
+With ``expandable_segments``, a segment is only a range of addresses, and its pages are reserved as blocks
+reach them. Free pages can be released between blocks that are in use, but until memory runs out they too
+stay with their stream. So far more may be reserved than is ever allocated.
 """
 
 from __future__ import annotations
@@ -14,13 +18,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from .models import MIB, format_bytes
+from .models import GIB, MIB, format_bytes
 from .races import History
 from .streams import Stream
 
 ALIGNMENT = 512
 SMALL_BYTES, MEDIUM_BYTES = MIB, 10 * MIB
 SMALL_SEGMENT, MEDIUM_SEGMENT = 2 * MIB, 20 * MIB
+MAX_EXPANDABLE_BYTES = 256 * GIB  # of one segment, so that a process does not run out of addresses
 MAP_NORESERVE = 0x4000
 Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0, for small blocks
 
@@ -77,9 +82,9 @@ class Statistic:
 
 
 class Allocator:
-    """``synchronize`` is called before segments are released, as cudaFree does.
+    """``synchronize`` is called before memory is released, as cudaFree does.
 
-    expandable:  as with ``expandable_segments``; modelled as no fragmentation at all
+    ``expandable`` may change only until the first allocation.
     """
 
     def __init__(self, limit_bytes: int, synchronize: Callable[[], object], expandable: bool = False) -> None:
@@ -93,6 +98,7 @@ class Allocator:
         self._free: defaultdict[Pool, list[tuple[int, int, Block]]] = defaultdict(list)
         self._segments: dict[int, mmap.mmap] = {}
         self._unused: defaultdict[int, list[int]] = defaultdict(list)  # addresses of released segments
+        self._pages: set[int] = set()  # addresses of the reserved pages of expandable segments
 
     def allocate(self, requested: int, stream: Stream, graph_pool: int = 0, purpose: str = "") -> Block:
         """Raises MemoryError."""
@@ -102,6 +108,10 @@ class Allocator:
         pool = stream, graph_pool, size <= SMALL_BYTES
         free = self._free[pool]
         index = bisect_left(free, (size,))
+        if self.expandable:
+            if index == len(free):
+                self._add_expandable_segment(size, pool)
+            self._reserve_pages(free[index][2], size)
         block = free.pop(index)[2] if index < len(free) else self._new_segment(size, pool)
         # As in torch, a large block keeps a remainder that only the pool of small blocks could use.
         kept_bytes = 0 if size <= SMALL_BYTES or self.expandable else SMALL_BYTES
@@ -116,7 +126,7 @@ class Allocator:
         if self.allocated.current > self.peak_bytes:
             self.peak_bytes = self.allocated.current
             self._at_peak = None
-        self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.occupied.current)
+        self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
         return block
 
     def free(self, block: Block) -> None:
@@ -144,8 +154,11 @@ class Allocator:
         return dict(sizes.most_common())
 
     def empty_cache(self) -> None:
-        """Release the segments that are entirely free. Those of CUDA graphs stay."""
+        """Release the segments, or the pages of expandable ones, that are free. Those of CUDA graphs stay."""
         blocks = [block for pool, free in self._free.items() if not pool[1] for *_, block in free]
+        if self.expandable:
+            self._release_pages(blocks)
+            return
         whole = [block for block in blocks if block.previous is None and block.next is None]
         if whole:
             self._synchronize()
@@ -157,7 +170,7 @@ class Allocator:
 
     def _new_segment(self, size: int, pool: Pool) -> Block:
         segment = MEDIUM_SEGMENT if SMALL_BYTES < size < MEDIUM_BYTES else _round_up(size, SMALL_SEGMENT)
-        if self.reserved.current + segment > self.limit_bytes and not self.expandable:
+        if self.reserved.current + segment > self.limit_bytes:
             self.retries += 1
             self.empty_cache()
             if self.reserved.current + segment > self.limit_bytes:
@@ -165,10 +178,43 @@ class Allocator:
         self.reserved.add(segment)
         if self._unused[segment]:
             return Block(self._unused[segment].pop(), segment, pool)
-        pages = mmap.mmap(-1, segment, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+        return Block(self._map(segment), segment, pool)
+
+    def _map(self, size: int) -> int:
+        """Return the address of host memory that costs nothing until it is written."""
+        pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
         address = ctypes.addressof(ctypes.c_char.from_buffer(pages))
         self._segments[address] = pages
-        return Block(address, segment, pool)
+        return address
+
+    def _add_expandable_segment(self, size: int, pool: Pool) -> None:
+        """Add a free block that is larger than all others, so that best fit takes it last."""
+        page = _page_bytes(pool)
+        segment = _round_up(max(size, min(2 * self.limit_bytes, MAX_EXPANDABLE_BYTES)), page)
+        address = _round_up(self._map(segment + page), page)
+        self._free[pool].append((segment, address, Block(address, segment, pool)))
+
+    def _reserve_pages(self, block: Block, size: int) -> None:
+        """Reserve the pages under the first ``size`` bytes of a free block. Raises MemoryError."""
+        page = _page_bytes(block.pool)
+        needed = set(range(block.address // page * page, block.address + size, page))
+        if self.reserved.current + page * len(needed - self._pages) > self.limit_bytes:
+            self.retries += 1
+            self.empty_cache()
+        new_bytes = page * len(needed - self._pages)
+        if self.reserved.current + new_bytes > self.limit_bytes:
+            raise self._out_of_memory(size)
+        self.reserved.add(new_bytes)
+        self._pages |= needed
+
+    def _release_pages(self, blocks: list[Block]) -> None:
+        self._synchronize()
+        for block in blocks:
+            page = _page_bytes(block.pool)
+            inside = range(_round_up(block.address, page), block.address + block.size - page + 1, page)
+            released = self._pages.intersection(inside)
+            self._pages -= released
+            self.reserved.remove(page * len(released))
 
     def _split(self, block: Block, size: int) -> None:
         rest = Block(block.address + size, block.size - size, block.pool, block, block.next)
@@ -178,15 +224,10 @@ class Allocator:
         block.size, block.next = size, rest
         insort(self._free[block.pool], (rest.size, rest.address, rest))
 
-    @property
-    def occupied(self) -> Statistic:
-        """The bytes that nothing else on the GPU can use."""
-        return self.allocated if self.expandable else self.reserved
-
     def _out_of_memory(self, size: int) -> MemoryError:
         self.failures += 1
         self.refused_bytes = self.allocated.current + size
-        cached = self.occupied.current - self.allocated.current
+        cached = self.reserved.current - self.allocated.current
         return MemoryError(
             f"Tried to allocate {format_bytes(size)}. Of {format_bytes(self.limit_bytes)}, "
             f"{format_bytes(self.allocated.current)} are allocated and {format_bytes(cached)} more reserved."
@@ -199,6 +240,10 @@ def _merge(left: Block, right: Block) -> Block:
     if right.next is not None:
         right.next.previous = left
     return left
+
+
+def _page_bytes(pool: Pool) -> int:
+    return SMALL_SEGMENT if pool[2] else MEDIUM_SEGMENT
 
 
 def _round_up(size: int, unit: int) -> int:

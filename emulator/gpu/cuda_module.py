@@ -224,7 +224,7 @@ def _patch_memory(machine: Machine) -> None:
         return {**counts, "num_alloc_retries": found.retries, "num_ooms": found.failures}
 
     def info(device: Any = None) -> tuple[int, int]:
-        return total - allocator(device).occupied.current, total
+        return total - allocator(device).reserved.current, total
 
     def summary(device: Any = None, abbreviated: bool = False) -> str:
         return "\n".join(f"{name}: {value}" for name, value in _statistics(allocator(device)).items())
@@ -247,7 +247,7 @@ def _patch_memory(machine: Machine) -> None:
 def _statistics(allocator: Allocator) -> dict[str, Statistic]:
     return {
         "allocated_bytes": allocator.allocated, "active_bytes": allocator.allocated,
-        "reserved_bytes": allocator.occupied, "requested_bytes": allocator.requested,
+        "reserved_bytes": allocator.reserved, "requested_bytes": allocator.requested,
         "allocation": allocator.count, "active": allocator.count,
     }  # fmt: skip
 

@@ -164,7 +164,7 @@ class Machine:
     def used_bytes(self, gpu: int) -> int:
         """Return the memory that this process has reserved on one of the host's GPUs."""
         visible = self.visible()
-        return self.allocators[visible.index(gpu)].occupied.current if gpu in visible else 0
+        return self.allocators[visible.index(gpu)].reserved.current if gpu in visible else 0
 
     def substitute(self, part: str, instead: str) -> None:
         """Note that ``part`` does not run as it would on a GPU."""
@@ -188,8 +188,6 @@ class Machine:
             if not allocator.peak_bytes:  # programs set these until their first allocation
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
-                if allocator.expandable:
-                    self.substitute("expandable segments", "taken to end all fragmentation")
             try:
                 block = allocator.allocate(size, stream, capture.pool if capture else 0, origin(size))
             except MemoryError as error:

@@ -14,7 +14,7 @@ from ..timing.recording import MAX_DEVICES
 MIB, GIB = 1 << 20, 1 << 30
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 COMPUTE_BYTES = MIB  # the largest floating-point allocation that has values, by default
-EXPERT_SKEW = 2.0  # the busiest eighth of the experts gets this multiple of its even share, by default
+EXPERT_SKEW = 1.25  # the busiest eighth of the experts gets this multiple of its even share, by default
 
 
 class Model(NamedTuple):

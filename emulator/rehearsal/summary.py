@@ -49,7 +49,7 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
                 False, None, f"DOES NOT FIT: rank {refused.rank} needs at least {needed} of {capacity}"
             )
         if refused.refused_bytes:
-            remedy = "PYTORCH_ALLOC_CONF=expandable_segments:True may help"
+            remedy = "PYTORCH_ALLOC_CONF=expandable_segments:True may help, unless it is set"
             return Fit(False, None, f"DOES NOT FIT: out of memory at {needed} of {capacity}; {remedy}")
     if not any(usage.peak_bytes for usage in usages):
         return Fit(None, None, "NOT KNOWN whether it fits: no process that ended by itself has used a GPU")

@@ -47,8 +47,9 @@ def test_programs_run_on_mock_gpus(cases, monkeypatch):
     assert result.returncode == 0, result.stderr
 
 
-def test_allocator_blocks_never_overlap_and_all_memory_is_freed():
-    draw, allocator, blocks = random.Random(0), Allocator(64 * GIB, lambda: None), []
+@pytest.mark.parametrize("expandable", [False, True])
+def test_allocator_blocks_never_overlap_and_all_memory_is_freed(expandable):
+    draw, allocator, blocks = random.Random(0), Allocator(64 * GIB, lambda: None, expandable), []
     for _ in range(1000):
         if blocks and draw.random() < 0.45:
             allocator.free(blocks.pop(draw.randrange(len(blocks))))
@@ -68,8 +69,24 @@ def test_fragmentation_runs_out_of_memory_unless_segments_expand():
     allocator.allocate(2 * MIB, 0)
     with pytest.raises(MemoryError, match=r"2\.00 MiB are allocated and 58\.00 MiB more reserved"):
         allocator.allocate(70 * MIB, 0)
-    allocator.expandable = True
+    allocator = Allocator(100 * MIB, lambda: None, expandable=True)
+    allocator.free(allocator.allocate(60 * MIB, 0))
+    allocator.allocate(2 * MIB, 0)
     assert allocator.allocate(70 * MIB, 0).size == 70 * MIB
+
+
+def test_the_pages_of_expandable_segments_stay_with_their_stream_until_memory_runs_out():
+    allocator = Allocator(200 * MIB, lambda: None, expandable=True)
+    hole, kept = (allocator.allocate(size * MIB, 0) for size in (70, 5))
+    allocator.free(hole)
+    allocator.allocate(100 * MIB, 1)
+    assert (allocator.peak_bytes, allocator.reserved.current, allocator.retries) == (105 * MIB, 180 * MIB, 0)
+    allocator.allocate(80 * MIB, 1)  # takes the three pages of the hole that ``kept`` does not touch
+    assert (allocator.reserved.current, allocator.retries) == (200 * MIB, 1)
+    with pytest.raises(MemoryError):
+        allocator.allocate(12 * MIB, 1)
+    allocator.free(kept)
+    allocator.allocate(12 * MIB, 1)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import random
 import pytest
 from pytest import approx
 
-from benchmarks.rehearsal.published import predicted_seconds, read_runs
+from benchmarks.rehearsal.published import TRACED, predicted_seconds, read_runs
 from emulator.gpu.models import GIB, MAX_DEVICES, MODELS
 from emulator.rehearsal.step_time import headline
 from emulator.timing import perfetto
@@ -223,10 +223,16 @@ def test_the_published_runs_are_predicted_as_well_as_the_manual_says():
     }
     convolutions = [errors.pop(run.name) for run in judged if run.program == "convnet"]
     assert len(convolutions) >= 5 and max(convolutions) < 0.2
-    assert errors.pop("deepseek16b-ep8") < 0.36
     assert errors.pop("megatron-small-gpt-pp2") < 0.6  # Python, which is not timed, sets its pace.
     assert sum(errors.values()) / len(errors) < 0.075 and max(errors.values()) < 0.35
     assert [name for name, error in errors.items() if error > 0.205] == ["llama8b-b200-compiled"]
+
+
+def test_one_routing_explains_both_the_time_and_the_memory_of_the_run_with_experts():
+    (run,) = (run for run in read_runs() if run.fitted == "--expert-skew")
+    memory = json.loads((TRACED / f"{run.name}.json").read_bytes())["memory"]
+    assert memory["reserved_bytes"] == approx(run.reserved_gib * GIB, rel=0.1)
+    assert predicted_seconds(run, costs_of(run.gpu)) == approx(run.step_seconds, rel=0.1)
 
 
 def test_a_newer_or_damaged_list_of_operations_is_refused(tmp_path):
