@@ -32,7 +32,7 @@ Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0,
 
 @dataclass(slots=True, eq=False)
 class Use:
-    """One allocation. It outlives its block in the list of what filled the peak."""
+    """Holds the size and purpose of one allocation. The list of what filled the peak outlives its block."""
 
     size: int
     purpose: str
@@ -82,7 +82,7 @@ class Statistic:
 
 
 class Allocator:
-    """``synchronize`` is called before memory is released, as cudaFree does.
+    """Hands out one GPU's memory. It calls ``synchronize`` before it releases segments, as cudaFree does.
 
     ``expandable`` may change only until the first allocation.
     """
@@ -101,7 +101,7 @@ class Allocator:
         self._pages: set[int] = set()  # addresses of the reserved pages of expandable segments
 
     def allocate(self, requested: int, stream: Stream, graph_pool: int = 0, purpose: str = "") -> Block:
-        """Raises MemoryError."""
+        """Return the smallest free block that fits, or one from a new segment. Raises MemoryError."""
         size = _round_up(requested, ALIGNMENT)
         if self.allocated.current + size > self.limit_bytes:
             raise self._out_of_memory(size)
@@ -130,7 +130,7 @@ class Allocator:
         return block
 
     def free(self, block: Block) -> None:
-        """Make it available to its stream, merged with free neighbours."""
+        """Give a block back to its stream's pool, and merge it with its free neighbours."""
         if self._at_peak is None:
             self._at_peak = list(self.uses.values())
         del self.uses[block.address]

@@ -19,7 +19,7 @@ def scaled_dot_product(
     q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, dropout: float = 0.0, causal: bool = False,
     *, scale: float | None = None, enable_gqa: bool = False,
 ) -> Any:  # fmt: skip
-    """In place of ``aten::scaled_dot_product_attention``. Flash attention stands for cuDNN's too."""
+    """Choose and run a kernel as ``aten::scaled_dot_product_attention`` does. Flash also stands for cuDNN."""
     _check(q, k, v, mask)
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill_(~mask, -math.inf)
@@ -65,7 +65,7 @@ def for_each_head(grouped: Tensor, q: Tensor) -> Tensor:
 
 
 class _Attention:
-    """The weights of one call. ``seed`` decides what dropout keeps, again in the backward pass."""
+    """Computes one attention call on the CPU. With one ``seed``, both passes drop the same weights."""
 
     def __init__(
         self, qkv: tuple[Tensor, ...], bias: Tensor | None, dropout: float, causal: bool, scale: float | None,

@@ -17,7 +17,7 @@ _CALLBACK = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, *[ctypes.c_int64] * 3
 
 
 class Handlers(NamedTuple):
-    """In the order of ``Request`` in the C++ source. Each takes the arguments that it declares."""
+    """Holds the callbacks of the C++ back end, in the order of its ``Request``, with the same arguments."""
 
     allocate: Callable[[int, int], int]
     move: Callable[[int, int, int], None]
@@ -35,7 +35,7 @@ _ARGUMENT_COUNTS = (2, 3, 1, 2, 2, 2, 1, 1, 1, 2)
 
 
 def build() -> Path:
-    """The library for the installed torch. The first call compiles it. Raises BuildError."""
+    """Return the C++ library for the installed torch. The first call compiles it. Raises BuildError."""
     if torch.__version__ < OLDEST_TORCH:
         raise BuildError(f"mock GPUs need torch 2.13 or newer, not {torch.__version__}: upgrade it")
     root = Path(torch.__file__).parent
@@ -65,11 +65,11 @@ class Backend:
             return OUT_OF_MEMORY if isinstance(error, MemoryError) else FAILED
 
     def released(self) -> Iterator[int]:
-        """Addresses that were freed, and negated events that were destroyed, since the last call."""
+        """Yield the addresses freed since the last call, and the negated numbers of destroyed events."""
         return iter(self._library.mock_next_released, 0)
 
     def use_cpu_kernel(self, name: str) -> None:
-        """For an operator whose CPU kernel touches no memory itself: a view, or a composition of others."""
+        """Run an operator's CPU kernel for CUDA too. It must touch no memory itself, as a view does not."""
         self._library.mock_use_cpu_kernel(name.encode())
 
     def resize_storage(self, storage: torch.UntypedStorage, size_bytes: int) -> None:

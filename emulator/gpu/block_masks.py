@@ -27,7 +27,7 @@ def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> 
 
 
 class BlockMasks:
-    """Stands for ``create_block_mask``. A mask that is too large to compute is judged by its blocks' corners.
+    """Replaces ``create_block_mask``. It evaluates a very large mask only at the corners of its blocks.
 
     That finds the blocks of causal masks, windows and documents. Attention of such a size is skipped.
     """
@@ -50,7 +50,7 @@ class BlockMasks:
         *more: Any,
         **options: Any,
     ) -> Any:
-        """Take the arguments of ``create_block_mask``. A ``compiled`` call makes no whole mask."""
+        """Return a block mask as ``create_block_mask`` does. A ``compiled`` call skips the full mask."""
         small = (B or 1) * (H or 1) * Q_LEN * KV_LEN <= self._limit
         exact = small or torch.device(device or "cuda").type != "cuda"
         if exact or not (compiled or _compile):

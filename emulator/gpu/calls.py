@@ -10,13 +10,13 @@ from torch import Tensor
 
 
 class Call(NamedTuple):
-    """As the dispatcher passes them: tensors stand alone or in lists, and defaults may be left out."""
+    """Holds an operator's arguments from the dispatcher. Tensors may be in lists, and defaults left out."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
 
     def on(self, device: str, convert: Callable[[Tensor], Tensor]) -> Call:
-        """The call for another device: with converted tensors, and without a generator."""
+        """Return this call for another device, with converted tensors and without a generator."""
 
         def moved(value: Any) -> Any:
             if isinstance(value, Tensor):
@@ -33,7 +33,7 @@ class Call(NamedTuple):
         return function(*self.args, **self.kwargs)
 
     def signature(self, with_floats: bool) -> tuple[Any, ...]:
-        """What the shapes of the results can depend on."""
+        """Return a cache key with everything that the shapes of the results can depend on."""
 
         def described(value: Any) -> Any:
             kind = type(value)
@@ -54,7 +54,7 @@ def operator_named(namespace: str, name: str) -> Any:
 
 
 def leaves(value: Any) -> list[Any]:
-    """The items of an argument or a result, without its tuples and lists."""
+    """Flatten the nested tuples and lists of an argument or a result into one list."""
     if isinstance(value, tuple | list):
         return [leaf for item in value for leaf in leaves(item)]
     return [value]

@@ -42,7 +42,7 @@ def store(target: Tensor | None, content: bytes | None) -> None:
 
 
 class Collective(NamedTuple):
-    """One call at member ``own``. Tensors are CPU views, or None if they have no values."""
+    """Carries out a collective at member ``own``. Tensors are CPU views, or None if they have no values."""
 
     exchange: Exchange
     own: int
@@ -89,7 +89,7 @@ class Collective(NamedTuple):
             store(output, _joined([parts[index] for parts in members]))
 
     def scatter(self, root: int, index: int) -> None:
-        """Every output gets input ``index`` of ``root``."""
+        """Copy input ``index`` of the member ``root`` into every output."""
         parts = self._from_members(self.inputs)[root]
         for output in self.outputs:
             store(output, parts[index] if parts else None)
@@ -126,7 +126,7 @@ def _reduce(
 
 
 def _repeated(operation: Callable[[Tensor, Tensor], Tensor], value: Tensor, times: int) -> Tensor:
-    """The reduction of ``times`` copies of ``value``."""
+    """Return the reduction of ``times`` copies of ``value``."""
     if times == 1:
         return value
     doubled = _repeated(operation, operation(value, value), times // 2)

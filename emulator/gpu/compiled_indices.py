@@ -29,7 +29,7 @@ ARGUMENTS: dict[Any, list[str]] = {
 
 
 class Lookup(NamedTuple):
-    """A call of one of ``ARGUMENTS``. Its ``indices`` must be below ``size``, or equal ``ignored``."""
+    """Describes an embedding or a loss, whose ``indices`` must be below ``size`` or equal ``ignored``."""
 
     name: str
     indices: Node

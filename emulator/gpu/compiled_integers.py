@@ -20,7 +20,7 @@ from .placeholders import is_inexact
 
 
 class Prelude:
-    """The part of a graph that needs only integer tensors for which ``has_values`` holds."""
+    """Splits off the part of a graph that needs only integer tensors for which ``has_values`` holds."""
 
     def __init__(self, graph: GraphModule, has_values: Callable[[Tensor], bool]) -> None:
         self._graph = graph

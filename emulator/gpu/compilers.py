@@ -83,7 +83,7 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
 
 
 def note_uncompiled(machine: Machine) -> None:
-    """Note it as a substitute if Dynamo has left code out of its graphs, which it may not do on a GPU."""
+    """Report it if Dynamo has left code uncompiled, because it may compile that code on a real GPU."""
     counters = torch._dynamo.utils.counters
     if counters["graph_break"] or counters["frames"]["ok"] < counters["frames"]["total"]:
         machine.substitute(PART, "some code was not compiled, and has eager mode's memory")
@@ -115,7 +115,7 @@ def _flex_attention(
     *,
     return_aux: Any = None,
 ) -> Any:
-    """Unfused where the scores are small enough to have values; else with the memory of a fused kernel."""
+    """Compute FlexAttention unfused if its scores are small, or else skip it with a fused kernel's memory."""
     if not query.is_cuda or 4 * query.shape[:3].numel() * key.size(2) <= machine.compute_bytes:
         scores = _scores(query, key, score_mod, block_mask, scale)
         out = torch.ops.aten._safe_softmax(scores, 3).to(value.dtype) @ for_each_head(value, query)
@@ -144,7 +144,7 @@ def _scores(query: Tensor, key: Tensor, score_mod: Any, block_mask: Any, scale: 
 
 
 class _SkippedAttention(torch.autograd.Function):
-    """FlexAttention on large tensors."""
+    """Allocates and times FlexAttention on large tensors, without computing it."""
 
     @staticmethod
     def forward(

@@ -13,7 +13,8 @@ from .streams import Action
 
 
 def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking: bool = False) -> Tensor:
-    """The host waits for a copy to pageable memory, and for any copy of its own that is not non-blocking."""
+    """Run ``target.copy_(source)``. The host waits for a copy to pageable memory, and for any copy to or from
+    the host that is not ``non_blocking``."""
     with machine.lock, PlainTorch():
         if not isinstance(source, Tensor):
             return target.fill_(source)

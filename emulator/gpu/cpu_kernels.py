@@ -90,7 +90,7 @@ REPLACED: dict[Any, Callable[..., Any]] = {
 
 
 def cpu_kernel(op: Any) -> Callable[..., Any] | None:
-    """Takes the operator's arguments; its results may have a wider type. None if there is none."""
+    """Return a function that computes ``op`` on the CPU, or None. Its results may have a wider type."""
     native = torch._C._dispatch_has_computed_kernel_for_dispatch_key(op.name(), "CPU")
     function = REPLACED.get(op) or (op if native else decomposition_table.get(op))
     if function is None or op._schema.is_mutable or not IN_FLOAT32.search(op._opname):
@@ -99,7 +99,7 @@ def cpu_kernel(op: Any) -> Callable[..., Any] | None:
 
 
 def meta_kernel(op: Any) -> Callable[..., Any]:
-    """Gives the results' shapes and types, from meta tensors."""
+    """Return a function that gives the shapes and types of the results of ``op``, from meta tensors."""
     if op._opname.startswith("_amp_") and op._schema.is_mutable:  # in place, and torch has no meta kernels
         return lambda *args: None
     if op is aten.convolution.default:
@@ -111,7 +111,7 @@ def meta_kernel(op: Any) -> Callable[..., Any]:
 
 
 def _convolution_shape(given: Tensor, weight: Tensor, *options: Any) -> Tensor:
-    """cuDNN's result has its channels last if the input or the weight has; the meta kernel's never has."""
+    """Return a convolution's meta result, channels last if the input or the weight is, as with cuDNN."""
     result: Tensor = aten.convolution.default(given, weight, *options)
     formats = {suggest_memory_format(given), suggest_memory_format(weight)} - {torch.contiguous_format}
     return result.contiguous(memory_format=formats.pop()) if formats else result
@@ -126,7 +126,8 @@ def _without_out(op: Any) -> Any:
 
 
 def _resize_outs(op: Any, functional: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Many operators have a meta kernel only without ``out``, which Inductor always gives."""
+    """Resize the ``out`` arguments, which Inductor always gives, even if only ``functional`` has a meta
+    kernel."""
     try:
         return op(*args, **kwargs)
     except RuntimeError as error:

@@ -31,7 +31,7 @@ _C: Any = torch._C
 
 
 class Stream(torch.Stream):
-    """``torch.cuda.Stream``."""
+    """Replaces ``torch.cuda.Stream`` on mock GPUs."""
 
     def __new__(cls, device: Any = None, priority: int = 0, **identity: int) -> Any:
         make: Any = super().__new__
@@ -59,7 +59,8 @@ class _EventType(type):
 
 
 class Event(metaclass=_EventType):
-    """``torch.cuda.Event``: makes a ``torch.Event``, whose methods take no subclass. Times are the host's."""
+    """Replaces ``torch.cuda.Event``, and measures the host's time. It makes a plain ``torch.Event``, because
+    that class's methods refuse subclasses."""
 
     def __new__(
         cls,
@@ -79,7 +80,7 @@ def replace(owner: Any, **attributes: Any) -> None:
 
 
 def refused(name: str) -> type:
-    """A class, so that it can stand for a function, in an annotation and as a base class."""
+    """Return a stand-in that raises Unsupported when called. As a class, it also fits a type or a base."""
 
     def refuse(*args: Any, **kwargs: Any) -> NoReturn:
         raise Unsupported(name)
@@ -88,7 +89,7 @@ def refused(name: str) -> type:
 
 
 def patch_cuda(machine: Machine) -> None:
-    """Devices, streams, generators, memory statistics and storages."""
+    """Replace the devices, streams, generators, memory statistics and storages of ``torch.cuda``."""
     generators = tuple(torch.ops.mock_gpu.default_generator(index) for index in range(machine.count))
     replace(_C, **{name: lambda *args: None for name in WITHOUT_EFFECT})
     replace(
@@ -166,7 +167,7 @@ class _Nvtx:
 
 
 def _patch_profiler() -> None:
-    """It records the host only."""
+    """Make torch's profiler record only the host."""
     profile = torch.autograd.profiler.profile
     initialize: Any = profile.__init__
 
@@ -253,7 +254,7 @@ def _statistics(allocator: Allocator) -> dict[str, Statistic]:
 
 
 def _patch_storage(machine: Machine) -> None:
-    """These two bindings call CUDA's allocator directly."""
+    """Replace the bindings of ``UntypedStorage`` that would call CUDA's allocator directly."""
 
     def resize(storage: torch.UntypedStorage, size: int) -> Any:
         if storage.device.type != "cuda":

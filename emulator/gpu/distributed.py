@@ -28,7 +28,7 @@ c10d: Any = dist.distributed_c10d
 
 
 class NcclOptions:
-    """``ProcessGroupNCCL.Options``. They have no effect."""
+    """Replaces ``ProcessGroupNCCL.Options``. Only the timeout has an effect."""
 
     def __init__(self, is_high_priority_stream: bool = False) -> None:
         self.is_high_priority_stream, self.config = is_high_priority_stream, SimpleNamespace()
@@ -36,7 +36,7 @@ class NcclOptions:
 
 
 def patch_distributed(machine: Machine) -> None:
-    """Groups of gloo are mocked too: they take CUDA tensors, and may have folded ranks."""
+    """Make new process groups mocks. That includes gloo's, which may get CUDA tensors and folded ranks."""
     create = c10d._new_process_group_helper
 
     def mock_group(given: Any, options: Any) -> MockGroup:
@@ -72,7 +72,7 @@ def patch_distributed(machine: Machine) -> None:
 
 
 def _skip_store_barrier_if_folded() -> None:
-    """With TORCH_DIST_INIT_BARRIER, a new group waits in the store for ranks that are folded."""
+    """Skip the barrier of TORCH_DIST_INIT_BARRIER if ranks are folded, because those never reach it."""
     wait_for_all = c10d._store_based_barrier
 
     def barrier(*args: Any, **kwargs: Any) -> None:

@@ -36,13 +36,13 @@ class Message(msgspec.Struct, array_like=True):
 
 
 class Absent(dist.DistBackendError):
-    """The global ``rank`` has ended, or has not joined a call in time."""
+    """Raised if the global ``rank`` has ended, or has not joined a call in time."""
 
     rank = 0
 
 
 def real_ranks(ranks: Sequence[int]) -> list[int]:
-    """Those of the global ``ranks`` that have a process."""
+    """Return those of the global ``ranks`` that have a process, and so are not folded."""
     named = {int(rank) for rank in os.environ.get(REAL_RANKS, "").split(",") if rank}
     return [rank for rank in ranks if not named or rank in named]
 
@@ -55,7 +55,7 @@ def _duplicate_gpu(first: int, second: int, message: Message) -> str:
 
 
 class Exchange:
-    """``ranks`` are the group's global ranks, and ``own`` is an index into them.
+    """Carries one group's messages. ``ranks`` are its global ranks, and ``own`` is an index into them.
 
     process_of:  for each member, the process that speaks for it: a folded rank repeats the real one before it
     weights:     for each process, how many members it speaks for
@@ -103,7 +103,7 @@ class Exchange:
         return ""
 
     def close(self) -> None:
-        """The others see it in their next call."""
+        """Close the connections. The other processes notice that in their next call."""
         self._gloo = None
 
     def mismatch(self, own: Message, process: int, other: Message) -> str:
@@ -118,7 +118,7 @@ class Exchange:
         )
 
     def peer(self, member: int, on_folded: Callable[[list[int]], object]) -> int:
-        """The process of ``member``. Raises Unsupported if it is folded."""
+        """Return the index of the process that runs ``member``. Raises Unsupported if it is folded."""
         if (rank := self.ranks[member]) not in self._real:
             on_folded(list(self.ranks) if len(self.ranks) <= MAX_STAGES else [rank])
             raise Unsupported(f"send or recv with the folded rank {rank}", f"add --unfold {rank}")

@@ -58,7 +58,7 @@ def skip_attention(
 
 
 class _Kernels:
-    """The functions of the compiled module. flash-attn passes their arguments by position."""
+    """Replaces the functions of flash-attn's compiled module, which get their arguments by position."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -103,7 +103,7 @@ class _Kernels:
         causal: bool,
         window: int,
     ) -> None:
-        """Packed sequences are timed as if they had one length."""
+        """Queue a skipped attention kernel. Packed sequences are timed as if they had one length."""
         q, k = tensors[0][:2]
         length, keys = (t.shape[:-2].numel() // max(1, sequences) for t in (q, k))
         if 0 <= window < keys // 2:

@@ -14,7 +14,8 @@ _pools = itertools.count(1)
 
 
 class CUDAGraph:
-    """Races are found within a capture, but not between a replay and other streams."""
+    """Replaces ``torch.cuda.CUDAGraph``. Races are found in a capture, but not between a replay and other
+    streams."""
 
     machine: ClassVar[Machine]
 

@@ -50,7 +50,7 @@ SETTINGS = {
 
 
 def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Callable[..., Any]:
-    """Return the function that runs ``graph``: Inductor's, or the graph itself where values matter more."""
+    """Return a function that runs ``graph``: compiled by Inductor, or eager if its values are needed."""
     tensors = [tensor for tensor in _tensors(graph) if tensor.is_cuda]
     if all(_has_values(machine, tensor) for tensor in tensors):
         machine.substitute(PART, "graphs of small tensors ran eagerly, to compute their values")
@@ -94,7 +94,7 @@ def _with_prelude(machine: Machine, prelude: Prelude, inputs: list[Any]) -> Call
 def _watching_indices(
     machine: Machine, graph: GraphModule, compiled: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Count tokens and check indices at each call, because Inductor fuses the kernels that would."""
+    """Wrap ``compiled`` to count tokens and check indices, which Inductor's skipped kernels cannot do."""
     found = list(lookups(graph))
     placeholders = graph.graph.find_nodes(op="placeholder")
 

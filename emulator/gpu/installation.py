@@ -65,13 +65,13 @@ def install(
 
 
 def installed() -> Machine | None:
-    """The mock GPUs of this process, if it has any."""
+    """Return the mock GPUs of this process, or None if it has none."""
     return _installed[0][0] if _installed else None
 
 
 def _initialize(parameter: torch.Tensor, machine: Machine, name: str, *args: Any, **kwargs: Any) -> Any:
-    """Programs build a model on the host and then move it. What will lose its values there gets zeros,
-    which take neither memory nor time."""
+    """Fill a parameter with random numbers, but a large one on the host with zeros. It would lose its values
+    when it moves to a mock GPU, and zeros take neither memory nor time."""
     if not parameter.is_cpu or 2 * parameter.numel() <= machine.compute_bytes:
         return getattr(torch.Tensor, name)(parameter, *args, **kwargs)
     machine.skipped += 1

@@ -37,7 +37,7 @@ MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 
 
 class Shapes(NamedTuple):
-    """Meta tensors: the result, and the arguments that are written. MFU counts ``model_flops``."""
+    """Holds a call's result and written arguments as meta tensors, its work, and its operations for MFU."""
 
     result: Any
     written: list[Tensor]
@@ -46,7 +46,7 @@ class Shapes(NamedTuple):
 
 
 class Kernel:
-    """What the dispatcher calls for ``op`` when an argument is on a GPU."""
+    """Runs the operator ``op`` on a mock GPU. The dispatcher calls it when an argument is on one."""
 
     def __init__(self, machine: Machine, op: Any) -> None:
         self._machine, self._op, self._name = machine, op, op._opname
@@ -232,7 +232,7 @@ class Kernel:
     # -- values --------------------------------------------------------------------------------
 
     def _seeds(self, named: dict[str, Any], device: torch.device) -> list[int]:
-        """Seed and offset for a random operation; empty for others. Advances the device's generator."""
+        """Advance the GPU's generator and return its seed and offset, or [] if the operator is not random."""
         if not self._random:
             return []
         generator = named.get("generator") or torch.cuda.default_generators[device.index]
@@ -262,7 +262,7 @@ class Kernel:
                 target.copy_(value if value.shape == target.shape else value.reshape(target.shape))
 
     def _run_at_once(self, call: Call, named: dict[str, Any], device: torch.device, stream: Stream) -> Any:
-        """For results whose shape depends on values: a GPU makes the host wait for them too."""
+        """Compute a call now, because its results' shapes depend on values. On a GPU the host waits too."""
         machine = self._machine
         read, written = self._tensors(named)
         accesses = [machine.access(tensor) for tensor in read + written]
@@ -291,13 +291,14 @@ class Kernel:
         return host_view(tensor) if access.has_values else placeholders.uniform(access)
 
     def _stand_in(self, tensor: Tensor) -> Tensor:
-        """A matrix without values becomes the identity for linear algebra, which may need a full rank."""
+        """Return a CPU tensor for an input. Linear algebra may need a full rank, so it gets the identity for
+        a matrix without values."""
         if "linalg" in self._name and tensor.ndim > 1 and not self._machine.access(tensor).has_values:
             return torch.eye(*tensor.shape[-2:], dtype=tensor.dtype, device="cpu").expand(tensor.shape)
         return self._readable(tensor)
 
     def _routes(self, named: dict[str, Any], accesses: list[Access]) -> bool:
-        """Return whether many rows of placeholders choose among few columns, as tokens do among experts."""
+        """Return whether the call looks like a router's choice of experts from placeholder scores."""
         if self._name not in CHOOSES or self._foreign or len(accesses) < 2:
             return False
         scores, chosen = accesses[0], accesses[-1]
@@ -309,7 +310,7 @@ class Kernel:
         return few and scores.tensor.is_floating_point() and chosen.has_values
 
     def _route(self, named: dict[str, Any], accesses: list[Access]) -> Action:
-        """Return what writes the choice of each row, and placeholders for its scores."""
+        """Return an action that writes made-up experts for each token, and placeholders for their scores."""
         skew = self._machine.expert_skew
         self._machine.substitute(
             "top-k choices, such as the routing to experts",
@@ -328,7 +329,7 @@ class Kernel:
         return write
 
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
-        """Return what writes the placeholders. A tensor that is updated in place keeps its values."""
+        """Return an action that writes placeholders. A tensor that is updated in place keeps its values."""
         fills: list[Action] = []
         limit_bytes = self._machine.compute_bytes
         for tensor, block, writes in accesses:
@@ -380,7 +381,7 @@ def _like(tensor: Tensor, device: torch.device | str) -> Tensor:
 
 
 def _argument(tensor: Tensor) -> Tensor:
-    """A tensor of the host is passed by value when the kernel is queued."""
+    """Return a kernel's argument as a CPU tensor. A host tensor is copied, as CUDA passes it by value."""
     return host_view(tensor) if tensor.is_cuda else tensor.clone()
 
 

@@ -12,7 +12,7 @@ KINDS = "Double Float Half BFloat16 Long Int Short Char Byte Bool".split()
 
 
 class LegacyType(type):
-    """``on_host`` is the type of the same name in ``torch``."""
+    """Replaces a type such as ``torch.cuda.FloatTensor``. ``on_host`` is its namesake in ``torch``."""
 
     on_host: Any
     dtype: torch.dtype
@@ -22,7 +22,7 @@ class LegacyType(type):
         return isinstance(instance, torch.Tensor) and instance.is_cuda and instance.dtype == cls.dtype
 
     def __call__(cls, *args: Any, device: Any = None) -> torch.Tensor:
-        """Takes sizes, values, or a tensor of this type, whose memory the result shares."""
+        """Make a tensor from sizes, from values, or from a tensor of this type, whose memory it shares."""
         device = "cuda" if device is None else device
         if all(isinstance(argument, int | torch.Size) for argument in args):
             return torch.empty(*args or (0,), dtype=cls.dtype, device=device)
@@ -31,7 +31,7 @@ class LegacyType(type):
 
 
 def patch_legacy_types() -> None:
-    """The types, and ``torch.set_default_tensor_type`` for them."""
+    """Replace ``torch.cuda.FloatTensor`` and its siblings, and let ``set_default_tensor_type`` take them."""
     types: dict[str, LegacyType] = {}
     for kind in KINDS:
         # ``Tensor.type`` reads the qualified name of the class.

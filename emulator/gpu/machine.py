@@ -62,7 +62,7 @@ class PlainTorch:
 
 
 class Access(NamedTuple):
-    """``block`` is None for an empty tensor and for pageable memory of the host."""
+    """Describes a read or write of a tensor. ``block`` is None if it is empty or in pageable host memory."""
 
     tensor: Tensor
     block: Block | None
@@ -80,7 +80,7 @@ class Access(NamedTuple):
 
 @dataclass
 class Capture:
-    """A CUDA graph: what was queued behind operation ``tick`` of ``stream``."""
+    """Holds a CUDA graph: the work that was queued after operation number ``tick`` of ``stream``."""
 
     stream: Stream
     tick: int
@@ -91,7 +91,9 @@ class Capture:
 
 
 class Machine:
-    """races:    each pair of places once, and each place whose memory is freed too early once
+    """Holds the memory and streams of one process's mock GPUs, and what was found on them.
+
+    races:       one for each pair of source lines, and one for each line whose memory is freed too early
     ignores:     says whether the race with this line is left out
     on_finding:  called with a line about each race
     on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
@@ -216,7 +218,7 @@ class Machine:
             (self._host if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(block)
 
     def _move(self, target: int, source: int, size: int) -> None:
-        """A storage has been resized, and keeps its content."""
+        """Copy the content of a resized storage from its old block to its new one."""
         with self.lock, PlainTorch():
             old, new = (self._blocks.get(address) or self._pinned[address] for address in (source, target))
             self.streams.execute(self.streams.clocks[self.backend.current_stream(-1)])
@@ -317,7 +319,8 @@ class Machine:
             self.streams.submit(stream, action)
 
     def run_blocking(self, stream: Stream, action: Action) -> None:
-        """As ``submit``, for an action that waits for other processes: at once, and without the lock."""
+        """Run an action that waits for other processes, at once and without the lock, unless it is
+        captured."""
         with PlainTorch():
             with self.lock:
                 if capture := self.capturing(stream):
@@ -383,7 +386,7 @@ def spread_invented(accesses: Sequence[Access]) -> None:
 
 
 def host_view(tensor: Tensor) -> Tensor:
-    """The memory of ``tensor`` as a CPU tensor. It does not keep device memory allocated."""
+    """Return a CPU tensor that shares the memory of ``tensor``. It does not keep that memory allocated."""
     view: Tensor = torch.ops.mock_gpu.host_view.default(tensor) if tensor.is_cuda else tensor
     return view
 

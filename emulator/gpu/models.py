@@ -18,7 +18,7 @@ EXPERT_SKEW = 1.25  # the busiest eighth of the experts gets this multiple of it
 
 
 class Model(NamedTuple):
-    """Approximate figures. ``peak_flops`` is for dense 16-bit matrix products, summed in 32 bits."""
+    """Describes a GPU model roughly. ``peak_flops`` is for dense 16-bit products that sum in 32 bits."""
 
     name: str
     memory_bytes: int
@@ -48,7 +48,7 @@ def model_name(text: str) -> str:
 
 
 def parse_gpus(text: str) -> tuple[Model, int]:
-    """The model and the number of GPUs on a host, from ``MODEL`` or ``MODEL:COUNT``. Raises ConfigError."""
+    """Parse ``MODEL`` or ``MODEL:COUNT`` into the model and the GPUs of a host. Raises ConfigError."""
     name, colon, count = text.lower().partition(":")
     if name not in MODELS:
         raise ConfigError(f"there is no mock GPU {name!r}: choose one of {', '.join(MODELS)}")

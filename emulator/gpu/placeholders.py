@@ -15,7 +15,7 @@ PERIOD = 262_147  # a prime, so that the rows of a matrix differ
 
 @cache
 def _pattern() -> Tensor:
-    """Numbers around 1 that vary, so that a router spreads its tokens. A single one is exactly 1."""
+    """Return varying numbers around 1, so that a router spreads its tokens. The first is exactly 1."""
     values = 0.5 + torch.rand(PERIOD, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     values[0] = 1.0
     return values
@@ -33,7 +33,7 @@ def fill(target: Tensor, constant: float = 0) -> None:
 
 
 def fill_indices(target: Tensor, dim: int, choices: int) -> None:
-    """Indices below ``choices``: all equally often, and distinct along ``dim``."""
+    """Fill ``target`` with indices below ``choices``, all equally often and distinct along ``dim``."""
     rows = target.movedim(dim, -1) if target.ndim else target
     rows.copy_(torch.arange(target.numel()).remainder_(choices).view(rows.shape))
 
@@ -56,7 +56,7 @@ def routing(tokens: int, chosen: int, experts: int, skew: float) -> Tensor:
 
 
 def uniform(access: Access) -> Tensor:
-    """A CPU tensor that stands for one without values, and takes no memory."""
+    """Return a constant CPU tensor that stands for a tensor without values, and takes no memory."""
     tensor, block, _ = access
     value = int(is_inexact(tensor)) if block is None or block.constant is None else block.constant
     return torch.full((), value, dtype=tensor.dtype).expand(tensor.shape)

@@ -1,4 +1,4 @@
-"""The line of the user's program that is running."""
+"""Finds the line of the user's program that is running."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LIBRARY = (_HERE, os.path.dirname(torch.__file__) + os.sep, contextlib.__file__
 
 
 def program_place() -> str:
-    """The innermost frame outside torch; on a thread of autograd, which may have none, its node."""
+    """Return ``file:line`` of the innermost frame outside torch, or else the running node of autograd."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if name := _program_file(frame.f_code.co_filename):

@@ -36,7 +36,7 @@ TIMED_AS = {"reduce": "broadcast", "gather": "all_gather", "scatter": "reduce_sc
 
 
 class Work(_Work):  # type: ignore[misc]
-    """``stream`` is None for tensors of the host. ``finish`` is what is left to do in ``wait``."""
+    """The handle of a mock collective. ``wait`` calls ``finish``. ``stream`` is None for host tensors."""
 
     def __init__(self, stream: torch.Stream | None, outputs: Tensors) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Work(_Work):  # type: ignore[misc]
 
 
 class MockGroup(_Group):  # type: ignore[misc]
-    """``backends`` maps the types of device that it takes to the names that the program gave."""
+    """A process group for mock GPUs. ``backends`` maps device types to the back ends that were asked for."""
 
     supports_splitting = supports_coalescing = False
 
@@ -85,7 +85,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     # -- what torch asks of a group ------------------------------------------------------------
 
     def getBackendName(self) -> str:
-        """Never "gloo": torch would take the group for its own class of that name."""
+        """Return the back end's name, but never "gloo": torch would take the group for its own class."""
         return "nccl" if self.backends.get("cuda") == "nccl" else "mock_gloo"
 
     def getGroupName(self) -> str:
@@ -280,7 +280,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     def all_to_all_single(
         self, output: Tensor, own: Tensor, output_rows: list[int], rows: list[int], opts: Any = None
     ) -> Work:
-        """Without ``rows``, each rank gets equally many."""
+        """Send each rank its number of ``rows`` from ``own``, or equally many if ``rows`` is empty."""
         rows = list(rows) or [len(own) // self._size] * self._size
         if sum(rows) != len(own) or len(rows) != self._size:
             raise ValueError(f"all_to_all: {rows} does not split {len(own)} rows over {self._size} ranks")
@@ -319,7 +319,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     # -- point to point ------------------------------------------------------------------------
 
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
-        """Buffered: it does not wait for the receiver. Tags are ignored, as by NCCL."""
+        """Send a tensor without waiting for the receiver. Tags are ignored, as by NCCL."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
         timed = self._timed_send(self._own, peer, tensors)
         own, work = self._enqueue(_call("send/recv", tensors), tensors, [], None, timed)
@@ -332,7 +332,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         return work
 
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
-        """The message is taken in ``wait``, after those of earlier calls."""
+        """Start to receive a tensor. ``wait`` takes the message, after those of earlier calls."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
         own, work = self._enqueue(
             _call("send/recv", tensors), [], tensors, None, timing.Work("recv", "memory")
@@ -379,6 +379,6 @@ def _op(opts: Any) -> Any:
 
 
 def _call(name: str, tensors: Sequence[Tensor], *more: object) -> str:
-    """What all ranks must agree on."""
+    """Describe a collective by the name, sizes, types and options on which all ranks must agree."""
     sizes = (f"{tensor.numel()} x {str(tensor.dtype).removeprefix('torch.')}" for tensor in tensors)
     return f"{name}({', '.join((*sizes, *map(str, more)))})"

@@ -16,7 +16,7 @@ MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1
 
 
 class Region(NamedTuple):
-    """The bytes of a tensor. Strides are in elements."""
+    """Describes which bytes a tensor occupies. Strides are in elements."""
 
     address: int
     shape: tuple[int, ...]
@@ -29,7 +29,7 @@ class Region(NamedTuple):
         return self.address + (last + 1) * self.item_bytes
 
     def overlaps(self, other: Region) -> bool:
-        """Exact for interleaved tensors too, such as the columns of a matrix."""
+        """Return whether two regions share a byte. It is exact for interleaved ones too, such as columns."""
         if self.end <= other.address or other.end <= self.address:
             return False
         try:
@@ -44,7 +44,7 @@ class Region(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """Number ``tick`` of its stream. ``place`` is the line of the program that queued it."""
+    """Names one queued operation. ``tick`` is its number on its stream, and ``place`` its source line."""
 
     name: str
     place: str
@@ -56,7 +56,7 @@ class Operation(NamedTuple):
 
 
 class Race(NamedTuple):
-    """``reused``: the memory was freed and allocated again between the two."""
+    """Holds two operations that race. ``reused`` says that the memory was reallocated between them."""
 
     first: Operation
     second: Operation
@@ -102,14 +102,14 @@ class History:
             del accesses[next(iter(accesses))]
 
     def free(self, start: int, end: int, awaited: Collection[Stream]) -> None:
-        """The tensor is gone. The allocator waits for the streams in ``awaited`` before any reuse."""
+        """Note that the block's tensor was freed. Streams in ``awaited`` finish before any reuse."""
         for stream, accesses in self._live.items():
             if stream not in awaited:
                 self._freed[stream] = start, end, next(reversed(accesses.values()))
         self._live = {}
 
     def inherit(self, other: History) -> None:
-        """For a block that is split from ``other`` or merged with it: each stream's latest access stays."""
+        """Take over each stream's latest access from a block that this one is split from or merged with."""
         for stream, access in other._freed.items():
             if stream not in self._freed or self._freed[stream][2].tick < access[2].tick:
                 self._freed[stream] = access

@@ -55,7 +55,7 @@ def watch_optimizers(machine: Machine) -> None:
 
 
 def _name_weights(machine: Machine, frozen_only: bool) -> None:
-    """Name the memory of the weights that no optimizer has named. Only the garbage collector knows them."""
+    """Label the memory of weights that no optimizer has labelled. The garbage collector finds them."""
     with PlainTorch():
         # ``isinstance`` would wake up lazy proxies of other libraries.
         for weight in [each for each in gc.get_objects() if issubclass(type(each), Tensor)]:

@@ -24,7 +24,7 @@ def join(target: Clock, other: Clock) -> None:
 
 
 class Streams:
-    """All streams of a process. What one thread has waited for counts as finished for all threads."""
+    """Orders the work of a process's streams. What one thread has waited for is finished for all threads."""
 
     def __init__(self, seed: int | None = None) -> None:
         self.clocks: defaultdict[Stream, Clock] = defaultdict(dict)
@@ -33,25 +33,25 @@ class Streams:
         self._queues: dict[Stream, deque[tuple[Clock, Action]]] = {}
 
     def tick(self, stream: Stream) -> int:
-        """Number the next operation of ``stream``."""
+        """Count a new operation of ``stream``, and return its number."""
         clock = self.clocks[stream]
         clock[stream] = tick = clock.get(stream, 0) + 1
         return tick
 
     def ordered_ticks(self, earlier: Stream, later: Stream) -> int:
-        """How many operations of ``earlier`` end before the next one of ``later`` begins."""
+        """Return how many operations of ``earlier`` end before the next one of ``later`` begins."""
         return max(self.clocks[later].get(earlier, 0), self._finished.get(earlier, 0))
 
     def wait(self, stream: Stream, clock: Clock) -> None:
         join(self.clocks[stream], clock)
 
     def synchronize(self, clock: Clock) -> None:
-        """The host waits for everything up to ``clock``."""
+        """Make the host wait for all work up to ``clock``."""
         self.execute(clock)
         join(self._finished, clock)
 
     def submit(self, stream: Stream, action: Action) -> None:
-        """``action`` is the operation that ``tick`` has just numbered."""
+        """Run the operation that ``tick`` has just numbered, or queue it if a seed decides the order."""
         if self._random is None:
             action()
             return

@@ -10,7 +10,7 @@ from torch import Tensor
 
 
 def _rows(x: Tensor) -> Tensor:
-    """With channels last, in at least float32."""
+    """Return ``x`` with its channels last, in at least float32."""
     return x.movedim(1, -1).to(torch.promote_types(x.dtype, torch.float32))
 
 

@@ -74,7 +74,7 @@ def computing_work(
 
 
 def _product(name: str, left: Tensor, right: Tensor) -> tuple[Work, int]:
-    """A product of complex numbers takes four of real numbers."""
+    """Return the work of a matrix product and its operations for MFU. A complex one counts four times."""
     repeats = 4 if left.is_complex() else 1
     kind = PRODUCT_KINDS[left.dtype.to_real().itemsize]
     work = product(name, kind, left.shape, right.shape, left.itemsize)

@@ -48,7 +48,7 @@ PLAUSIBLE = 20  # no GPU differs from its model by a larger factor
 
 
 class Gpu(Protocol):
-    """What tells whether a trace is from the GPU that is mocked."""
+    """The name and compute capability of the mocked GPU, which tell whether a trace is from that model."""
 
     @property
     def name(self) -> str: ...

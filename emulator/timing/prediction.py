@@ -71,7 +71,7 @@ class TypicalStep(NamedTuple):
 
     @property
     def model_flops(self) -> int:
-        """The operations of the step without recomputation, as MFU counts them."""
+        """Return the operations of the step without recomputation, as MFU counts them."""
         backward = self.after.backward_flops - self.before.backward_flops
         return min(TRAINING_PASSES * self.forward_flops, self.forward_flops + backward)
 

@@ -41,7 +41,7 @@ def stream_name(stream: int) -> str:
 
 
 class Step(msgspec.Struct, array_like=True):
-    """The totals of a process when one of its optimizers has stepped. Attention counts without its mask."""
+    """Holds a process's running totals at an optimizer step. Attention is counted as if it had no mask."""
 
     optimizer: int
     tokens: int
@@ -180,7 +180,7 @@ class Recorder:
 
 
 def write_recordings(path: Path, recordings: Sequence[Recording], preset: int = 0) -> None:
-    """Write them as JSON that xz compresses with ``preset``. The file appears whole or not at all."""
+    """Write recordings as JSON, compressed by xz with ``preset``. The file appears whole or not at all."""
     partial = path.with_name(f".{path.name}")
     partial.write_bytes(lzma.compress(msgspec.json.encode(_File(FORMAT, list(recordings))), preset=preset))
     partial.replace(path)

@@ -30,7 +30,7 @@ class Span(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """The result for one rank. ``step_ends_s`` has a time for each of its recording's steps."""
+    """Holds when each piece of one rank's work ran, and when each of its recorded steps ended."""
 
     spans: list[Span]
     step_ends_s: list[float]
@@ -58,7 +58,7 @@ class _Gpu:
 
 
 class _Network:
-    """What the ranks have in common: their arrivals at collectives, and the ends of their sends."""
+    """Holds what the replayed ranks share: their arrivals at collectives, and the ends of their sends."""
 
     def __init__(self, recordings: Sequence[Recording]) -> None:
         self.members = Counter(group for each in recordings for group in {work.group for work in each.works})
@@ -67,7 +67,7 @@ class _Network:
 
 
 class _Rank:
-    """The clocks of one rank."""
+    """Replays one rank's recording on virtual clocks for its host and its streams."""
 
     def __init__(self, recording: Recording, costs: Costs, network: _Network) -> None:
         self.timeline = Timeline([], [])
