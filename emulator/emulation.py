@@ -143,7 +143,7 @@ class Emulation:
 
     @property
     def now(self) -> float:
-        """Virtual seconds."""
+        """The current time, in virtual seconds."""
         return self.kernel.now
 
     @property
@@ -174,7 +174,7 @@ class Emulation:
 
     @property
     def effective_training_time(self) -> float:
-        """Share of the time so far that contributors trained steps which were committed."""
+        """The share of the time so far in which contributors trained steps that were then committed."""
         return self.the_hub.productive / self.now if self.now else 0.0
 
     # -- running -----------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ class Emulation:
         return "all steps are committed" if over < stop else f"stopped after {stop:g} virtual seconds"
 
     def _next(self, stop: float) -> tuple[float] | None:
-        """The end of the next window of virtual time; None when the run is over."""
+        """Return the end of the next window of virtual time, or None when the run is over."""
         coming, stop = self.kernel.next_time, min(stop, self.the_hub.over)
         return (min(coming + self.settings.step_seconds / 50, stop),) if coming < stop else None
 
@@ -226,8 +226,8 @@ class Emulation:
         return self.the_hub if self.elsewhere is None else self.elsewhere.hub
 
     def careful(self) -> frozenset[Position] | None:
-        """Positions whose lanes must not run ahead (None: all). With link faults, a ring message may cause a
-        no vote that stops other positions at once."""
+        """Return the positions whose lanes must not run ahead, or None for all. With link faults, a ring
+        message may cause a no vote that stops other positions at once."""
         self.network.forget_old(self.kernel.now)  # no lane has come further than the next event outside
         positions = self.network.touched_positions()
         if positions is None or (self.points is not None and self.points.waits):
@@ -235,7 +235,7 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """How far lanes may run ahead, given that a leader's vote may trigger a pending fault."""
+        """Return the time up to which lanes may run ahead, as a leader's vote may trigger a waiting fault."""
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -251,7 +251,8 @@ class Emulation:
         self.log(["end", now, final_states, reason])
 
     def final_states(self) -> list[list[Any]]:
-        """Of each replica's leader: replica, incarnation, step, lineage, whether it is healthy."""
+        """Return a row for each leader: its replica, incarnation, step, lineage, and whether it is
+        healthy."""
         if self.away is not None:
             return self.away.final_states
         return [self._final_state(r) for r in range(self.config.replicas) if (r, 0) in self.processes]
@@ -305,7 +306,8 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Bounds that only hold in virtual time: a brief stall of the machine would break them."""
+        """Return the checker's bounds that hold only in virtual time, as a stalled machine would break
+        them."""
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------
@@ -331,14 +333,14 @@ class Emulation:
         self._next_interruption(now)
 
     def inject(self, faults: tuple[AnyFault, ...], now: float) -> None:
-        """``faults`` take effect now."""
+        """Make ``faults`` take effect now, also in the workers of a real-time run."""
         if self.away is not None:
             self.away.inject(faults, now)
         for fault in faults:
             self._injector.inject(fault, now)
 
     def reached(self, point: str, address: Address, now: float) -> None:
-        """A driver has come to a fault point."""
+        """Inject the faults that wait for the fault point which the driver at ``address`` has reached."""
         if self.points is not None:
             own = self.points.reach(point, address, now)
             self.command(Inject(own), now)
@@ -384,7 +386,7 @@ class Emulation:
         process.tell_mate(to, None if mate is None else mate.handler, message, arrival)
 
     def make_device(self, replica: Replica, position: Position) -> FingerprintDevice:
-        """A fresh device for a fresh process."""
+        """Return a new device, in the job's initial state, for a process that starts."""
         if self.settings.fidelity == "tensor":
             from .devices.tensor import TensorDevice  # imports torch, which takes seconds
 
@@ -395,7 +397,7 @@ class Emulation:
         return device
 
     def running_replicas(self) -> list[Replica]:
-        """Replicas that have processes."""
+        """Return the replicas whose leader has a process here."""
         return [replica for replica in range(self.config.replicas) if (replica, 0) in self.processes]
 
     @property
@@ -408,7 +410,7 @@ class Emulation:
         return self._injector
 
     def _read(self, ranges: tuple[SampleRange, ...]) -> Samples:
-        """Samples are read once for all ranks of a replica."""
+        """Return the samples of ``ranges``. ``read`` caches them for all ranks of a replica."""
         corpus = self._corpus
         # A folded run has synthetic states, so a digest of sample ids is enough.
         named = self.folds is not None and isinstance(corpus, FakerCorpus)
@@ -424,7 +426,7 @@ class Emulation:
         )
 
     def stored_state(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]:
-        """The shard of a checkpoint, or of the initial state, and what is wrong with it."""
+        """Return a shard of the checkpoint ``name`` or of the initial state, and what is wrong with it."""
         if name == "initial":
             return device.initial_state(), ""
         return self.storage.read(name, position, device)
@@ -436,13 +438,13 @@ class Emulation:
     # -- log entries about processes ---------------------------------------------------------------
 
     def log_crash(self, process: ProcessState, cause: str, now: float) -> None:
-        """An unregistered process has no incarnation, so its crash is not logged."""
+        """Log that a process has crashed, unless it has not registered and so has no incarnation."""
         (replica, position), incarnation = process.address, process.member.incarnation
         if incarnation:
             self.log(["crash", now, replica, incarnation, position, cause])
 
     def changed(self, process: ProcessState, now: float) -> None:
-        """After an update: log the process's resource use every few steps."""
+        """Log the resources that a process uses after an update, once in every few steps."""
         device = process.device
         if device.step % self._look_every == 0:
             used = device.resources()
@@ -456,7 +458,7 @@ class Emulation:
 
 
 def levels(ranks: int, fan_out: int) -> tuple[Position, ...]:
-    """The first position of each tree level that has inner nodes, followed by the first leaf."""
+    """Return the first position of each tree level that has inner nodes, and then that of the first leaf."""
     leaf = 0 if ranks == 1 else 1 + (ranks - 2) // fan_out
     found = [0]
     while found[-1] < leaf:
@@ -492,7 +494,7 @@ def _shared(settings: RunSettings, compute: ComputeConfig) -> Shared:
 
 
 def _proving(config: JobConfig, schedule: Schedule) -> JobConfig:
-    """Turn the proof on for a schedule with another program, unless the settings decide about it."""
+    """Turn ``prove`` on if the schedule starts a different program and the settings leave it unset."""
     is_needed = config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults)
     return msgspec.structs.replace(config, prove=True) if is_needed else config
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 
 class Boundary:
-    """What has gone into a model, for the backward pass.
+    """Converts a mocked model's inputs and outputs, and remembers the inputs for the backward pass.
 
     seed:      checksum of the inputs of the forward pass that is now in its backward pass
     rows:      how many samples these were
@@ -27,7 +27,7 @@ class Boundary:
         self.backward: Callable[[], object] = _nothing
 
     def enter(self, leaves: Sequence[Any]) -> tuple[list[Any], int, int]:
-        """``leaves`` without content, their checksum, and the samples in the first of them."""
+        """Return the inputs as meta tensors, their checksum, and the number of samples in the first."""
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_meta]
         seed = 0
         for tensor in tensors:
@@ -37,7 +37,8 @@ class Boundary:
         return [to_meta(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves], seed, rows
 
     def leave(self, leaf: Any, seed: int, rows: int) -> Any:
-        """The output ``leaf`` of full size, as zeros on the CPU."""
+        """Return CPU zeros of the shape of the output ``leaf``. Anything but a tensor is returned as it
+        is."""
         to_zeros: Any = _Out.apply
         return to_zeros(leaf, self, seed, rows) if isinstance(leaf, Tensor) else leaf
 
@@ -66,4 +67,4 @@ class _Out(torch.autograd.Function):
 
 
 def _nothing() -> None:
-    """The default callback."""
+    """Do nothing. This is the default of ``Boundary.backward``."""

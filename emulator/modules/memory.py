@@ -14,7 +14,7 @@ from .model import mocked
 
 
 class Footprint(NamedTuple):
-    """Numbers of the whole model, and bytes of this rank.
+    """Holds a mocked model's number of parameters, and the bytes that this rank's GPU would need.
 
     numbers:     parameters of the model, of all ranks of a replica
     parameters:  this rank's shard
@@ -42,7 +42,7 @@ class Footprint(NamedTuple):
 
 
 def footprint(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> Footprint:
-    """Of a model that ``mock_modules`` has changed, after a forward pass."""
+    """Return the GPU memory that a model would need. Call it after ``mock_modules`` and a forward pass."""
     parameters = list(model.parameters())
     shards = {name: local(p) for name, p in model.named_parameters()}
     units = sorted((_whole(m) for m in model.modules() if isinstance(m, FSDPModule)), reverse=True)
@@ -57,7 +57,7 @@ def footprint(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) 
 
 
 def _optimizer(model: nn.Module, shards: dict[str, Tensor], optimizer: torch.optim.Optimizer) -> int:
-    """It trains the small tensors, and keeps tensors of their size, and single numbers."""
+    """Return the optimizer's bytes at full size, by counting its tensors for each small parameter."""
     size = 0
     for name, value in mocked(model).values.items():
         kept = [t for t in optimizer.state.get(value, {}).values() if isinstance(t, Tensor)]

@@ -30,7 +30,7 @@ class Output(NamedTuple):
 
 
 class Signature(NamedTuple):
-    """What a module does with one kind of input.
+    """Records a module's outputs, gradients and saved memory for one kind of input.
 
     outputs:  tensors, and values as they are
     used:     which of its inputs and parameters get a gradient
@@ -44,7 +44,7 @@ class Signature(NamedTuple):
 
 
 class Common:
-    """What the mocks of one model have in common.
+    """Holds the state that all mocks of one model share.
 
     kept:      bytes for the backward pass, since tensors of the script came in
     inside:    how many modules run their own code at present
@@ -58,7 +58,7 @@ class Common:
 
 
 class Mock:
-    """In place of ``module.forward``. It may be called with tensors of the script, and of other mocks."""
+    """Replaces ``module.forward``. It takes the script's real tensors, and other mocks' meta tensors."""
 
     def __init__(self, module: nn.Module, common: Common) -> None:
         self._module, self._code, self._common = module, module.forward, common
@@ -90,7 +90,7 @@ class Mock:
         return tree_unflatten(outputs, known.spec)
 
     def _kind(self, leaves: list[Any], spec: TreeSpec) -> Any:
-        """A cache key of everything that the outputs may depend on; None if it is not hashable."""
+        """Return a cache key of everything that the outputs may depend on, or None if it is not hashable."""
         parameters = tuple((p.dtype, p.requires_grad) for p in self._module.parameters())
         key = (
             str(spec), tuple(map(_described, leaves)), parameters, self._module.training,
@@ -112,7 +112,7 @@ class Mock:
             self._common.inside -= 1
 
     def _learn(self, leaves: list[Any], spec: TreeSpec) -> Signature:
-        """Run the module's own code apart from the graph that is being made."""
+        """Run the module's own code on detached inputs, and return what it outputs, uses and saves."""
         apart = [_detached(leaf) for leaf in leaves]
         sources = [leaf for leaf in apart if isinstance(leaf, Tensor)] + list(self._module.parameters())
         weights = {p.untyped_storage()._cdata for p in self._module.parameters()}
@@ -179,7 +179,7 @@ def _output_of(leaf: Any) -> Any:
 
 
 def _leaves_of(outputs: list[Tensor]) -> Iterator[int]:
-    """Which tensors get a gradient from ``outputs``, by ``id``."""
+    """Yield the ``id`` of each tensor that gets a gradient from ``outputs``."""
     yield from (id(output) for output in outputs if output.requires_grad)  # an input that is passed through
     todo = [output.grad_fn for output in outputs if output.grad_fn is not None]
     done = set(todo)

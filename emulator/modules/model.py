@@ -39,7 +39,7 @@ class Mocked:
             self.common.boundary.backward = self._add_gradients
 
     def _add_gradients(self) -> None:
-        """Without FSDP: accumulate the small gradients in ``.grad``, as a backward pass would."""
+        """Add the small gradients to ``.grad``, as a backward pass would. A model without FSDP needs this."""
         boundary = self.common.boundary
         for name, value in self.values.items():
             gradient = small_gradient(value.detach(), boundary.seed, boundary.rows, zlib.crc32(name.encode()))
@@ -63,6 +63,6 @@ def mock_modules(model: nn.Module) -> nn.Module:
 
 
 def mocked(model: nn.Module) -> Mocked:
-    """The state of a model that ``mock_modules`` has changed. Raises AttributeError for any other."""
+    """Return the state that ``mock_modules`` has attached to a model. Raises AttributeError without one."""
     found: Mocked = getattr(model, MARK)
     return found

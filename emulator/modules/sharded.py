@@ -51,7 +51,7 @@ class Bucket:
         module.set_custom_reduce_scatter(_Reduce(self))
 
     def group(self) -> Group:
-        """This bucket as a ``Group`` of ``ftruntime.train``."""
+        """Return this bucket as a ``Group`` of parameters that ``ftruntime.train`` can train."""
         pieces, start = [], 0
         for value in self.values:
             pieces.append(Piece(value, start, local(value).numel()))
@@ -62,7 +62,7 @@ class Bucket:
         return torch.cat([local(value) for value in self.values])
 
     def gradient(self) -> Tensor:
-        """Of all ranks' shards, by this rank's samples."""
+        """Return the small gradient that this rank's samples give for the shards of all ranks."""
         return small_gradient(self._whole, self._boundary.seed, self._boundary.rows, self._salt)
 
     # -- what the trainer asks of an FSDP module -------------------------------------------------
@@ -74,7 +74,7 @@ class Bucket:
         self._module.set_force_sum_reduction_for_comms(enable)
 
     def set_all_reduce_hook(self, hook: Callable[[Tensor], object]) -> None:
-        """FSDP calls it when it would: ``hook`` gets the small sums in place of the full ones."""
+        """Have FSDP call ``hook`` as usual, but with the small sums in place of the full ones."""
 
         def reduced(flat: Tensor) -> None:
             if len(flat) != sum(self._numels):
@@ -85,7 +85,7 @@ class Bucket:
 
 
 class _Gather(DefaultAllGather):
-    """The full tensors are on the meta device, the small ones travel."""
+    """Replaces FSDP's all-gather. It gathers the small tensors, and leaves the full ones on meta."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
@@ -113,9 +113,9 @@ class _Reduce(DefaultReduceScatter):
 
 
 def _sharded(value: Tensor, mesh: DeviceMesh) -> nn.Parameter:
-    """Wrap it as a sharded DTensor, as FSDP does, so that checkpoints keep each rank's part."""
+    """Wrap ``value`` as a sharded DTensor, as FSDP does, so that checkpoints keep each rank's part."""
     return nn.Parameter(DTensor.from_local(value, mesh, [Shard(0)], run_check=False))
 
 
 def _skip_check() -> None:
-    """In place of a check."""
+    """Do nothing, in place of FSDP's check that no parameter is on the meta device."""

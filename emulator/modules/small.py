@@ -17,12 +17,12 @@ STANDS_FOR = 1 << 20  # numbers
 
 
 def small(name: str, numel: int, position: int) -> Tensor:
-    """For ``numel`` numbers of parameter ``name`` at ``position``: equal in all replicas."""
+    """Return the small tensor that stands for a shard of ``numel`` numbers. It is equal in all replicas."""
     draw = torch.Generator().manual_seed(zlib.crc32(f"{name}/{position}".encode()))
     return 0.1 * torch.randn(-(-numel // STANDS_FOR), generator=draw)
 
 
 def small_gradient(value: Tensor, seed: int, rows: int, salt: int) -> Tensor:
-    """The gradient at ``value`` of a loss that is summed over ``rows`` samples with checksum ``seed``."""
+    """Return the gradient at ``value`` of a loss summed over ``rows`` samples with checksum ``seed``."""
     draw = torch.Generator().manual_seed(seed ^ salt)
     return rows * value - math.sqrt(rows) * torch.randn(value.shape, generator=draw)

@@ -9,7 +9,7 @@ from . import weightless
 
 
 class Emulated:
-    """From ``begin`` on modules take no memory; ``train`` mocks a model and gives what is to be trained."""
+    """Mocks the Trainer's model. After ``begin`` modules take no memory; ``train`` returns what to train."""
 
     def begin(self) -> None:
         weightless.begin()

@@ -17,7 +17,7 @@ from .model import Mocked, mock_modules, mocked
 
 
 class Trained(nn.Module):
-    """It has the buckets of the mocked model."""
+    """Holds the small parameters of a mocked model, grouped in the same buckets, for the Trainer."""
 
     def __init__(self, model: Mocked) -> None:
         super().__init__()

@@ -24,7 +24,7 @@ _kept = 0  # how many callers of ``kept`` want real memory at present
 
 
 def begin() -> None:
-    """For the rest of this process."""
+    """Put the parameters and buffers of all new modules on the meta device, for the rest of this process."""
     register_module_parameter_registration_hook(_parameter)  # type: ignore[arg-type]
     register_module_buffer_registration_hook(_buffer)  # type: ignore[arg-type]
     nn.Module.to, nn.Module.cuda = _to, _cuda  # type: ignore[method-assign,assignment]
@@ -32,7 +32,7 @@ def begin() -> None:
 
 @contextmanager
 def kept() -> Iterator[None]:
-    """Modules that are made in here are real."""
+    """Give real memory to the modules that are made inside this context."""
     global _kept
     _kept += 1
     try:
@@ -52,7 +52,7 @@ def _buffer(module: nn.Module, name: str, buffer: Tensor | None) -> Tensor | Non
 
 
 def _to(module: nn.Module, *where: Any, **how: Any) -> nn.Module:
-    """A weightless module changes its dtype but not its device."""
+    """Replace ``Module.to``, so that a module on the meta device changes its dtype but not its device."""
     if not _weightless(module):
         return _real_to(module, *where, **how)
     _, dtype, *_ = torch._C._nn._parse_to(*where, **how)

@@ -32,7 +32,7 @@ LEAVES_S = 2.0  # for a worker to exit after its Farewell
 
 
 class HostProcess:
-    """One worker process. ``error``: where it writes why it failed."""
+    """Watches one worker process. ``error`` is the file in which the worker says why it failed."""
 
     def __init__(self, process: Any, number: int, replicas: tuple[Replica, ...], error: Path) -> None:
         self.process, self.number, self.replicas, self.error = process, number, replicas, error
@@ -51,7 +51,7 @@ class HostProcess:
 
     @property
     def how(self) -> str:
-        """How it ended."""
+        """How the worker ended, in words that follow its name in a message."""
         code = self.process.exitcode
         if code is None:
             return "is cut off"
@@ -66,7 +66,7 @@ class HostProcess:
 
 
 class HostCrew:
-    """All workers of a run. ``crossing``: what the emulation of the hub needs of them."""
+    """Starts and ends the workers of a real-time run. ``crossing`` is the hub's link to them."""
 
     def __init__(self, settings: RunSettings, log: Path) -> None:
         self._settings, self._log = settings, log
@@ -116,7 +116,7 @@ class HostCrew:
         return gently(self.crossing)
 
     def finish(self) -> None:
-        """Nothing to do: the hub has already shut the workers down."""
+        """Do nothing, since the hub has already shut the workers down."""
 
     @property
     def messages(self) -> int:
@@ -124,7 +124,7 @@ class HostCrew:
         return sum(envelope.messages for envelope in self.crossing.farewells)
 
     def total(self, log: EventLog) -> RunTotals:
-        """Of all workers, those that were killed too: read off what they have logged."""
+        """Return the run's totals. They are read from the logs, so killed workers count too."""
         every = EventLog(None)
         for entry in LogReader(self._log):
             every(entry)
@@ -133,7 +133,7 @@ class HostCrew:
         return RunTotals(every.trace_hash, every.sums(), every.entries, memory)
 
     def close(self) -> None:
-        """End all that are left, stopped ones too."""
+        """End all remaining workers, including stopped ones, and close the hub's sockets."""
         for worker in self._workers.values():
             if worker.number in self.crossing.gone:
                 worker.process.join(LEAVES_S)
@@ -145,7 +145,7 @@ class HostCrew:
 
 @contextmanager
 def host_crew(settings: RunSettings, log: Path) -> Iterator[HostCrew]:
-    """The workers of a run against real time; they write their logs beside ``log``. Raises WorkersError."""
+    """Yield the workers of a real-time run, which write their logs beside ``log``. Raises WorkersError."""
     try:
         team = HostCrew(settings, log)
     except OSError as error:

@@ -26,7 +26,7 @@ AnyRequest = s.Read | s.Cas | s.Put | s.Renew | s.Expire
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Base of all messages. ``time``: of delivery, in virtual seconds."""
+    """The base of all messages. ``time`` says when to deliver one, in virtual seconds."""
 
     time: float
 
@@ -35,7 +35,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class RankMessage(Envelope, frozen=True, array_like=True, tag=True):
-    """A message of the rank at ``source``, of life ``incarnation``."""
+    """Carries a protocol message from the rank ``source``, in its ``incarnation``, to another rank."""
 
     source: Address
     incarnation: Incarnation
@@ -44,7 +44,7 @@ class RankMessage(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Refused(Envelope, frozen=True, array_like=True, tag=True):
-    """To the sender ``to``: no process is at ``peer``, whose last incarnation was ``incarnation``."""
+    """Tells the sender ``to`` that no process runs at ``peer``, whose last life was ``incarnation``."""
 
     to: Address
     peer: Address
@@ -74,11 +74,11 @@ class Ready(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Heartbeat(Envelope, frozen=True, array_like=True, tag=True):
-    """Keeps an idle worker from being taken for cut off."""
+    """Tells the hub that an idle worker is still reachable."""
 
 
 class StoreRequest(Envelope, frozen=True, array_like=True, tag=True):
-    """Request ``number`` of this worker to the store."""
+    """Carries a leader's request to the store. The answer repeats its ``number``."""
 
     replica: Replica
     number: int
@@ -92,7 +92,7 @@ class StoreWatch(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A leader's status. ``leads``: it is not presumed dead. ``trains``: it is in a round that trains."""
+    """Describes a leader. It ``leads`` unless it is presumed dead, and ``trains`` in a training round."""
 
     life: Life
     incarnation: Incarnation
@@ -102,7 +102,7 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
-    """A leader's report. ``what``: a protocol note if ``note``, else the hub's method for a device phase."""
+    """Reports a leader's progress. ``what`` is a protocol note if ``note``, else a method of the hub."""
 
     leader: LeaderStatus
     what: str
@@ -118,13 +118,13 @@ class HostReport(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class LifeEnded(Envelope, frozen=True, array_like=True, tag=True):
-    """Nothing of ``life`` is left."""
+    """Tells the hub that all processes of ``life`` have ended."""
 
     life: Life
 
 
 class Farewell(Envelope, frozen=True, array_like=True, tag=True):
-    """Nothing more comes from this worker. ``final_states``: of its leaders, as ``end`` in the log has it."""
+    """A worker's last message. ``final_states`` are its leaders' rows for the log's ``end`` entry."""
 
     final_states: list[list[Any]]
     messages: int
@@ -135,13 +135,13 @@ class Farewell(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Begin(Envelope, frozen=True, array_like=True, tag=True):
-    """Virtual time 0 was at ``zero`` of the machine's monotonic clock."""
+    """Starts a worker's clock. ``zero`` is virtual time 0 on the machine's monotonic clock."""
 
     zero: float
 
 
 class Peer(Envelope, frozen=True, array_like=True, tag=True):
-    """Worker ``number`` has ``replicas`` from now on. Without ``port``, it is the one who dials."""
+    """Announces that worker ``number`` now runs ``replicas``. Dial its ``port``; with none, it dials."""
 
     number: int
     replicas: tuple[Replica, ...]
@@ -155,7 +155,7 @@ class HubCommand(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class StoreAnswer(Envelope, frozen=True, array_like=True, tag=True):
-    """What the store answers to request ``number``."""
+    """Carries the store's answer to the worker's request ``number``."""
 
     number: int
     answer: s.Answer
@@ -169,7 +169,7 @@ class StoreChange(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Finish(Envelope, frozen=True, array_like=True, tag=True):
-    """The run is over."""
+    """Tells a worker that the run is over."""
 
 
 AnyEnvelope = (

@@ -47,7 +47,7 @@ class Worker(Protocol):
 
 
 class Leader:
-    """What the hub knows of a leader; ``alive`` until its life was seen to end."""
+    """Holds the status of a leader in a worker process, as its last report to the hub gave it."""
 
     alive = True
 
@@ -106,7 +106,7 @@ class HubSide(Side):
     # -- turns -------------------------------------------------------------------------------------------
 
     def next(self, stop: float) -> tuple[float] | None:
-        """What to run in the next turn; None when the run is over. Raises WorkersError."""
+        """Take a turn, and return the virtual time to run up to, or None at the end. Raises WorkersError."""
         self.turn()
         self._look_at_workers()
         # Unlike workers, the hub postpones no events: lateness at the store is not a fault.
@@ -237,7 +237,7 @@ class HubSide(Side):
     # -- sending ----------------------------------------------------------------------------------------
 
     def command(self, command: Command, now: float) -> None:
-        """To the hosts that it concerns. Faults go out when they happen (``inject``)."""
+        """Send a command to the workers that it concerns. Faults are left to ``inject``."""
         if isinstance(command, Inject):
             return
         concerned = [command.life[0]] if isinstance(command, Start | End) else None
@@ -246,7 +246,7 @@ class HubSide(Side):
                 self.say(worker.number, w.HubCommand(now + COMMAND_S, command))
 
     def inject(self, faults: tuple[AnyFault, ...], now: float) -> None:
-        """``faults`` take effect now, on the processes of all workers."""
+        """Make ``faults`` take effect now on the processes of all workers."""
         for number in self.workers:
             self.say(number, w.HubCommand(now, Inject(faults)))
 
@@ -328,7 +328,7 @@ class HubSide(Side):
         self.drop(other)
 
     def _beat(self, other: int, envelope: w.Heartbeat) -> None:
-        """Only its arrival matters."""
+        """Ignore a heartbeat, since its time of arrival has been noted already."""
 
     # -- the end --------------------------------------------------------------------------------------------
 

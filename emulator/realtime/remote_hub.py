@@ -17,7 +17,7 @@ MOST_ASKED = 4_096  # requests whose answers are waited for: some are never answ
 
 
 class RemoteHub:
-    """The methods of ``Hub`` that leaders call.
+    """Offers leaders the methods of ``Hub``, and sends each call to the hub's process.
 
     say: sends a message to the hub
     now: virtual seconds

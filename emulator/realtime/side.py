@@ -28,7 +28,7 @@ STOPPED_S = 0.5  # a process that is this late was paused: its overdue events ar
 
 
 class Side(abc.ABC):
-    """One process of the run.
+    """Holds the clock, links and event loop of one process of a real-time run: the hub or a worker.
 
     number: of this process; 0 is the hub, and no number is given twice
     port:   at which it listens; 0: any free one. Raises OSError if it is taken
@@ -61,15 +61,15 @@ class Side(abc.ABC):
     # -- time ------------------------------------------------------------------------------------------
 
     def now(self) -> float:
-        """Virtual seconds."""
+        """Return the current time in virtual seconds, or 0 before the run has begun."""
         return 0.0 if self.zero is None else self.speed * (time.monotonic() - self.zero)
 
     def _wall_until(self, virtual: float) -> float:
-        """Wall seconds until the virtual time."""
+        """Return how many real seconds remain until the time ``virtual``."""
         return LOOKS_EVERY_S if self.zero is None else (virtual - self.now()) / self.speed
 
     def advance(self) -> float:
-        """Let everything due by now run. Returns up to when."""
+        """Return the virtual time up to which events may run now. After a pause, postpone overdue ones."""
         now = max(self.until, self.now())
         if self.job.kernel.next_time < now - STOPPED_S * self.speed:
             self.job.kernel.postpone(max(self.until, now - LOOKS_EVERY_S * self.speed))
@@ -79,7 +79,7 @@ class Side(abc.ABC):
     # -- links ----------------------------------------------------------------------------------------
 
     def expect(self, other: int) -> None:
-        """Keep what is said to ``other`` until it is connected."""
+        """Queue the messages for process ``other`` from now on, until it has connected."""
         self._out[other] = []
 
     def say(self, other: int, envelope: AnyEnvelope) -> None:
@@ -149,8 +149,8 @@ class Side(abc.ABC):
 
     @abc.abstractmethod
     def connected(self, other: int) -> None:
-        """The link with ``other`` is up."""
+        """Handle a new link with process ``other``."""
 
     @abc.abstractmethod
     def lost(self, other: int) -> None:
-        """The link with ``other`` is lost."""
+        """Handle the loss of the link with process ``other``."""

@@ -66,7 +66,7 @@ class WorkerSide(Side):
         self._beat()
 
     def next(self, stop: float) -> tuple[float] | None:
-        """What to run in the next turn; None when the run is over."""
+        """Take a turn, and return the virtual time to run up to, or None when the run is over."""
         self.turn()
         # Possibly before any link was up (!).
         orphaned = self._parent is not None and not self._parent.is_alive()
@@ -93,13 +93,13 @@ class WorkerSide(Side):
         return True
 
     def died(self, process: ProcessState, now: float) -> None:
-        """A process has ended: its peers in other workers see a reset."""
+        """Tell the other workers that ``process`` has ended, so that its peers there see a reset."""
         for number in self.links:
             if number:
                 self.say(number, w.Reset(now, process.address, process.incarnation))
 
     def ended(self, life: Life, now: float) -> None:
-        """Nothing is left of ``life``."""
+        """Tell the hub that all processes of ``life`` have ended."""
         self.say(0, w.LifeEnded(now, life))
 
     def report(self, report: Report, now: float) -> None:
@@ -116,7 +116,7 @@ class WorkerSide(Side):
     # -- links ---------------------------------------------------------------------------------------------
 
     def _dial(self, other: int) -> None:
-        """Try until the link is up, or the hub has announced a replacement for ``other``."""
+        """Dial process ``other`` until the link is up, or the hub has announced its replacement."""
 
         def failed(reason: str) -> None:
             self._loop.after(LOOKS_EVERY_S, lambda: self._dial(other))
@@ -152,7 +152,7 @@ class WorkerSide(Side):
         self._reset_ranks([replica for replica, number in self.where.items() if number == other])
 
     def _reset_ranks(self, replicas: Sequence[Replica]) -> None:
-        """The ranks here see their connections with those of ``replicas`` reset."""
+        """Tell each rank of this worker that its connections with ``replicas`` were reset."""
         job = self.job
         for replica in replicas:
             for (_, position), process in list(job.processes.items()):

@@ -28,7 +28,7 @@ SETTINGS = "rehearsal.pickle"
 
 
 class Children:
-    """The folder through which children inherit the mock. Raises BuildError and OSError."""
+    """Sets up the folder and variables that give child processes mock GPUs. Raises BuildError, OSError."""
 
     def __init__(self) -> None:
         backend.build()  # here, so that an error is reported once

@@ -81,7 +81,8 @@ def set_up(options: Options, gpus: str, slowdown: float | None) -> tuple[Options
 
 
 def described(folder: Path, gpus: str) -> Hosts:
-    """Return the description in a job's ``folder``, for a node that has ``gpus``. Raises ConfigError."""
+    """Read a job's ``Hosts`` from its ``folder``. Raises ConfigError unless they have this node's
+    ``gpus``."""
     hosts = read_note(folder / FILE, Hosts)
     if hosts is None or parse_gpus(hosts.gpus) != parse_gpus(gpus):
         theirs = "real GPUs" if hosts is None else f"mock GPUs {hosts.gpus}"

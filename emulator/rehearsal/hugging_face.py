@@ -96,7 +96,7 @@ def _resolve_locally(resolve: Callable[..., Any], **options: Any) -> Any:
 
 
 def _is_whole(file: str) -> bool:
-    """Tell a checkpoint from what a clone without its large files has: nothing, a pointer or a header."""
+    """Return whether a file holds its weights. A clone without large files has only pointers or headers."""
     if not file.endswith(".safetensors"):
         with open(file, "rb") as opened:
             return not opened.read(8).startswith(b"version ")

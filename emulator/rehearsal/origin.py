@@ -24,7 +24,7 @@ from ftruntime.launch.ranks.warm_ranks import WarmRanks
 
 
 class ForkedOrigin:
-    """The ``Origin`` of this process's warm processes until it is closed. Make it before there are threads.
+    """Forks the launcher's warm processes until it is closed. Make it before any thread is started.
 
     adapt:     returns the environment of a rank, given the launcher's
     on_error:  is called in a rank with the description of an uncaught exception
@@ -67,7 +67,7 @@ class ForkedOrigin:
 
 
 def _become_warm_process(connection: Connection, client: int) -> None:
-    """Serve ``client``. Each fork returns, in the state that ``warm_server.main`` expects."""
+    """Fork whenever ``client`` asks. Only the forks return, set up as ``warm_server.main`` expects."""
     detach(client)
     WarmRanks.origin = None
     free_names()

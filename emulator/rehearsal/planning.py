@@ -44,7 +44,7 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
 def write_planning(
     rehearsal: Rehearsal, reports: Sequence[Report], passed: bool, step: Prediction | None = None
 ) -> None:
-    """Write the file, also for a rehearsal that failed: without it the folder looks like a real run's."""
+    """Write ``planning.json``, even after a failure: without it the folder looks like a real run's."""
     model, gpus_per_host = parse_gpus(rehearsal.gpus)
     sizes = [report for report in reports if isinstance(report, Sizes)]
     peaks = [report.peak_bytes for report in reports if isinstance(report, Usage)]

@@ -24,8 +24,8 @@ def check_command(command: Sequence[str]) -> None:
 
 
 def is_python(command: Sequence[str]) -> bool:
-    """Tell a Python script or module from a command that starts its own ranks, such as torchrun or a shell
-    script."""
+    """Return whether the command is a Python script or module, and not a launcher such as torchrun or a shell
+    script, which starts its own ranks."""
     if not command or command[0].startswith("-") or command[0].endswith(".py"):
         return True
     if not Path(command[0]).is_file():

@@ -24,7 +24,7 @@ Axes = dict[str, Sequence[str] | range]  # the values to try for each placeholde
 
 
 class Trial(NamedTuple):
-    """One rehearsal of a search. ``summary`` is its JSON document, and ``verdict`` says it in a line."""
+    """Holds one rehearsal of a search. ``summary`` is its JSON document, and ``verdict`` a line about it."""
 
     values: Values
     summary: dict[str, Any]
@@ -105,7 +105,8 @@ def trials(axes: Axes, rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
 def _up_to_the_largest(
     values: Values, name: str, numbers: range, rehearse: Callable[[Values], Trial]
 ) -> Iterator[Trial]:
-    """Memory grows about linearly with a batch or a length, so two values that fit point at the limit."""
+    """Yield trials until the largest of ``numbers`` that fits is found. Memory grows about linearly with a
+    batch or a length, so two values that fit predict the limit."""
     spare_bytes: dict[int, int] = {}  # of the values that fit, rising
     too_large = numbers.stop
     number = numbers.start
@@ -137,7 +138,7 @@ def _next_guess(spare_bytes: dict[int, int], too_large: int, misses: int) -> int
 
 
 def _alike(faster: Trial, slower: Trial) -> bool:
-    """Return whether the model's error could reverse the order. On one GPU, most of that error is shared."""
+    """Return whether two trials' speeds are within the prediction's error, which one GPU mostly shares."""
     if faster.step is None or slower.step is None:
         return False
     if model_name(faster.summary["gpus"]) != model_name(slower.summary["gpus"]):

@@ -26,7 +26,7 @@ MAX_GUESSES = 4
 
 
 class Timing(NamedTuple):
-    """What the user has asked of the prediction."""
+    """Holds the settings for predicting a step's time: the GPU's costs and peak, and the user's options."""
 
     costs: Costs
     peak_flops: float

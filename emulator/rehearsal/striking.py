@@ -39,7 +39,7 @@ class RehearsalInjector(Injector):
         return self.address()[0] if self.faults[index].kind in RANK_KINDS else None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
-        """Note the fault too. Its end is noted in advance, since this process may not live to see it."""
+        """Claim a fault and log it. Its end is logged in advance, as this process may not live to see it."""
         if not super().claim(index, point, step, part):
             return False
         fault = self.faults[index]

@@ -29,7 +29,7 @@ FORMAT = 1
 
 
 class Fit(NamedTuple):
-    """Whether the program fits into its GPUs, the bytes that it leaves, and both in a line.
+    """Holds whether the program fits into its GPUs, the bytes to spare, and a line that says both.
 
     ``fits`` is None if the rehearsal cannot tell.
     """
@@ -40,7 +40,7 @@ class Fit(NamedTuple):
 
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
-    """Judge the memory. ``trained``: an optimizer has stepped twice, so its state was there at a peak."""
+    """Judge whether the program fits. ``trained`` says that two steps ran, so a peak held optimizer state."""
     usages = _usages(reports)
     if failed and (refused := max(usages, key=lambda usage: usage.refused_bytes, default=None)):
         needed, capacity = format_bytes(refused.refused_bytes), format_bytes(refused.capacity_bytes)
